@@ -2,7 +2,7 @@
 
 Composition turns each setting of the run's own strategy into the ordinary override `KEY=VALUE`. A
 run stores both forms of a typed setting, and reports learn from the first form which keys belong to
-the method. A recipe's settings are not stored as overrides, so reports have no columns for them.
+the method. A recipe's settings are not stored as overrides; reports read their resolved values.
 """
 
 import re

@@ -24,12 +24,14 @@ from fedlocal.report.analysis.target import (
     tabulate_target,
 )
 from fedlocal.report.analysis.tuning import Tuned, select_best_values
+from fedlocal.report.analysis.unequal import note_conditions, note_protocols
 from fedlocal.report.figures.heat_maps import default_metric, heat_keys, size_problem
 from fedlocal.report.figures.lines import USUAL, Design
 from fedlocal.report.method_names import find_own_methods
 from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
 from fedlocal.report.printing import Names, spellings
 from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.report.selection.conditions import expose_conditions
 from fedlocal.report.selection.groups import (
     choice_notes,
     data_notes,
@@ -118,10 +120,20 @@ class Report:
         """The groups with the published results that their recipes state."""
         return comparisons_of(self.groups)
 
+    @cached_property
+    def unequal(self) -> list[str]:
+        """Notes under every table, on the methods' unequal conditions and protocols."""
+        rows, names = [group.settings for group in self.shown], self.design.names
+        contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
+        finished = select_finished(self.shown)
+        return note_conditions(self.shown, contest, names) + note_protocols(
+            finished, contest, names
+        )
+
     @property
     def below(self) -> list[str]:
-        """Notes under the table of runs, on the privacy cost of selecting one run."""
-        return choice_notes(self.runs)
+        """Notes under the table of runs, with the privacy cost of selecting one run."""
+        return self.unequal + choice_notes(self.runs)
 
 
 def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
@@ -134,7 +146,8 @@ def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = F
     runs, more = drop_incomparable_metrics(with_method_keys(runs))
     notes = notes + more
     runs, more = mark_data_versions(runs)
-    runs, compared, on_schedules = with_schedules(runs, options.compared)
+    runs, compared = expose_conditions(runs, options.compared)
+    runs, compared, on_schedules = with_schedules(runs, compared)
     uncapped, on_caps = without_caps(runs)
     groups = groups_of(uncapped)
     notes = notes + more + on_schedules + on_caps + repeat_notes(groups)

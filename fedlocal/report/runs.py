@@ -22,6 +22,7 @@ SUMMARY_TYPES = {
     "overrides": list,
     "choices": dict,
     "config": dict,
+    "protocol": dict,
     "clock_decided": str,
     "partition_sha256": str,
     "code_sha256": str,

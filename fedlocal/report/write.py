@@ -65,20 +65,18 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         (into / name).unlink(missing_ok=True)
     names = report.design.names
     runs = apply_names(report.run_table, names).map(format_cell)
-    write_table(report.run_table, mark_units(runs, names), into / "summary")
-    with (into / "summary.md").open("a", encoding="utf-8") as table:
-        table.writelines(f"\n{remark}\n" for remark in report.below)
+    write_table(report.run_table, mark_units(runs, names), into / "summary", report.below)
     for stem, means in (("groups", report.group_table), ("target", report.target_table)):
         if means is not None:
             texts = format_table(apply_names(means, names))
-            write_table(means, mark_units(texts, names), into / stem)
+            write_table(means, mark_units(texts, names), into / stem, report.unequal)
     if report.published:
         write_published(report.published, names, into)
     draw(report.shown, into / CURVES, report.design)
     if has_clients(report.groups):
         draw_clients(report.groups, into / "clients.png", names)
     if parts := split_by_client(report.shown):
-        write_client_table(parts, names, into)
+        write_client_table(parts, names, into, report.unequal)
     for kind in OF_CLASSIFIER if "auc" in predicted_metrics(report.groups) else ():
         plot = classifier_plot(report.shown, kind)
         save_picture(figure_of(plot, add_client_panels(plot, report.design)), into / f"{kind}.png")

@@ -191,7 +191,7 @@ def test_what_is_missing_or_unequal_is_said(tmp_path, capsys):
     compared(tmp_path)
     err = capsys.readouterr().err
     assert all(words in err for words in ("not finished", "1 of the 3 folds", "different seeds"))
-    assert "local steps, from 20 to 30" in (tmp_path / "comparison.tex").read_text()
+    assert "local steps: 20 (a), 30 (b)" in (tmp_path / "comparison.tex").read_text()
 
 
 def test_every_method_against_a_named_baseline(tmp_path):

@@ -87,7 +87,7 @@ def keep_best(method, name, rounds=4, mode="auto", **options):
         *(ragged.small_model(), clients, method(lr=0.1, period=2), rounds),
         test=clients[2],
         metrics={name: lambda output, target: float(output.softmax(1).amax(1).mean())},
-        checkpoint=fedlocal.Checkpointing(best=f"test_{name}", mode=mode),
+        checkpoint=fedlocal.Checkpointing(best=f"test_{name}", mode=mode, every=1, keep=True),
         progress=False,
         **options,
     )
@@ -117,3 +117,12 @@ def test_a_report_asks_for_an_unknown_direction(tmp_path, capsys):
     assert best(tmp_path, "--columns", "test_background", "--maximize", "test_background") == {
         "0.2"
     }
+
+
+def test_a_resume_warns_of_a_best_round_in_the_wrong_direction(tmp_path, caplog):
+    keep_best(fedlocal.Method, "foreground_dice", mode="min", resume=tmp_path)
+    keep_best(fedlocal.Method, "foreground_dice", 5, mode="min", resume=tmp_path)
+    assert "did not keep" not in caplog.text
+    result = keep_best(fedlocal.Method, "foreground_dice", 6, resume=tmp_path)
+    assert "did not keep the round with the best test_foreground_dice up to round 5" in caplog.text
+    assert len(result.history) == 6

@@ -26,10 +26,20 @@ Settings = dict[str, str]
 
 # Config groups and keys that determine which client holds which examples.
 OF_DATA = ("dataset", "partition", "K", "client")
-# Further conditions, unless the name of a run or `--compare` makes one a part of the method.
+# Conditions that only `--compare` makes a part of the method, wherever they were set.
+FIXED = (*OF_DATA, "attack", "participation", "availability", "faults", "privacy")
+# All conditions; a run's name or `per_strategy` makes one of the further ones a part of the method.
 CONDITIONS = (
-    *("H", "steps", "rounds", "participation", "model", "loss", "attack", "faults"),
-    *("availability", "clock", "deadline", "privacy", "repeat", *ADDED),
+    *FIXED,
+    "H",
+    "steps",
+    "rounds",
+    "model",
+    "loss",
+    "clock",
+    "deadline",
+    "repeat",
+    *ADDED,
 )
 # Config groups of schedules that only some methods have. Every method has `rate`.
 OF_SOME_METHODS = ("outer_rate", "period")
@@ -83,7 +93,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             )
     if not compared:
         names = [NAME] if NAME in named and all(row[NAME] for row in rows) else []
-        free = [key for key in unnamed if _root(key) not in (*OF_DATA, *CONDITIONS)]
+        free = [key for key in unnamed if _root(key) not in CONDITIONS]
         compared = [
             *names,
             *_intersect_keys(["strategy"], free),
@@ -91,8 +101,10 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             *_intersect_keys(["H"], unnamed),
         ][:1]
     if NAME in compared:
-        # A run's name replaces every key that it determines, except for keys of the data.
-        keys = [key for key in rows[0] if key in named or (is_data_key(key) and key in unnamed)]
+        # A run's name replaces every key that it determines, except for fixed conditions.
+        keys = [
+            key for key in rows[0] if key in named or (is_fixed_condition(key) and key in unnamed)
+        ]
     else:
         keys = [*_intersect_keys([NAME], named), *unnamed]
 
@@ -101,7 +113,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             return True
         if {"strategy", NAME} & {*compared} and _is_per_strategy(rows, key):
             return True
-        if _root(key) in (*OF_DATA, *CONDITIONS):
+        if _root(key) in CONDITIONS:
             return False
         sources = compared
         if is_schedule(rows, key):
@@ -111,7 +123,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
     contenders = sorted(filter(contends, keys), key=lambda key: key not in (NAME, *compared))
     rates = [key for key in keys if key not in contenders and _is_learning_rate(key)]
     others = [key for key in keys if key not in (*contenders, *rates)]
-    if rates and not _is_crossed(rows, ComparisonKeys(contenders, others), rates):
+    if rates and not is_crossed(rows, ComparisonKeys(contenders, others), rates):
         return ComparisonKeys([*contenders, *rates], others)
     return ComparisonKeys(contenders, [key for key in keys if key not in contenders])
 
@@ -148,7 +160,7 @@ def schedule_notes(rows: Sequence[Settings], contest: ComparisonKeys) -> list[st
     """Return a note if methods are not compared because their schedules differ."""
     for key in (key for key in contest.conditions if is_schedule(rows, key)):
         others = [one for one in contest.conditions if not is_schedule(rows, one)]
-        if not _is_crossed(rows, ComparisonKeys(contest.contenders, others), [key]):
+        if not is_crossed(rows, ComparisonKeys(contest.contenders, others), [key]):
             first = contest.contenders[0]
             return [
                 f"runs with different schedules ({key}) are not compared, since a schedule can"
@@ -158,16 +170,16 @@ def schedule_notes(rows: Sequence[Settings], contest: ComparisonKeys) -> list[st
 
 
 def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
-    """Return whether a key or its group is set per strategy; never true for keys of the data."""
+    """Return whether a key or its group is set per strategy; never true for fixed conditions."""
     own = rows[0].get(PER_STRATEGY, "").split(",")
-    return not is_data_key(key) and any(f"{key}.".startswith(f"{one}.") for one in own)
+    return not is_fixed_condition(key) and any(f"{key}.".startswith(f"{one}.") for one in own)
 
 
 def _is_learning_rate(key: str) -> bool:
     return key.rpartition(".")[2] == "lr"
 
 
-def _is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequence[str]) -> bool:
+def is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequence[str]) -> bool:
     """Return whether some keys form a grid with the methods, perhaps with gaps.
 
     They do if in each condition one method ran with all values that any of them has.
@@ -191,6 +203,11 @@ def values_of(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
 def is_data_key(key: str) -> bool:
     """Return whether a key determines which client holds which examples."""
     return _root(key) in OF_DATA
+
+
+def is_fixed_condition(key: str) -> bool:
+    """Return whether a key belongs to one of the `FIXED` conditions."""
+    return _root(key) in FIXED
 
 
 def repeat_shared_groups(groups: list[Group]) -> list[Group]:

@@ -258,7 +258,13 @@ def _group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[dict[st
     """Return each group's overridden settings, plus any needed to tell the groups apart."""
     keys = [key for key in override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
     given = [{key: resolved_value(run, key) for key in keys} for run in runs]
-    settings = _select_common_columns(pd.DataFrame(given, index=numbers.index), numbers)
+    values = pd.DataFrame(given, index=numbers.index)
+    for key in (key for key in keys if key.endswith(".seed")):
+        # Some groups may fix a seed that follows the run's seed in the others.
+        follows = values[key].eq([str(run.seed) for run in runs]).groupby(numbers).transform("all")
+        if not all(follows) and any(values[key].groupby(numbers).nunique() > 1):
+            values.loc[follows, key] = "seed"
+    settings = _select_common_columns(values, numbers)
     if _count_distinct_rows(settings) < len(settings):
         configs = pd.DataFrame(
             [_select_relevant_settings(run) for run in runs], index=numbers.index

@@ -21,7 +21,7 @@ NOTES = (
 )
 
 
-def write_client_table(parts: list[Group], names: Names, into: Path) -> None:
+def write_client_table(parts: list[Group], names: Names, into: Path, notes: list[str]) -> None:
     """Write the scores of the groups of `split_by_client`."""
     rows = [part.settings for part in parts]
     contest = split_comparison_keys(rows)
@@ -38,7 +38,7 @@ def write_client_table(parts: list[Group], names: Names, into: Path) -> None:
             texts = [_text(one, metric, names.factor(metric)) for one in scores]
             columns.append(Column(names.add_unit(metric, names.metric(metric)), texts, plain))
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
-    table = table_of(columns, breaks)._replace(notes=NOTES)
+    table = table_of(columns, breaks)._replace(notes=[*NOTES, *notes])
     for kind in ("md", "tex"):
         table.write(into / f"by_client.{kind}")
 

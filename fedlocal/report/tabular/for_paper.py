@@ -76,7 +76,7 @@ def build_paper_tables(
         keys = [*contest.contenders, *tuned.chosen[0]]
         shown = finals._replace(groups=valued), metrics, contest._replace(contenders=keys)
     results = sweep_table(*shown, across, design.names)
-    notes = _length_notes(groups, contest)
+    notes = list[str]()
     if SCHEDULED_FOR in contest.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
     if len(select_finished(groups)) < len(groups):
@@ -96,21 +96,6 @@ def build_paper_tables(
     table = comparison_table(differences, finals, contest, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)
-
-
-def _length_notes(groups: list[Group], contest: ComparisonKeys) -> list[str]:
-    """Return a note if the methods of a condition took different numbers of steps or tokens."""
-    for block in contest.blocks([group.settings for group in groups]):
-        runs = [run for at in block for run in groups[at].runs if not run.diverged]
-        for key, name in (("local_steps", "local steps"), ("tokens", "tokens")):
-            work = {run.summary.get(key) for run in runs} - {None}
-            if len(work) > 1:
-                least, most = sorted(work)[:: len(work) - 1]  # type: ignore[type-var]
-                return [
-                    f"Runs under the same condition differ in their number of {name}, from {least}"
-                    f" to {most}."
-                ]
-    return []
 
 
 def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:

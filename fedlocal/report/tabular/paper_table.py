@@ -19,8 +19,7 @@ from fedlocal.report.analysis.series import repeats_of
 from fedlocal.report.analysis.target import MetricTarget, metric_of
 from fedlocal.report.analysis.uncertainty import Sample, may_be_equal
 from fedlocal.report.printing import PLAIN, Names, column
-from fedlocal.report.tabular.tables import to_latex, to_markdown
-from fedlocal.utils.escaping import markdown, visible
+from fedlocal.report.tabular.tables import to_comments, to_latex, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
 OF_BYTES = (("GB", 1e9, 1), ("MB", 1e6, 1), ("kB", 1e3, 1), ("B", 1.0, 0))
@@ -63,16 +62,14 @@ class PaperTable(NamedTuple):
 
     def markdown(self) -> str:
         """Return the table in Markdown."""
-        below = "".join(f"\n{markdown(note)}\n" for note in self.notes)
-        return to_markdown(self.texts, self.best) + below
+        return to_markdown(self.texts, self.best, self.notes)
 
     def latex(self) -> str:
         """Return the table as a tabular with booktabs rules; its notes are comments."""
-        above = "".join(f"% {visible(note)}\n" for note in self.notes)
         table = to_latex(self.texts, self.best, self.breaks, for_print=True)
         if len(self.texts.columns) > ROOMY:
             table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
-        return above + table
+        return to_comments(self.notes) + table
 
     def write(self, file: Path) -> None:
         """Write the table in the format given by the file's suffix; see `check_file`."""

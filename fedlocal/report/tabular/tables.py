@@ -3,7 +3,7 @@ r"""Tables of runs and groups, and their files: CSV, Markdown and LaTeX.
 Source: Fear. Publication quality tables in LaTeX. https://ctan.org/pkg/booktabs
 """
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from math import nan
 from pathlib import Path
 from textwrap import wrap
@@ -171,32 +171,43 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
     exact.rename(columns=csv_cell).to_csv(path, index=False)
 
 
-def write_table(table: pd.DataFrame, read: pd.DataFrame, stem: Path) -> None:
+def write_table(
+    table: pd.DataFrame, read: pd.DataFrame, stem: Path, notes: Sequence[str] = ()
+) -> None:
     """Write a table with full precision as .csv, and its texts as .md and .tex.
 
     With several rows, the .tex file omits constant columns and lists them in a comment.
     """
     write_csv(table, stem.with_suffix(".csv"))
-    stem.with_suffix(".md").write_text(to_markdown(read), encoding="utf-8")
+    stem.with_suffix(".md").write_text(to_markdown(read, notes=notes), encoding="utf-8")
     alike = [str(key) for key, texts in read.items() if len(read) > 1 and texts.nunique() == 1]
-    note = f"% The same in all rows, and left out: {visible(', '.join(alike))}\n" if alike else ""
-    text = note + to_latex(read.drop(columns=alike))
+    left_out = [f"The same in all rows, and left out: {', '.join(alike)}"] * bool(alike)
+    text = to_comments([*left_out, *notes]) + to_latex(read.drop(columns=alike))
     stem.with_suffix(".tex").write_text(text, encoding="utf-8")
 
 
-def to_markdown(table: pd.DataFrame, bold: pd.DataFrame | None = None) -> str:
+def to_comments(notes: Sequence[str]) -> str:
+    """Return the notes of a table as LaTeX comments."""
+    return "".join(f"% {visible(note)}\n" for note in notes)
+
+
+def to_markdown(
+    table: pd.DataFrame, bold: pd.DataFrame | None = None, notes: Sequence[str] = ()
+) -> str:
     """Return a table of texts in Markdown, with numbers right-aligned.
 
     Args:
         table: The texts.
         bold: Whether each of them is bold; None for no bold text.
+        notes: Sentences below the table.
     """
     plain = table.map(markdown)
     if bold is not None:
         plain = plain.where(~bold, "**" + plain + "**")
     places = ["right" if is_numeric(texts) else "left" for _, texts in table.items()]
     plain = plain.rename(columns=markdown)
-    return plain.to_markdown(index=False, disable_numparse=True, colalign=places) + "\n"
+    below = "".join(f"\n{markdown(note)}\n" for note in notes)
+    return plain.to_markdown(index=False, disable_numparse=True, colalign=places) + "\n" + below
 
 
 def to_latex(

@@ -24,6 +24,7 @@ from fedlocal.runs.results.method_files import export_module, save_method_models
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_folder import save_tables
 from fedlocal.runs.results.sites import client_sites
+from fedlocal.runs.results.training_protocol import attach_protocol
 
 # Returns a client's model and state, which the next call may overwrite.
 LoadClient = Callable[[int], tuple[nn.Module, dict[Any, Any]]]
@@ -139,7 +140,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
     params = sim.like if model is None else _flatten(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
-    return MethodResult(
+    result = MethodResult(
         history=progress.history,
         model=unused if model is None else model,
         params=params,
@@ -157,6 +158,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         client_scores=_list_client_scores(sim, state),
         seconds=seconds | {"other": max(0.0, state.wall_seconds - sum(seconds.values()))},
     )
+    return attach_protocol(result, sim)
 
 
 def _collect_clients(

@@ -126,9 +126,8 @@ class Result:
     @property
     def _models(self) -> TrainedModels:
         """A view of the models. It copies no tensor, and is not cached, so pickles omit it."""
-        model = vars(self)["model"]
         return TrainedModels(
-            model=model.module if isinstance(model, SharedModel) else model,
+            model=_get_module(self),
             layout=self.layout,
             params=self.params,
             rows=vars(self)["client_params"],
@@ -286,9 +285,10 @@ class Result:
             ValueError: The folder holds a run of the `fedlocal` command.
         """
         folder = Path(folder)
-        clear_run_folder(folder, self._models.model)
+        clear_run_folder(folder, _get_module(self))
         self.save_files(folder)
-        save_metrics(self.history, self.summary(), settings, folder)
+        summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
+        save_metrics(self.history, summary, settings, folder)
         return folder
 
     def to_pandas(self) -> "pd.DataFrame":
@@ -324,6 +324,12 @@ class Result:
         shown = format_last_metrics(self.history)
         ended = "" if self.is_finished else ", interrupted"
         return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
+
+
+def _get_module(result: Result) -> nn.Module:
+    """Return the result's model without copying its frozen parameters."""
+    model = vars(result)["model"]
+    return model.module if isinstance(model, SharedModel) else model
 
 
 def averaged_buffers(result: Result) -> Tree:

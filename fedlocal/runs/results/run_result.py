@@ -21,6 +21,7 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.shared_model import SharedModel
 from fedlocal.runs.results.sites import client_sites
 from fedlocal.runs.results.trained_models import Separate
+from fedlocal.runs.results.training_protocol import attach_protocol
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import assign
 
@@ -35,7 +36,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     """
     state, history, _, best, executor = progress
     models, params = lazy_client_models(sim, state), consensus(sim, state)
-    return Result(
+    result = Result(
         history=history,
         model=SharedModel(consensus_model(sim, state)),  # type: ignore[arg-type]
         params=params,
@@ -58,6 +59,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         separate=_classify_separate_models(sim, state),
         merged=merged_changes(sim.objective.spec, sim.start, params),
     )
+    return attach_protocol(result, sim)
 
 
 def _ledger(sim: Simulation, progress: Progress) -> Ledger:

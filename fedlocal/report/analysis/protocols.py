@@ -1,0 +1,108 @@
+"""Describe the training protocol of a stored run, for comparison with other runs."""
+
+from typing import Any
+
+from fedlocal.report.overrides import as_text, flat_text, resolved_value
+from fedlocal.report.printing import spellings
+from fedlocal.report.runs import FinishedRun
+
+UNKNOWN = "unknown"
+# Each aspect of a protocol, with the keys and groups whose columns show it.
+ASPECTS = {
+    "client optimizer": ("inner", "strategy.momentum", "strategy.nesterov"),
+    "Adam's betas": ("inner", "strategy.betas"),
+    "optimizer state": ("inner", "strategy.buffers"),
+    "weight decay": ("strategy.weight_decay",),
+    "learning rate": ("lr", "strategy.lr", "rate"),
+    "schedule": ("rate",),
+    "clipping": ("clip_norm",),
+    "client weights": ("strategy.weights", "mixing.weights"),
+    **{key: (key,) for key in ("batch_size", "model", "augment", "sampling", "deadline", "clock")},
+    "uplink": ("uplink",),
+    "local steps": (),
+    "tokens": (),
+}
+# For runs without the entry `protocol`: methods whose `momentum` is not that of the local steps,
+# and methods that weight all clients equally without having the key `weights`.
+_OTHER_MOMENTUM = (
+    "anytime_minibatch bmuf demo marina mime overlap_local_sgd power_sgd qg_dsgdm scaffnew scallion"
+).split()
+_UNIFORM = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_sgd".split()
+
+
+def read_protocol(run: FinishedRun) -> dict[str, str]:
+    """Return a text for each of the `ASPECTS`; "" if it does not apply or was not recorded."""
+    inferred = _infer_protocol(run)
+    known = inferred | run.summary.get("protocol", {})
+    # A method may apply these settings outside its client optimizer.
+    known |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
+    optimizer = known.get("optimizer", UNKNOWN)
+    if optimizer == "SGD" and known.get("momentum"):
+        optimizer += (
+            f" with {'Nesterov ' * bool(known.get('nesterov'))}momentum {known['momentum']}"
+        )
+    sizes = run.summary.get("client_weights")
+    # Clients of one size get the same weights under both rules; isolated clients get none.
+    has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
+    has_weights &= run.summary.get("own_models") != "instead"
+    groups = "model", "augment", "deadline", "clock", "uplink"
+    return {
+        "client optimizer": optimizer,
+        "Adam's betas": as_text(known.get("betas") or None),
+        "optimizer state": as_text(known.get("buffers")) * (optimizer not in ("SGD", UNKNOWN)),
+        "weight decay": as_text(known.get("weight_decay", UNKNOWN) or "none"),
+        **_describe_rates(run),
+        "clipping": as_text(known.get("clip_norm", UNKNOWN) or "none"),
+        "client weights": as_text(known.get("weights", UNKNOWN)) * has_weights,
+        "batch_size": resolved_value(run, "batch_size"),
+        **{group: as_text(run.summary.get("choices", {}).get(group)) for group in groups},
+        "sampling": resolved_value(run, "sampling") or "default" * ("choices" in run.summary),
+        "local steps": as_text(run.summary.get("local_steps")),
+        "tokens": as_text(run.summary.get("tokens")),
+    }
+
+
+def _describe_rates(run: FinishedRun) -> dict[str, str]:
+    """Return the learning rate and its schedule, from the settings or else from the column `lr`."""
+    if "choices" not in run.summary:
+        rates = [f"{row['lr']:.4g}" for row in run.history if row.get("lr") is not None]
+        schedule = f"{rates[0]} to {rates[-1]}" if len({*rates}) > 1 else "constant" * bool(rates)
+        return {"learning rate": rates[0] if schedule == "constant" else "", "schedule": schedule}
+    settings = [
+        f"{key}={value}"
+        for key, value in flat_text(_get_group(run, "rate")).items()
+        if value not in ("", "0", "false") and not key.endswith(("_", "lr"))
+        if not (key.endswith("rounds") and value == resolved_value(run, "rounds"))
+    ]
+    rates = (resolved_value(run, key) for key in ("rate.lr", "rate.rate.lr", "strategy.lr"))
+    schedule = " ".join([run.summary["choices"].get("rate") or "constant", *settings])
+    return {"learning rate": next(filter(None, rates), ""), "schedule": schedule}
+
+
+def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
+    """Return the part of the entry `protocol` that the settings of a built-in method show."""
+    strategy, inner = _get_group(run, "strategy"), _get_group(run, "inner")
+    package, _, name = str(strategy.get("_target_")).partition(".")
+    if package != "strategies" or name not in spellings():
+        return {}
+    known = {key: strategy[key] for key in ("weight_decay", "buffers") if key in strategy}
+    known["clip_norm"] = run.summary["config"].get("clip_norm")
+    if resolved_value(run, "mixing") not in ("", "none"):
+        weights = _get_group(run, "mixing").get("weights")
+    else:
+        weights = strategy.get("weights", "uniform" * (name in _UNIFORM))
+    if weights and resolved_value(run, "privacy") in ("", "none"):
+        known["weights"] = weights
+    usual = "SGD" if "betas" not in strategy else "Muon" if "exclude" in strategy else "AdamW"
+    choice = resolved_value(run, "inner")
+    names = {"": usual, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
+    known["optimizer"] = names.get(choice, choice)
+    for key in ("momentum", "nesterov"):
+        own = strategy.get(f"local_{key}" if name in _OTHER_MOMENTUM else key)
+        known[key] = inner.get(key) or own
+    return known
+
+
+def _get_group(run: FinishedRun, name: str) -> dict[str, Any]:
+    group = run.summary.get("config", {}).get(name)
+    return group if isinstance(group, dict) else {}

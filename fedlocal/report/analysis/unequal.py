@@ -1,0 +1,104 @@
+"""Notes under a table on the unequal conditions and protocols of its methods."""
+
+from collections.abc import Iterable, Sequence
+
+from fedlocal.report.analysis.comparison_keys import (
+    ComparisonKeys,
+    is_crossed,
+    is_fixed_condition,
+)
+from fedlocal.report.analysis.protocols import ASPECTS, UNKNOWN, read_protocol
+from fedlocal.report.printing import Names
+from fedlocal.report.runs import Group
+from fedlocal.utils.escaping import is_number
+
+# A method whose own code decides an aspect is mentioned only if the others do something unusual.
+_USUAL = ("SGD", "none", "examples", "uniform")
+# Most conditions, values of an aspect, and methods for each value that a note lists.
+_LISTED = 4
+
+
+def note_conditions(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
+    """Return a note if conditions keep methods apart, instead of forming a grid with them."""
+    rows = [group.settings for group in groups]
+    methods = [names.title(row, contest.contenders[:1], "") for row in rows]
+    keys = [
+        key
+        for key in filter(is_fixed_condition, contest.conditions)
+        if not is_crossed(rows, ComparisonKeys(contest.contenders[:1], []), [key])
+    ]
+    parts = [
+        f"{key}: {_list_values(methods, (row[key] or 'none' for row in rows))}"
+        for key in keys[:_LISTED]
+    ]
+    return [f"Rows are not compared where they differ in {'; '.join(parts)}."] if parts else []
+
+
+def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
+    """Return a note on the differences between compared methods that no column explains."""
+    rows = [group.settings for group in groups]
+    blocks = [block for block in contest.blocks(rows) if len(block) > 1]
+    protocols = {at: _merge_protocols(groups[at]) for block in blocks for at in block}
+    methods = {at: names.title(rows[at], contest.contenders, "") for at in protocols}
+    parts = list[str]()
+    for aspect, keys in ASPECTS.items():
+        shown = [key for key in contest.contenders if {key, key.split(".")[0]} & {*keys}]
+        # The first condition with each difference; "" stands for no difference.
+        found = dict[str, str]()
+        for block in blocks:
+            alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
+            differs = any(_differ({protocols[block[i]][aspect] for i in some}) for some in alike)
+            text = _list_values(
+                [methods[at] for at in block], (protocols[at][aspect] for at in block)
+            )
+            found.setdefault(text * differs, names.title(rows[block[0]], contest.conditions))
+        if text := next(filter(None, found), ""):
+            parts.append(f"{aspect}{f', for example at {found[text]}' * (len(found) > 1)}: {text}")
+    return [f"The methods also differ in {'; '.join(parts)}."] if parts else []
+
+
+def _differ(values: set[str]) -> bool:
+    known = values - {"", UNKNOWN}
+    return len(known) > 1 or (UNKNOWN in values and not known.issubset(_USUAL))
+
+
+def _merge_protocols(group: Group) -> dict[str, str]:
+    """Return the protocol of a group, with a range where its seeds differ."""
+    # A diverged run ends early, which the table shows.
+    protocols = [
+        read_protocol(run) | dict.fromkeys(["local steps", "tokens"] * run.diverged, "")
+        for run in group.runs
+    ]
+    return {aspect: _format_range({one[aspect] for one in protocols}) for aspect in ASPECTS}
+
+
+def _format_range(values: set[str]) -> str:
+    values = values - {"", UNKNOWN} or values - {""}
+    if len(values) > 1 and all(map(is_number, values)):
+        return f"{min(values, key=float)} to {max(values, key=float)}"
+    return " or ".join(sorted(values))
+
+
+def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
+    """Return each nonempty value with its methods.
+
+    >>> _list_values("ABC", ["1", "2", "1"])
+    '1 (A, C), 2 (B)'
+    >>> _list_values("ABCDE", "11211")
+    '2 (C), otherwise 1'
+    """
+    holders: dict[str, list[str]] = {}
+    for method, value in dict.fromkeys(zip(methods, values, strict=True)):
+        holders.setdefault(value, []).append(method.replace(", ", " ") or "default")
+    texts = {value: f"{value} ({_abridge(some)})" for value, some in holders.items() if value}
+    usual = max(holders, key=lambda value: len(holders[value]))
+    if len(holders[usual]) >= _LISTED and "" not in holders:
+        del texts[usual]
+        return f"{_abridge([*texts.values()])}, otherwise {usual}"
+    return _abridge([*texts.values()])
+
+
+def _abridge(texts: list[str]) -> str:
+    if len(texts) <= _LISTED:
+        return ", ".join(texts)
+    return f"{', '.join(texts[: _LISTED - 1])} and {len(texts) - _LISTED + 1} more"

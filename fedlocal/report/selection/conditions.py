@@ -1,0 +1,91 @@
+"""Find the conditions in which runs differ, from their resolved settings.
+
+A report has a column for each overridden key. A condition may also come from an experiment file, a
+strategy's file or a changed default; it then gets a column as if it had been typed.
+"""
+
+from collections.abc import Sequence
+
+from fedlocal.report.analysis.comparison_keys import (
+    Settings,
+    follows_from,
+    is_data_key,
+    is_fixed_condition,
+)
+from fedlocal.report.overrides import NAME, flat_text, override_keys, resolved_value
+from fedlocal.report.runs import FinishedRun
+
+# Keys that locate or load the same data, or that other parts of a report handle.
+_IGNORED = (
+    *("dataset.root", "dataset.download", "dataset.stream", "dataset.workers", "dataset.fold"),
+    *("dataset.contents", "privacy.rounds"),
+)
+# Groups that are absent from a configuration unless they are chosen.
+_OPTIONAL = ("attack", "availability", "privacy")
+
+
+def expose_conditions(
+    runs: list[FinishedRun], compared: Sequence[str]
+) -> tuple[list[FinishedRun], list[str]]:
+    """Add the differing conditions to the runs' overrides.
+
+    Returns:
+        The runs, and the compared keys. A compared name, experiment or variable stands for the
+        conditions that it selects, so these are compared too; a strategy does not.
+    """
+    typed = override_keys(runs)
+    # All settings of a run from Python are overrides.
+    configured = [run for run in runs if "choices" in run.summary and "config" in run.summary]
+    added = _find_hidden_keys(configured, typed)
+    sources = [key for key in compared if key != "strategy"]
+    named = [key for key in typed if is_fixed_condition(key) and not is_data_key(key)]
+    candidates = added + named * (NAME in sources)
+    rows = [{key: resolved_value(run, key) for key in (*sources, *candidates)} for run in runs]
+    selected = [
+        key
+        for key in candidates
+        if follows_from(rows, key, sources) and not follows_from(rows, key, [])
+    ]
+    return [_add_overrides(run, added) for run in runs], [*dict.fromkeys([*compared, *selected])]
+
+
+def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str]:
+    """Return the conditions whose differences no shown key of the same kind explains."""
+    conditions = [*map(_read_conditions, runs)]
+    digests = {run.summary.get("data_sha256") for run in runs}
+    has_same_data = len(digests) == 1 and None not in digests
+    shown = [key for key in typed if is_fixed_condition(key)]
+    for key in sorted({key for row in conditions for key in row}, key=lambda k: ("." in k, k)):
+        if key in shown or (has_same_data and _get_group(key) == "dataset"):
+            continue
+        related = [one for one in shown if _get_group(one) in (_get_group(key), *_list_causes(key))]
+        # A run lacks the keys of other options, and those of later versions.
+        having = [(run, row) for run, row in zip(runs, conditions, strict=True) if key in row]
+        if key.endswith(".seed") and all(row[key] == str(run.seed) for run, row in having):
+            continue
+        rows = [{one: row.get(one, "") for one in (key, *related)} for _, row in having]
+        if not follows_from(rows, key, related):
+            shown.append(key)
+    return [key for key in shown if key not in typed]
+
+
+def _read_conditions(run: FinishedRun) -> Settings:
+    """Return the options and the values of a run's conditions."""
+    values = dict.fromkeys(_OPTIONAL, "none") | flat_text(run.summary["config"])
+    values |= {group: str(option) for group, option in run.summary["choices"].items() if option}
+    return {k: v for k, v in values.items() if is_fixed_condition(k) and k not in _IGNORED}
+
+
+def _get_group(key: str) -> str:
+    return key.partition(".")[0]
+
+
+def _list_causes(key: str) -> tuple[str, ...]:
+    """Return the other keys and groups from which the default of a key may follow."""
+    return ("dataset", "partition", "K") if is_data_key(key) else ()
+
+
+def _add_overrides(run: FinishedRun, keys: Sequence[str]) -> FinishedRun:
+    added = [f"{key}={value}" for key in keys if (value := resolved_value(run, key))]
+    overrides = [*run.summary.get("overrides", []), *added]
+    return run._replace(summary=run.summary | {"overrides": overrides})

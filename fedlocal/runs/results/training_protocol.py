@@ -1,0 +1,71 @@
+"""The summary's entry `protocol`: the client optimizer, clipping and weights that a run used.
+
+Reports compare these entries. A value that only the user's code knows is left out.
+"""
+
+from typing import Any
+
+from fedlocal.methods.method import overrides
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.runs.results.result import Result
+from fedlocal.slots import Guarantee, InnerOptimiser, Mixing
+from fedlocal.slots.correction import Chain, decay_of
+from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.inner import SGD
+from fedlocal.slots.inner.around import OptimizerWrapper
+
+
+def attach_protocol(result: Result, sim: AnySimulation) -> Result:
+    """Give a result the protocol that `Result.save` writes; its fields are fixed."""
+    vars(result)["training_protocol"] = describe_protocol(sim)
+    return result
+
+
+def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
+    """Return the known parts of a run's protocol."""
+    if isinstance(sim, MethodSimulation):
+        return _describe_method(sim)
+    protocol = _describe_optimizer(sim.strategy.inner)
+    for part in Chain(sim.strategy.correction).parts:
+        if is_builtin(type(part)) and (decay := decay_of(part)):
+            protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
+    clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
+    return protocol | clipping | _describe_weights(sim.strategy.mixing)
+
+
+def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
+    """Return the settings that a default hook applies, and those that any hook had to use."""
+    given = sim.protocol
+    steps = _describe_optimizer(given.inner) | {"clip_norm": float(given.clip_norm or 0)}
+    if overrides(sim.method, "train"):
+        # The hook may keep its optimizer between rounds, or build one of its own.
+        is_used = any(given.list_step_settings())
+        steps = {key: value for key, value in steps.items() if is_used and key != "buffers"}
+    return steps | ({} if overrides(sim.method, "aggregate") else {"weights": given.weights})
+
+
+def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
+    """Return the name of a client optimizer, and the settings of a built-in one."""
+    if not is_builtin(type(inner)):
+        return {"optimizer": type(inner).__name__}
+    if isinstance(inner, OptimizerWrapper):
+        return _describe_optimizer(inner.inner)
+    name = "SGD" if isinstance(inner, SGD) else type(inner).__name__.removeprefix("Layered")
+    return {
+        "optimizer": name,
+        "momentum": float(getattr(inner, "momentum", 0)),
+        "nesterov": bool(getattr(inner, "nesterov", False)),
+        "betas": [*map(float, getattr(inner, "betas", ()))],
+        "weight_decay": float(getattr(inner, "weight_decay", 0)),
+        "buffers": getattr(inner, "buffers", None),
+    }
+
+
+def _describe_weights(mixing: Mixing) -> dict[str, str]:
+    if not is_builtin(type(mixing)):
+        return {}
+    if getattr(mixing, "weights", None) == "examples":
+        return {"weights": "examples"}
+    has_own = mixing.reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
+    is_plain = hasattr(mixing, "weights") or type(mixing).weigh is Mixing.weigh
+    return {"weights": "uniform"} if is_plain and not has_own else {}
