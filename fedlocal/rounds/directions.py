@@ -28,7 +28,8 @@ _OFTEN_LARGER = "acc|auc|m?dice|m?iou|jaccard|precision|recall|sensitivity|speci
 _COSTS = "[a-z]*(bytes|seconds|steps)|(n|num|comm)?rounds|round(_time|_duration|$)|roundtrips?"
 # Phrases that may reverse the direction of a metric.
 _REVERSED = (
-    "minus|neg(ative)?_(log_loss|brier|r?mse|mae|[a-z_]*error)"
+    f"minus|error_free|neg(ative)?_(log_loss|brier|r?mse|mae|[a-z_]*error)"
+    f"|neg(ative)?_({_OFTEN_SMALLER}|{_OFTEN_LARGER})"
     f"|({_LARGER}|{_OFTEN_LARGER})_(drop|gap|decrease|degradation|var|variance|distance)"
     f"|({_SMALLER}|{_OFTEN_SMALLER}|{_COSTS})_(drop|reduction|decrease|improvement|saved)"
     "|(steps|rounds)_per_seconds?"
@@ -61,21 +62,21 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     own = max((name for name in within if column.endswith(name)), key=len, default="")
     if declared.get(own) is not None:
         return declared[own]
-    words = re.sub("(?<=[a-z])(?=[A-Z])", "_", column).lower()
+    words = re.sub("(?<=[a-z])(?=[A-Z][a-z0-9])", "_", column).lower()
     if _find_last(_REVERSED, words):
         return None
     # `rounds_to_accuracy` counts rounds, and `accuracy_per_round` is an accuracy.
-    for part in (re.split("_(?:to|per|at|until)_", words)[0], words):
+    for part in (re.split("_(?:to|per|at|after|until)_", words)[0], words):
         # A tie is one word, such as `f1loss`.
         larger, smaller = _find_last(_LARGER, part), _find_last(_SMALLER, part)
         if larger or smaller:
             return larger > smaller
         if (of_metric := declared.get(max(within, key=len, default=""))) is not None:
             return of_metric
-        if _find_last(f"{_OFTEN_SMALLER}|{_COSTS}", part):
-            return False
-        if _find_last(_OFTEN_LARGER, part):
-            return True
+        larger = _find_last(_OFTEN_LARGER, part)
+        smaller = _find_last(f"{_OFTEN_SMALLER}|{_COSTS}", part)
+        if larger or smaller:
+            return None if larger and smaller else bool(larger)
     return None
 
 
