@@ -1,17 +1,20 @@
 """Let a user's subclass keep the names of fields that its released base class gained later.
 
-A subclass that replaces the computation of the base class and defines such a name uses the name
-for its own purpose, and the base class computes as if the field had its default. A subclass that
-only sets another default for the field means the base class's field.
+A subclass that replaces the computation of the base class, and defines and reads such a name, uses
+the name for its own purpose: the base class computes as if the field had its default. All other
+subclasses get ordinary inheritance.
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, fields, make_dataclass
 from functools import cache
-from inspect import isfunction
+from inspect import isfunction, unwrap
+from types import CodeType
 from typing import Any
+
+from fedlocal._compat.nested_parts import map_nested
 
 log = logging.getLogger(__name__)
 
@@ -19,6 +22,10 @@ log = logging.getLogger(__name__)
 _HAS_CLASH = "_fedlocal_has_field_clash"
 # Attribute of an instance from `share_later_fields`.
 _IS_SHARED = "_fedlocal_shares_fields"
+# Attribute of a subclass: the redeclared fields that only 0.6 replaced by these defaults.
+_RESTORED = "_fedlocal_restored_fields"
+# Methods of a dataclass that mention all its fields.
+_GENERATED = ("__init__", "__repr__", "__eq__", "__hash__", "__setattr__", "__delattr__")
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,15 +54,18 @@ class LaterFields:
         taken, annotated = _find_taken_names(self, kind), _list_annotated(kind)
         if taken:
             setattr(kind, _HAS_CLASH, True)
-        for name in sorted(taken & {*vars(kind), *annotated}):
-            if not any(_reads(one, name) for one in _list_subclasses(self.base, kind)):
+        restored = _find_redeclared_names(self, kind) - taken
+        setattr(kind, _RESTORED, {name: getattr(self.base, name) for name in restored})
+        for name in sorted(taken):
+            is_new = not any(self.is_taken(parent, name) for parent in kind.__bases__)
+            if is_new and not _is_computed(kind, name):
                 log.warning(
-                    "%s: %s is treated as a member of this class, so %s does not read it in a new"
-                    " run; to set it for %s, give it as an argument and do not define it in the"
-                    " class",
-                    *(kind.__name__, name, self.base.__name__, self.base.__name__),
+                    "%(kind)s defines and reads %(name)s, so %(base)s ignores its value in a new"
+                    " run. For both classes to use it, as in fedlocal 0.5, remove it from the class"
+                    " and pass %(name)s=... as an argument; otherwise rename it",
+                    {"kind": kind.__name__, "name": name, "base": self.base.__name__},
                 )
-            if name not in annotated:
+            if name in vars(kind) and name not in annotated:
                 setattr(kind, name, _ProtectedMember(vars(kind)[name], getattr(self.base, name)))
         if taken.intersection(annotated[1:]):
             # A dataclass takes the order of its arguments from its most distant base.
@@ -71,6 +81,20 @@ def share_later_fields(instance: Any) -> Any:
     shared = copy(instance)
     vars(shared)[_IS_SHARED] = True
     return shared
+
+
+def list_restored_fields(root: Any) -> list[str]:
+    """Return the fields of nested objects whose values had no effect in 0.6, and have one now."""
+    found = set[str]()
+
+    def visit(part: Any) -> Any:
+        for name, default in getattr(type(part), _RESTORED, {}).items():
+            if getattr(part, name) != default:
+                found.add(f"{type(part).__name__}.{name}")
+        return part
+
+    map_nested(visit, root)
+    return sorted(found)
 
 
 class _ProtectedMember:
@@ -90,6 +114,16 @@ class _ProtectedMember:
 
 @cache
 def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
+    """Return the redeclared names that a subclass reads, or gives to a method or property."""
+    subclasses = _list_subclasses(later.base, kind)
+    return frozenset(
+        name
+        for name in _find_redeclared_names(later, kind)
+        if any(_reads(one, name) or _is_computed(one, name) for one in subclasses)
+    )
+
+
+def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
     """Return the later names that are defined by a class with an own computation, or for one."""
     subclasses = _list_subclasses(later.base, kind)
     computing = [one for one in subclasses if vars(one).keys() & {*later.methods}]
@@ -97,7 +131,7 @@ def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
         name
         for name in _list_later(later.base)
         if any(_defines(one, name) for one in subclasses)
-        and any(_defines(one, name) or _reads(one, name) for one in computing)
+        and any(_defines(one, name) or _names(one, name) for one in computing)
     )
 
 
@@ -123,7 +157,33 @@ def _defines(kind: type, name: str) -> bool:
     return name in vars(kind) or name in _list_annotated(kind)
 
 
-def _reads(kind: type, name: str) -> bool:
-    """Return whether a method of a class mentions an attribute; generated methods do not count."""
+def _is_computed(kind: type, name: str) -> bool:
+    return hasattr(vars(kind).get(name), "__get__") and name not in _list_annotated(kind)
+
+
+def _names(kind: type, name: str) -> bool:
+    """Return whether the body of an ordinary method mentions an attribute."""
     methods = (one for key, one in vars(kind).items() if isfunction(one) and key[:2] != "__")
     return any(name in one.__code__.co_names for one in methods)
+
+
+def _reads(kind: type, name: str) -> bool:
+    """Return whether a class mentions an attribute anywhere, or a helper in its module does."""
+    members = (one for key, one in vars(kind).items() if key not in _GENERATED)
+    functions = (unwrap(getattr(one, "fget", getattr(one, "func", one))) for one in members)
+    for method in filter(isfunction, functions):
+        words = {*_list_words(method.__code__)}
+        called = filter(isfunction, map(method.__globals__.get, words))
+        own = (one for one in called if one.__module__ == method.__module__)
+        if name in words or any(name in _list_words(one.__code__) for one in own):
+            return True
+    return False
+
+
+def _list_words(code: CodeType) -> Iterator[str]:
+    """Yield the names and strings in a function, including its lambdas and comprehensions."""
+    for one in (*code.co_names, *code.co_consts):
+        if isinstance(one, CodeType):
+            yield from _list_words(one)
+        elif isinstance(one, str):
+            yield one

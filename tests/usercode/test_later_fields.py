@@ -8,7 +8,10 @@ import pytest
 import torch
 
 from fedlocal import simulate
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
 from fedlocal.objective.augment import CropFlip
+from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.slots.period import Epochs
 from strategies import fedavg
 
@@ -59,6 +62,7 @@ def test_the_name_of_a_field_does_not_change_the_model():
 )
 def test_the_base_class_ignores_an_own_field(name, value, method):
     def forward(self, *arguments):
+        assert value in (self.rotation, self.fill, self.padding_mode, self.crop_probability)
         return getattr(CropFlip, method)(self, *arguments)
 
     own = [(name, object, field(default=value))]
@@ -89,7 +93,8 @@ def test_a_method_a_property_and_a_constant_stay_the_subclasses(caplog):
             return self.fill(super().apply(x, draws)).rot90(self.rotation, (2, 3))
 
     assert torch.equal(augmented(Cutout()), (augmented(CropFlip()) + 0.25).rot90(2, (2, 3)))
-    assert not caplog.text
+    (warning,) = caplog.messages
+    assert "Cutout defines and reads rotation" in warning and "pass rotation=..." in warning
 
 
 def test_a_default_alone_and_an_argument_rotate():
@@ -103,16 +108,71 @@ def test_a_default_alone_and_an_argument_rotate():
     assert torch.equal(augmented(Brighter()), 2 * expected)
 
 
-def test_a_field_that_nothing_reads_is_named(caplog):
-    @dataclass(frozen=True)
+@pytest.mark.parametrize("slots", [False, True])
+def test_a_field_that_the_subclass_does_not_read_is_inherited(caplog, slots):
+    @dataclass(frozen=True, slots=slots)
     class Unread(CropFlip):
         rotation: float = 30.0
 
         def apply(self, x, draws):
+            return -CropFlip.apply(self, x, draws)
+
+    class Child(Unread):
+        pass
+
+    assert torch.equal(augmented(Unread()), -augmented(CropFlip(rotation=30.0)))
+    assert torch.equal(augmented(Child(rotation=60.0)), -augmented(CropFlip(rotation=60.0)))
+    assert not caplog.text
+
+
+def get_rotation(augment):
+    return augment.rotation
+
+
+@pytest.mark.parametrize(
+    "reader",
+    [
+        property(get_rotation),
+        torch.no_grad()(get_rotation),
+        lambda self: [self.rotation for _ in range(2)],
+        lambda self: getattr(self, "rotation", 0),
+        lambda self: 2 * get_rotation(self),
+    ],
+)
+def test_an_indirect_read_keeps_the_field_from_the_base_class(reader, caplog):
+    @dataclass(frozen=True)
+    class Indirect(CropFlip):
+        rotation: int = 30
+        read = reader
+
+        def apply(self, x, draws):
             return -super().apply(x, draws)
 
-    assert "Unread: rotation is treated as a member of this class" in caplog.text
-    assert torch.equal(augmented(Unread()), -augmented(CropFlip()))
+    assert torch.equal(augmented(Indirect()), -augmented(CropFlip()))
+    assert "Indirect defines and reads rotation" in caplog.text
+
+
+@dataclass(frozen=True)
+class Longer(Epochs):
+    max_epochs: int | None = 4
+
+    def steps(self, state, round_index, epoch):
+        return super().steps(state, round_index, epoch) + 1
+
+
+def test_a_subclass_of_epochs_inherits_max_epochs():
+    assert Longer(1).steps((), 0, np.array([2.0]))[0] == 9
+
+
+@pytest.mark.parametrize(
+    ("version", "most", "warns"),
+    [("0.6.0", 4, True), ("0.5.0", 4, False), ("0.6.0", "null", False)],
+)
+def test_a_stored_run_warns_if_its_field_was_ignored(version, most, warns):
+    period = f"period=epochs period._target_={__name__}.Longer period.max_epochs={most}"
+    sim = build(compose(f"strategy=fedavg K=2 model=logistic {period}").cfg).simulation
+    warnings = SlotTrainer(sim).begin(version=version).warnings
+    assert any("the field Longer.max_epochs was ignored" in one for one in warnings) == warns
 
 
 def test_a_subclass_of_epochs_keeps_max_epochs():

@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from fedlocal._compat.later_fields import list_restored_fields
 from fedlocal.objective.checks.access_log import find_storage, list_storages, updates_statistics
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.trial_examples import trial_size
@@ -35,19 +36,24 @@ def correct_progress(
         version: Version that wrote the checkpoint or began the run's sweep, or None.
     """
     state, best = progress.state, progress.best
-    is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
-    if not is_earlier or sim.objective.task or not isinstance(state.server, ServerState):
+    if version is None or parse_release(version) >= _CORRECTED_IN:
         return progress, []
     done = state.round_index
     change = f"changes after round {done}" if done else "differs from earlier jobs"
     is_eager = any(one in progress.executor for one in ("run eagerly", "one client after another"))
-    warnings = [
+    faults = list[str]()
+    if parse_release(version) != (0, 5) and "legacy fields" not in state.extensions:
+        ignored = list_restored_fields((sim.strategy, sim.objective.augment))
+        faults += [f"the field {name} was ignored" for name in ignored]
+    if not sim.objective.task and isinstance(state.server, ServerState):
+        faults += _find_faults(sim, was_traced=not is_eager)
+        best = best and best._replace(state=add_late_buffers(sim, best.state))
+        progress = progress._replace(state=add_late_buffers(sim, state), best=best)
+    return progress, [
         f"{change}, because a fault of versions before 0.7 is corrected from round {done + 1} on:"
         f" {fault}; run again in a new folder to correct all rounds"
-        for fault in _find_faults(sim, was_traced=not is_eager)
+        for fault in faults
     ]
-    best = best and best._replace(state=add_late_buffers(sim, best.state))
-    return progress._replace(state=add_late_buffers(sim, state), best=best), warnings
 
 
 def _find_faults(sim: Simulation, was_traced: bool) -> Iterator[str]:
