@@ -118,14 +118,25 @@ def _explain_module(group: str, module: str, options: list[str]) -> str:
 
 
 def _suggest_option(option: str, options: list[str]) -> str:
-    """Return the nearest option in brackets, whatever its case and hyphens; "" if none is near.
+    """Return the options of this name in other groups, and the nearest of `options`, in brackets.
 
     >>> _suggest_option("VRL-SGD", ["local_sgd", "vrl_sgd"]), _suggest_option("ldawa", ["diana"])
     (' (did you mean vrl_sgd?)', '')
     """
-    plain = {sub(r"[-_ ]", "", one.lower()): one for one in options}
-    near = get_close_matches(sub(r"[-_ ]", "", option.lower()), plain, n=1, cutoff=0.65)
-    return suggest([plain[one] for one in near])
+    name, plain = _normalize_name(option), {_normalize_name(one): one for one in options}
+    elsewhere = [
+        f"{group}={path.stem}"
+        for group in top_level()[1]
+        for path in (ROOT / "conf" / group).glob("*.yaml")
+        # `none` and `own` mean something else in each group.
+        if _normalize_name(path.stem) == name and name not in ("none", "own", *plain)
+    ]
+    near = get_close_matches(name, plain, n=1, cutoff=0.65)
+    return suggest([*elsewhere, *(plain[one] for one in near)])
+
+
+def _normalize_name(option: str) -> str:
+    return sub(r"[-_ ]", "", option.lower())
 
 
 def _explain_sweep(override: str, is_list: bool) -> str:

@@ -4,7 +4,7 @@ import logging
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.errors import suggestion
+from fedlocal.config.errors import ROOT, suggestion
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.users_names import OWN
@@ -66,7 +66,14 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
         if key not in groups or key in OF_PARTS or not isinstance(value, DictConfig):
             continue
         if "_target_" not in value.keys():
-            raise ValueError(
-                f"{key}.{next(iter(value), '')} is set, but no option of {key} is chosen; choose"
-                f" one with {key}=..."
-            )
+            raise ValueError(_explain_missing_option(key, value))
+
+
+def _explain_missing_option(group: str, settings: DictConfig) -> str:
+    """Return the message for a group without an option, as `~rate` leaves it under a recipe."""
+    given = "".join(f"{group}.{key} is set, but " for key in [*settings][:1])
+    line = f"{given}no option of {group} is chosen; choose one with {group}=..."
+    for neutral in ("none", "constant", "identity"):
+        if (ROOT / "conf" / group / f"{neutral}.yaml").is_file():
+            return f"{line}; to turn off a recipe's {group}, write {group}={neutral}, not ~{group}"
+    return line

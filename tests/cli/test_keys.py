@@ -21,7 +21,7 @@ EXACT = {
     "loss.delta=2": "no option of loss is chosen, so it has no keys; choose one: loss=...",
     "+loss.delta=2": "loss.delta is set, but no option of loss is chosen; choose one with loss=...",
     "+period.at=2": "period.at is set, but no option of period is chosen; choose one with"
-    " period=...",
+    " period=...; to turn off a recipe's period, write period=constant, not ~period",
     "+experiment.x=2": "experiment.x is set, but no option of experiment is chosen; choose"
     " one with experiment=...",
     "+evaluate.foo=1": (
@@ -163,3 +163,29 @@ def test_an_option_in_a_yml_file(tmp_path, monkeypatch):
     (tmp_path / "conf/strategy/ours.yml").touch()
     with pytest.raises(ConfigError, match=r"no strategy=ours; the name of conf/.*yml must end in"):
         compose("strategy=ours")
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("strategy=krum", "(did you mean mixing=krum?)"),
+        ("model=MNIST", "(did you mean dataset=mnist?)"),
+        ("strategy=qsgd", "(did you mean uplink=qsgd or downlink=qsgd"),
+        ("uplink=none", "there is no uplink=none; one of"),
+    ],
+)
+def test_an_option_of_another_group_is_suggested(line, words):
+    with pytest.raises(ConfigError) as caught:
+        compose(line)
+    assert words in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("removal", "start"), [("~rate", "rate.factor is"), ("~rate ~rate.factor", "no")]
+)
+def test_removing_the_schedule_of_a_recipe_names_a_remedy_that_works(removal, start):
+    recipe = "experiment=fl_simulator_cifar10 dataset=digits model=logistic K=4 augment=none"
+    with pytest.raises(ConfigError, match=f"^{start} .*write rate=constant, not ~rate$"):
+        build(compose(f"{recipe} {removal}").cfg)
+    build(cfg := compose(f"{recipe} rate=constant").cfg)
+    assert "factor" not in cfg.rate
