@@ -27,7 +27,8 @@ def _places(repo: IConfigRepository) -> tuple[str, ...]:
     # The same name then stands for another file.
     is_legacy = getattr(getattr(repo, "delegate", None), "has_legacy_recipes", False)
     places = (f"{source.provider} {source.path}" for source in repo.get_sources())
-    return (*places, *["legacy"] * is_legacy)
+    stored = (str(hash((*x.texts.items(),))) for x in repo.get_sources() if hasattr(x, "texts"))
+    return (*places, *stored, *["legacy"] * is_legacy)
 
 
 def compose_once() -> None:

@@ -52,6 +52,7 @@ HYDRA = (
     "fedlocal/flower/deploy/allow/literals.py",
     "fedlocal/jobs/job_names.py",
     "fedlocal/cli/failures.py",
+    "fedlocal/cli/sweep_conf.py",
     "fedlocal/jobs/legacy_recipes.py",
     "fedlocal/cli/hydra_job.py",
     "fedlocal/cli/main.py",

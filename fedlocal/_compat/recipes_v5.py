@@ -1,7 +1,13 @@
-"""Settings with which recipes and FedALA follow their sources since fedlocal 0.6."""
+"""Settings with which recipes and FedALA follow their sources since fedlocal 0.6.
+
+These lists serve earlier runs only. A sweep stores its recipes, so later changes need no entry.
+"""
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import Any, NamedTuple
+
+import yaml
 
 CHANGED_IN = (0, 6)
 # Recipes of 0.5 that had deviations of unknown size, which their runs' summaries do not mark.
@@ -37,3 +43,16 @@ CHANGED_SETTINGS = {
     "strategies.fedyogi": ChangedSetting("strategy.bias_correction", False, True),
     "strategies.scaffold": ChangedSetting("strategy.form", "paper", "niid_bench"),
 }
+
+
+def restore_recipes(texts: Mapping[str, str]) -> dict[str, str]:
+    """Return the files of 0.5 that differ from those of conf/ in more than `CHANGED_SETTINGS`."""
+    flamby = yaml.safe_load(texts["experiment/flamby_heart.yaml"])
+    del flamby["per_strategy"]["fedadagrad"]
+    del flamby["published"]["sources"][0]["results"]["strategy=fedadagrad"]
+    flamby["hydra"]["sweeper"]["params"]["strategy"] = "fedavg,fedprox,scaffold,fedadam,fedyogi"
+    body = yaml.safe_dump(flamby, sort_keys=False)
+    return {
+        "experiment/flamby_heart.yaml": f"# @package _global_\n{body}",
+        "experiment/stich_speedup.yaml": texts["experiment/legacy/stich_speedup.yaml"],
+    }

@@ -19,11 +19,19 @@ from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.launchers import get_rank
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.rank_error import RankError
-from fedlocal.utils.run_layout import ERROR, FAILED, HYDRA_RECORDS, ORIGIN, SUMMARY, SWEEP
+from fedlocal.utils.run_layout import (
+    ERROR,
+    FAILED,
+    HYDRA_RECORDS,
+    ORIGIN,
+    STORED_CONF,
+    SUMMARY,
+    SWEEP,
+)
 from fedlocal.utils.secret_files import inherit_mode
 
-# Files that Hydra writes before a job starts.
-RECORDS = (HYDRA_RECORDS, SWEEP, FAILED)
+# Files that are written before a job starts.
+RECORDS = (HYDRA_RECORDS, SWEEP, STORED_CONF, FAILED)
 
 
 class Diverged(Exception):

@@ -29,6 +29,7 @@ from fedlocal.config.arguments import (
 from fedlocal.config.compose import Composed, describe_run, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import assume_count, refers_to_partition
+from fedlocal.config.stored_conf import USE_STORED
 from fedlocal.config.unused_settings import tell_unread
 from fedlocal.utils.interrupt import defer_signals
 from fedlocal.utils.launchers import count_ranks, find_tasks, get_rank, join_tasks
@@ -114,10 +115,12 @@ def prepare_job(
     if job.engine is not None:
         # Other processes compose the configuration again, and find the kept settings themselves.
         folders = users_folders(HydraConfig.get().runtime.config_sources)
+        own: Any = OmegaConf.to_container(HydraConfig.get().overrides.hydra, resolve=False)
         description["overrides"] = [
             *description["overrides"],
             *_find_partition_override(cfg),
             *folders,
+            *(one for one in own if one.startswith(USE_STORED)),
         ]
     return partial(_run, job, folder, description, _get_sweep_name(), held)
 

@@ -9,18 +9,19 @@ from omegaconf import OmegaConf
 from fedlocal.config.arguments import quoted, users_folders
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.stored_conf import USE_STORED
 from fedlocal.config.users_names import namespace_user_keys, users_groups
 from fedlocal.jobs.kept_settings import LENGTH
 from fedlocal.jobs.provenance import FREE, is_free, load_origin
 from fedlocal.utils.flat_config import chooses_gpu
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing
-from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
+from fedlocal.utils.run_layout import HYDRA_RECORDS, STORED_CONF, SWEEP
 from fedlocal.utils.run_layout import ORIGIN as ORIGIN
 
 KEY = "resume="
 # Settings that are given again: folders, and whether it is a sweep.
-PLACES = ("hydra.sweep.dir=", "hydra.run.dir=", "hydra.searchpath=", "hydra.mode=")
+PLACES = ("hydra.sweep.dir=", "hydra.run.dir=", "hydra.searchpath=", "hydra.mode=", USE_STORED)
 
 
 def resume_arguments(arguments: list[str]) -> list[str]:
@@ -119,4 +120,8 @@ def _recorded(path: Path) -> tuple[list[str], list[str]]:
             os.chdir(place)
         folders = users_folders(record["hydra"]["runtime"]["config_sources"])
     kept = [one for one in own if not one.startswith(PLACES)]
+    if path.name != SWEEP and any(one.startswith(USE_STORED) for one in own):
+        # A job is resumed alone, and its sweep may have moved.
+        copies = (folder / STORED_CONF for folder in path.parents)
+        kept += [USE_STORED + quoted(copy) for copy in copies if copy.is_file()][:1]
     return task, [*kept, *folders]

@@ -8,7 +8,8 @@ results.
 import logging
 import re
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
 from hydra._internal.config_loader_impl import ConfigLoaderImpl
@@ -18,6 +19,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.added_keys import is_added
 from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
+from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
@@ -31,6 +33,7 @@ from fedlocal.config.replaced_options import (
     drop_overridden_method_settings,
     drop_unexpected_settings,
 )
+from fedlocal.config.stored_conf import USE_STORED, StoredConf
 from fedlocal.config.users_names import CONF, OWN, UsersFirst, namespace_user_keys, users_variables
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
@@ -57,10 +60,17 @@ class Loader(ConfigLoaderImpl):
     ) -> DictConfig:
         """See Hydra; a run gets the settings of its strategy, and its published results."""
         loaded: list[list[str]] = []
+        stored = _open_stored_conf(overrides)
+        # In 0.5, a recipe's `per_strategy` settings took precedence over an extending file.
+        prefers_files = run_mode == RunMode.RUN and not (stored and stored.began < CHANGED_IN)
 
         def load(given: list[str]) -> DictConfig:
             loaded.append(given)
-            return self._with_clients(config_name, given, run_mode, *more, **named)
+            cfg = self._with_clients(config_name, given, run_mode, *more, **named)
+            if prefers_files:
+                read_files = partial(self._read_files, config_name, given)
+                drop_overridden_method_settings(cfg, overrides, read_files)
+            return cfg
 
         @cache
         def strategies() -> list[str]:
@@ -68,7 +78,7 @@ class Loader(ConfigLoaderImpl):
             return repo.get_group_options("strategy")
 
         def protocol(given: tuple[str, ...]) -> DictConfig:
-            given = (*given, *(one for one in overrides if "hydra.searchpath=" in one))
+            given = (*given, *(x for x in overrides if "hydra.searchpath=" in x or USE_STORED in x))
             if given not in self._protocols:
                 self._protocols[given] = with_method_settings(load, given, strategies)
                 drop_foreign_settings(self._protocols[given], protocol)
@@ -122,7 +132,6 @@ class Loader(ConfigLoaderImpl):
         cfg = with_own_clients(composed, is_chosen)
         with open_dict(cfg):
             cfg.pop(LEGACY_KEY, None)
-        drop_overridden_method_settings(cfg, lambda: self._read_files(config_name, overrides))
         typed = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in overrides_of(cfg)}
         mark_open_settings(cfg, lambda: {*typed, *self._set_by_files(config_name, overrides)})
         return cfg
@@ -165,6 +174,11 @@ class Loader(ConfigLoaderImpl):
         given = [one.replace(f"{OWN}.", "") for one in overrides]
         repo: Any
         parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, given)
+        if stored := _open_stored_conf(overrides):
+            sources = repo.get_sources()
+            repo.delegate.sources = [stored if x.full_path() == CONF else x for x in sources]
+            # Hydra has read the installed config.yaml to find the search path.
+            repo.cache.clear()
         repo.delegate.has_legacy_recipes = LEGACY in overrides
         if variables := known | {*users_variables(given, repo)}:
             repo.delegate.variables = variables
@@ -175,6 +189,13 @@ class Loader(ConfigLoaderImpl):
                 # Runs store what was given.
                 one.input_line = re.sub(rf"^(\++){OWN}\.", r"\1", line)
         return parsed, repo
+
+
+def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
+    """Return the copy of conf/ that the overrides name, if any."""
+    if (given := next((one for one in overrides if one.startswith(USE_STORED)), None)) is None:
+        return None
+    return StoredConf(Path(str(OverridesParser.create().parse_override(given).value())))
 
 
 def _with_optional_plus(override: str) -> str:

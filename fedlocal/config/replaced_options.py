@@ -113,14 +113,16 @@ def drop_unexpected_settings(
 
 
 def drop_overridden_method_settings(
-    cfg: DictConfig, read_files: Callable[[], list[ConfigFile]]
+    cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
     """Remove the `per_strategy` settings of a repaired recipe whose keys an extending file sets.
 
-    These recipes had no such settings in release 0.4, so the file's values applied.
+    These recipes had no such settings in release 0.4, so the file's values applied. In 0.5 the
+    recipe's values did, so a warning says how to get them.
 
     Args:
         cfg: The configuration of a run; changed in place.
+        overrides: The overrides as they were given.
         read_files: Returns its files, in the order in which they were merged.
     """
     if not _has(cfg, f"{PUBLISHED}.recipe") or not _has(cfg, PER_STRATEGY):
@@ -141,6 +143,15 @@ def drop_overridden_method_settings(
         flat = flatten(settings) if isinstance(settings, dict) else {}
         if overridden := {key for key in flat if is_overridden(strategy, key)}:
             cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
+        for key in sorted(overridden) if strategy == cfg.hydra.runtime.choices.strategy else ():
+            file, own = files[places[key]], f"{PER_STRATEGY}.{strategy}.{key}"
+            is_typed = _is_typed(key, overrides) or _is_typed(own, overrides)
+            if not is_typed and file.settings[key] != flat[key]:
+                _warn_once(
+                    f"in a new run, {key}={override_text(file.settings[key])} of {file.path}.yaml"
+                    f" also applies to strategy={strategy}; for the recipe's value, which fedlocal"
+                    f" 0.5 used, give +{own}={override_text(flat[key])}"
+                )
 
 
 def _may_replace(

@@ -33,7 +33,8 @@ class Decoded(FileConfigSource):
         """See Hydra."""
         if not self.is_config(config_path):
             return super().load_config(config_path)
-        return _read(self, Path(self.path, self._normalize_file_name(config_path)))
+        path = Path(self.path, self._normalize_file_name(config_path))
+        return parse_config(self, read_text(path), path)
 
 
 class ReadOnce(ImportlibResourcesConfigSource):
@@ -49,7 +50,7 @@ class ReadOnce(ImportlibResourcesConfigSource):
                 result = super().load_config(config_path)
             else:
                 with as_file(files(self.path) / self._normalize_file_name(config_path)) as path:
-                    result = _read(self, path)
+                    result = parse_config(self, read_text(path), path)
             self._results[key] = pickle.dumps(result)
         return pickle.loads(self._results[key])
 
@@ -60,14 +61,13 @@ def replace_source(source: Any) -> Any:
     return source if kind is None else kind(source.provider, source.full_path())
 
 
-def _read(source: Any, path: Path) -> ConfigResult:
-    """Return the configuration in a user's file.
+def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
+    """Return the configuration in the text of a file.
 
     Raises:
-        ValueError: The file has an unknown encoding, or is nested too deeply.
+        ValueError: The file is nested too deeply.
         yaml.YAMLError: It is no YAML.
     """
-    text = read_text(path)
     check_yaml_depth(_stream(text, path))
     config, header = OmegaConf.load(_stream(text, path)), source._get_header_dict(text[:512])
     # Hydra does not expand these two names, and ignores them below another comment.

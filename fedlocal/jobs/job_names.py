@@ -19,7 +19,9 @@ def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
     if sweep is None:
         return about["name"]
     used = {key: value if key == "lr" else None for key, value in about["used"].items()}
-    given = with_used(about["overrides"], used)
+    # A job on Flower also has the overrides that locate its configuration files.
+    task = [one for one in about["overrides"] if not one.lstrip("+").startswith("hydra.")]
+    given = with_used(task, used)
     if name := about["config"].get("name"):
         others = [one for one in given if not one.lstrip("+").startswith("name=")]
         own = own_settings(str(folder.parent), others)

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -44,6 +45,8 @@ CHOSEN = ("K", "evaluate.clients", "goal.metric")
 # Keys that the server of a deployment sets to what its nodes report at each start.
 REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
 ON_NODES = "fedlocal.data.on_nodes"
+# A reference whose value changes when a run is extended, moved or started again.
+_VARYING = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
 
 
 def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
@@ -75,6 +78,12 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
         if not has_value(cfg, key, value) and _is_direct_key(cfg, key)
     }
     own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
+    if is_job:
+        is_former = began is not None and parse_release(began) < CHANGED_IN
+        # `_keep_data` gives these to new jobs too.
+        shared = {READING, *(_find_former_values(cfg, overrides) if is_former else ())}
+        earlier = {key: kept[key] for key in kept if key not in own | shared}
+        _warn_of_mixed_jobs(cfg, earlier | _find_absent_groups(before, cfg), folder.parent)
     for key, value in kept.items():
         OmegaConf.update(cfg, key, value, force_add=True)
     lines = {key: f"{key}={override_text(value)}" for key, value in kept.items()}
@@ -102,6 +111,30 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
         return path if read_preparation(path).layouts else None
     except ValueError as error:
         raise ConfigError(str(error)) from error
+
+
+def _find_absent_groups(before: Origin, cfg: DictConfig) -> dict[str, str]:
+    """Return "none" for the `_target_` of each group that has an option only now."""
+    # Before 0.5, fedlocal still gained groups with a default option.
+    groups = () if _is_legacy_version(before.versions["fedlocal"]) else map(str, cfg)
+    return {f"{x}.{TARGET}": "none" for x in groups if is_bound(x) and not before.config.get(x)}
+
+
+def _warn_of_mixed_jobs(cfg: DictConfig, earlier: Mapping[str, Any], sweep: Path) -> None:
+    """Warn of the settings of a started job that new jobs of its sweep do not get."""
+    present = _flatten_unresolved(cfg)
+    changes = [
+        f"{key}: {value} -> {OmegaConf.select(cfg, key, throw_on_resolution_failure=False)}"
+        for key, value in earlier.items()
+        if key in present and not _VARYING.search(str(present[key]))
+    ]
+    if changes:
+        log.warning(
+            "the configuration has changed since jobs in %s began (%s). Jobs that start now get"
+            " the new values; for equal settings, restore the configuration files or run the sweep"
+            " in a new folder",
+            *(sweep, "; ".join(changes)),
+        )
 
 
 def _keep_data(

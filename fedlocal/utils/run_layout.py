@@ -56,6 +56,8 @@ REQUESTED_STEPS = "requested_steps.json"
 
 # In the folder of a sweep: Hydra's record.
 SWEEP = "multirun.yaml"
+# The copy of conf/ from which the jobs are composed.
+STORED_CONF = "stored_conf.json"
 # The version that began the sweep, if other code has resumed it.
 BEGAN = "began.json"
 # Records whether the baselines use plain SGD, in a sweep that a version before 0.6 began.

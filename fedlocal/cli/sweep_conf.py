@@ -1,0 +1,51 @@
+"""Store fedlocal's conf/ when a sweep begins, and compose the sweep's jobs from that copy."""
+
+import sys
+from pathlib import Path
+from typing import Any
+
+from hydra.core.global_hydra import GlobalHydra
+from hydra.experimental.callback import Callback
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.cli.failures import refuse
+from fedlocal.config.arguments import quoted
+from fedlocal.config.stored_conf import USE_STORED, save_conf
+from fedlocal.jobs.kept_settings import record_first_version
+from fedlocal.utils.run_layout import STORED_CONF
+from fedlocal.utils.version import __version__
+
+
+class SweepConf(Callback):
+    """Hydra callback that makes a sweep independent of later changes in conf/."""
+
+    def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
+        """Write the copy unless the folder has one, and name it in the overrides of all jobs."""
+        try:
+            path = Path(config.hydra.sweep.dir, STORED_CONF).absolute()
+            if not path.exists():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                save_conf(path, record_first_version(path.parent) or __version__)
+            config.hydra.overrides.hydra.append(USE_STORED + quoted(path))
+            _restore_grid(config)
+        except Exception as error:
+            # Hydra would only warn, and start the jobs.
+            sys.exit(refuse(error))
+
+
+def _restore_grid(config: DictConfig) -> None:
+    """Replace the grid and the shared settings, which Hydra composed from the installed files."""
+    given: Any = OmegaConf.to_container(config.hydra.overrides, resolve=False)
+    loader = GlobalHydra.instance().config_loader()
+    stored: Any = OmegaConf.to_container(
+        loader.load_configuration(
+            config.hydra.job.config_name, [*given["task"], *given["hydra"]], RunMode.MULTIRUN
+        )
+    )
+    if "params" in (sweeper := stored.pop("hydra")["sweeper"]):
+        config.hydra.sweeper.params = sweeper["params"]
+    with open_dict(config):
+        for key in config.keys() - {"hydra"}:
+            del config[key]
+        config.update(stored)

@@ -1,0 +1,111 @@
+"""The copy of fedlocal's conf/ from which a sweep composes its jobs.
+
+An override of Hydra names the copy, so it reaches the jobs of every sweeper and launcher.
+"""
+
+import json
+import logging
+import pickle
+from functools import cache
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+from omegaconf import OmegaConf
+
+from fedlocal._compat.recipes_v5 import CHANGED_IN, restore_recipes
+from fedlocal.config.users_names import CONF
+from fedlocal.config.yaml_files import ReadOnce, parse_config
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import (
+    FORMAT,
+    check_format,
+    parse_release,
+    with_former_settings,
+    with_present_targets,
+)
+from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.version import __version__
+
+log = logging.getLogger(__name__)
+
+# Beginning of the override with the path of the copy.
+USE_STORED = "+hydra.stored_conf="
+_PRIMARY = "config.yaml"
+
+
+def save_conf(path: Path, began: str) -> None:
+    """Write the installed defaults and options into one file, for a sweep of version `began`."""
+    root = Path(str(files("fedlocal.conf")))
+    texts = {
+        file.relative_to(root).as_posix(): read_text(file)
+        for file in (root / _PRIMARY, *sorted(root.glob("*/**/[!.]*.yaml")))
+    }
+    if parse_release(began) < CHANGED_IN:
+        texts |= restore_recipes(texts)
+    content = {"format": FORMAT, "fedlocal": __version__, "began": began, "files": texts}
+    write_atomically(path, json.dumps(content, indent=1) + "\n")
+
+
+class StoredConf(ReadOnce):
+    """The files of a copy, and the installed files that it lacks.
+
+    Attributes:
+        texts: The text of each stored file, by its path in conf/.
+        began: The release that began the sweep.
+    """
+
+    def __init__(self, file: Path) -> None:
+        super().__init__("main", CONF)
+        advice = "restore it, or delete it to use the installed defaults and recipes"
+        with parsing(file, "the defaults and recipes of a sweep", advice):
+            content = json.loads(file.read_bytes())
+            check_format(file, content["format"])
+            self.texts: dict[str, str] = dict(content["files"])
+            self.began = parse_release(content["began"])
+            self._file, self._version = file, str(content["fedlocal"])
+
+    def is_config(self, config_path: str) -> bool:
+        """See Hydra."""
+        name = self._normalize_file_name(config_path)
+        return name in self.texts or super().is_config(config_path)
+
+    def load_config(self, config_path: str) -> Any:
+        """See Hydra."""
+        if (name := self._normalize_file_name(config_path)) not in self.texts:
+            return super().load_config(config_path)
+        pickled, has_changed = _parse_stored(name, self.texts[name], self._version)
+        if has_changed:
+            _warn_of_change(name, self._file)
+        return pickle.loads(pickled)
+
+
+@cache
+def _parse_stored(name: str, text: str, version: str) -> tuple[bytes, bool]:
+    """Return a stored file for the present code, and whether the installed file differs from it."""
+    source = ReadOnce("main", CONF)
+    result = parse_config(source, text, Path(name))
+    stored = with_present_targets(OmegaConf.to_container(result.config))
+    stored = with_former_settings(stored, version)
+    installed = source.is_config(name) and OmegaConf.to_container(source.load_config(name).config)
+    if name == _PRIMARY:
+        stored = _complete_primary(stored, installed)
+    result.config = OmegaConf.create(stored)
+    return pickle.dumps(result), stored != installed
+
+
+def _complete_primary(stored: Any, installed: Any) -> Any:
+    """Add the later keys and groups, which the code reads, and Hydra's present settings."""
+    chosen = {(*one,): one for one in stored["defaults"] if isinstance(one, dict)}
+    defaults = [chosen.get((*one,), one) for one in installed["defaults"]]
+    merged: Any = OmegaConf.to_container(OmegaConf.merge(installed, stored))
+    return merged | {"defaults": defaults, "hydra": installed["hydra"]}
+
+
+@cache
+def _warn_of_change(name: str, file: Path) -> None:
+    log.warning(
+        "conf/%s has changed since the sweep in %s began; its jobs use the earlier file. For the"
+        " present file, run the sweep in a new folder",
+        *(name, file.parent),
+    )

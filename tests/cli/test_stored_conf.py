@@ -1,0 +1,139 @@
+"""A sweep composes its jobs from the conf/ that it began with."""
+
+import json
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from fedlocal.config.compose import compose
+from fedlocal.config.stored_conf import USE_STORED, save_conf
+from fedlocal.flower.runtime import FlowerEngine
+from fedlocal.jobs.job_names import line_name
+from fedlocal.utils.formats import FORMAT
+from fedlocal.utils.version import __version__
+
+SMALL = "-m model=logistic K=2 rounds=1 hydra.sweep.dir=s".split()
+RECIPE = """# @package _global_
+defaults: [override /rate: exponential]
+per_strategy: {local_sgd: {H: 3}}
+hydra: {sweeper: {params: {seed: "4,5"}}}
+"""
+COPY = Path("s/stored_conf.json")
+
+
+@pytest.fixture
+def earlier(here):
+    """Store a conf/ with other defaults, another recipe, and without two of today's keys."""
+    COPY.parent.mkdir()
+    save_conf(COPY, __version__)
+    content = json.loads(COPY.read_text())
+    texts = content["files"]
+    for old, new in {
+        "\nlr: 0.1": "\nlr: 0.25",
+        "- partition: dirichlet": "- partition: iid",
+        "- guard: stop": "",
+        "\nname: null": "",
+        f"format: {FORMAT}": "format: 1",
+    }.items():
+        assert old in texts["config.yaml"]
+        texts["config.yaml"] = texts["config.yaml"].replace(old, new)
+    texts["experiment/gossip.yaml"] = RECIPE
+    del texts["model/logistic.yaml"]
+    COPY.write_text(json.dumps(content))
+    return content
+
+
+def read_config(folder):
+    return json.loads(Path(folder, "summary.json").read_text())["config"]
+
+
+def check_earlier(config):
+    assert (config["lr"], config["H"], config["partition"]["_target_"]) == (
+        0.25,
+        3,
+        "partitions.iid",
+    )
+    assert "factor" in config["rate"] and config["guard"]
+
+
+@pytest.mark.parametrize(
+    "plugins",
+    [
+        "hydra/launcher=local",
+        "hydra/launcher=stacked",
+        "hydra/launcher=basic hydra/sweeper=basic",
+        pytest.param(
+            "hydra/launcher=joblib hydra.launcher.n_jobs=2", marks=pytest.mark.integration
+        ),
+    ],
+)
+def test_jobs_and_grid_follow_the_stored_files(earlier, cli, shell, plugins):
+    # joblib replaces the state of Hydra, and leaves workers behind.
+    run = shell if "joblib" in plugins else cli
+    done = run(*SMALL, "experiment=gossip", *plugins.split())
+    assert done.code == 0, done
+    configs = [*map(read_config, sorted(Path("s").glob("[0-9]*")))]
+    assert [config["seed"] for config in configs] == [4, 5]
+    for config in configs:
+        check_earlier(config)
+
+
+def test_a_moved_sweep_and_one_of_its_jobs_resume(earlier, cli):
+    assert cli(*SMALL, "experiment=gossip", "checkpoint.keep=true").code == 0
+    shutil.rmtree("s/1")
+    Path("s").rename(moved := "it's moved, too")
+    for folder in (f"{moved}/0", moved):
+        done = cli(f"resume={folder}", "rounds=2")
+        assert done.code == 0 and " keeps " not in done.out, done
+    check_earlier(read_config(f"{moved}/1"))
+
+
+def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypatch):
+    configs, names = [], []
+
+    def record(self, job, folder, about, sweep):
+        configs.append(compose(shlex.join(about["overrides"])).cfg)
+        names.append(line_name(folder, about, sweep))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(FlowerEngine, "run_job", record)
+    cli(*SMALL, "experiment=gossip", "runtime=flower")
+    check_earlier(configs[0])
+    assert names == ["seed=4"]
+
+
+def test_only_changed_files_that_a_job_uses_are_named(earlier, caplog):
+    earlier["files"]["model/mlp.yaml"] += "# Another comment\n"
+    COPY.write_text(json.dumps(earlier))
+    compose(f"{USE_STORED}{COPY.absolute()}")
+    (warning,) = caplog.messages
+    assert warning.startswith("conf/config.yaml has changed since the sweep in")
+
+
+def test_a_setting_that_an_option_gained_has_its_former_value(earlier):
+    earlier["files"]["rate/cosine.yaml"] = "_target_: fedlocal.slots.inner.lr_schedules.CosineRate"
+    COPY.write_text(json.dumps(earlier | {"fedlocal": "0.3.0"}))
+    assert compose(f"{USE_STORED}{COPY} rate=cosine").cfg.rate.after == 0
+
+
+@pytest.mark.parametrize(("text", "words"), [("{", "delete it"), ('{"format": 99}', "update")])
+def test_an_unreadable_copy_stops_the_sweep(cli, text, words):
+    assert cli(*SMALL).code == 0 and COPY.is_file()
+    COPY.write_text(text)
+    assert words in cli("resume=s").refused
+
+
+def test_an_older_sweep_names_the_settings_that_have_changed(earlier, cli):
+    assert cli(*SMALL, "partition=iid", "seed=0,1").code == 0
+    COPY.unlink()
+    done = cli("resume=s")
+    (warning,) = (line for line in done.out.splitlines() if "configuration has changed" in line)
+    assert done.code == 0 and "(lr: 0.25 -> 0.1" in warning
+
+
+def test_a_longer_sweep_gets_no_warning_of_changes(cli, caplog):
+    assert cli(*SMALL, "rate=cosine", "checkpoint.keep=true").code == 0
+    done = cli("resume=s", "rounds=2")
+    assert done.code == 0 and "has changed" not in done.out + done.err + caplog.text

@@ -1,0 +1,12 @@
+- strategy=fedadagrad
+- seed=0
+- dataset=libsvm
+- dataset.path=rows
+- model=logistic
+- K=2
+- rounds=2
+- dtype=float64
+- device=cpu
+- experiment=flamby_heart
+- H=2
+- partition=iid

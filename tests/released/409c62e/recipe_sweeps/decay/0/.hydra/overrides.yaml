@@ -1,0 +1,13 @@
+- strategy=feddyn
+- partition.alpha=6
+- dataset=libsvm
+- dataset.path=rows
+- model=logistic
+- K=2
+- rounds=2
+- seed=0
+- dtype=float64
+- device=cpu
+- experiment=decay
+- participation=1
+- augment=none

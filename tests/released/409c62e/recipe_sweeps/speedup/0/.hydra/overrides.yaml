@@ -1,0 +1,12 @@
+- K=2
+- H=2
+- batch_size=1
+- lr=0.1
+- seed=0
+- dataset=libsvm
+- dataset.path=rows
+- model=logistic
+- rounds=2
+- dtype=float64
+- device=cpu
+- experiment=speedup
