@@ -8,7 +8,7 @@ from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
-from fedlocal.methods.method import Method, overrides
+from fedlocal.methods.method import Method, sends_updates
 from fedlocal.methods.protocol import changes_updates
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.rounds.extensions.deadline import Deadline
@@ -116,9 +116,7 @@ def _list_given_settings(
 ) -> Iterator[str]:
     options, steps, guard = problem.options, algorithm.steps, environment.guard
     evaluate, attack = observation.evaluate, environment.attack
-    has_models = method.keeps_models or not isinstance(problem.model, nn.Module)
-    has_both = overrides(method, "train") and overrides(method, "aggregate")
-    lacks_updates = has_models or has_both or overrides(method, "broadcast")
+    lacks_updates = not (sends_updates(method) and isinstance(problem.model, nn.Module))
     given = dict.fromkeys(algorithm.protocol.refused, True) | {
         "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
         "privacy": algorithm.privacy is not None,

@@ -1,6 +1,7 @@
 """Give the optimizer, the uplink and the conditions of a run to either kind of method."""
 
 import warnings
+from copy import copy
 from dataclasses import replace
 from typing import Any, cast
 
@@ -18,11 +19,10 @@ from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.extensions.attack import attack_among, poison_examples
-from fedlocal.slots import Compressor, InnerOptimiser
+from fedlocal.slots import Compressor, InnerOptimiser, Rate
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.hooks import Hooks
-from fedlocal.slots.inner.base import as_rate
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy, check_links
@@ -50,9 +50,10 @@ def apply_components(
     protocol = RunProtocol(uplink=uplink or Identity())
     if inner is not None:
         _warn_of_two_rates(method.lr, given.lr)
-        rate = None if given.lr == method.lr else as_rate(given.lr)
+        rate, method = given.lr if isinstance(given.lr, Rate) else None, copy(method)
+        method.lr = _find_base_rate(given.lr) or method.lr
         protocol = replace(protocol, inner=replace(given, lr=1.0, buffers="reset"), rate=rate)
-    return replace(algorithm, protocol=protocol)
+    return replace(algorithm, strategy=method, protocol=protocol)
 
 
 def complete_protocol(
@@ -125,10 +126,22 @@ def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strateg
                 " lr, momentum and weight_decay to the method's function"
             )
         _warn_of_two_rates(own.lr, inner.lr)
+        for name in ("momentum", "weight_decay"):
+            if getattr(own, name, 0) not in (0, getattr(inner, name, 0)):
+                warnings.warn(
+                    f"inner replaces the method's {name}={getattr(own, name)}", stacklevel=4
+                )
         own = replace(inner, buffers=own.buffers)
     return replace(strategy, inner=own, uplink=uplink or strategy.uplink)
 
 
+def _find_base_rate(lr: Any) -> float | None:
+    """Return the number from which a schedule starts, if it names one."""
+    while isinstance(lr, Rate):
+        lr = getattr(lr, "lr", getattr(lr, "rate", None))
+    return lr
+
+
 def _warn_of_two_rates(own: Any, given: Any) -> None:
-    if own not in (Method.lr, given, getattr(given, "lr", given)):
+    if own not in (Method.lr, given, _find_base_rate(given)):
         warnings.warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)

@@ -75,7 +75,9 @@ def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
         period=period if type(period) is Epochs and period.max_epochs is not None else None,
         weights=settings.get("weights", "examples"),
         uplink=instantiate_group("uplink", cfg.uplink),
-        taken={key: cfg.strategy[key] for key in {*OF_STEPS} & {*cfg.strategy} - {*settings}},
+        taken={
+            key: cfg.strategy[key] for key in {*OF_EVERY_METHOD} & {*cfg.strategy} - {*settings}
+        },
         refused=tuple(key for key, is_given in refused.items() if is_given),
     )
 

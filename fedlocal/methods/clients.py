@@ -68,7 +68,7 @@ class ClientRunner:
             drawer = BatchDrawer(sim.data, client_id, steps.round_index, sim.seed)
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
             added = setup.working.added if setup.working else ()
-            client = self._create_view(call, model, state, drawer)
+            client = self._create_view(call, model, state, schedule)
             with self._resets.observe(model, call, added) as drawer.on_batch, schedule.activate():
                 for optimizer in setup.optimizers:
                     follow_schedule(optimizer)
@@ -124,12 +124,11 @@ class ClientRunner:
         update = link.subtract(reply, view(sent, sim.constants))
         if not link.compresses:
             return reply, None
-        state, rates = (
-            read_carried(stored, sim.device),
-            taken.steps.compute_rates(sim.lr, taken.count),
-        )
+        state, count = read_carried(stored, sim.device), taken.count
         state = link.uplink.init(link.start) if state is None else state
-        state = link.uplink.observe(state, *update.new_tensor([len(rates), rates.sum()]))
+        state = link.uplink.observe(
+            state, *update.new_tensor([count, count * taken.compute_mean_rate()])
+        )
         return link.encode(reply, update, state, client_id, taken.steps.round_index)
 
     def _set_up(self, client_id: int) -> _Setup:
@@ -144,20 +143,20 @@ class ClientRunner:
             drawer, state = BatchDrawer(sim.data, client_id, 0, sim.seed), dict[Any, Any]()
             schedule = StepSchedule(sim.protocol, sim.method.lr, RoundSteps(0, 0, 1), drawer)
             with schedule.activate():
-                sim.hooks.run(call, self._create_view(call, model.train(), state, drawer))
+                sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working.record_setup()
             store = StateStore(sim, "client", state, working or model)
             layers, optimizers = list_eval_layers(model), [*schedule.records]
             return _Setup(model, working, layers, store, store.save(state), optimizers)
 
     def _create_view(
-        self, call: HookCall, model: nn.Module, state: dict[Any, Any], drawer: BatchDrawer
+        self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule
     ) -> Client:
         sim, client_id = self._sim, call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(
             *(client_id, call.round, model, sim.client_loss, size, state, sim.device, sim.public),
-            *(sim.new_model, drawer),
+            *(sim.new_model, schedule),
         )
 
     @cached_property

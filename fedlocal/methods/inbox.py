@@ -2,17 +2,19 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from math import isfinite, isnan
 from typing import Any, cast
 
 import numpy as np
 import torch
 
-from fedlocal.methods.logs import FACTS
+from fedlocal.methods.logs import FACTS, MEAN_RATE
 from fedlocal.methods.messages import count_bytes, is_finite
 from fedlocal.methods.model_watch import ServerWatch
-from fedlocal.methods.packing import copy_tensor, pack, unpack, view
+from fedlocal.methods.packing import Packed, copy_tensor, is_dense, pack, unpack, view
 from fedlocal.methods.protocol import changes_updates
 from fedlocal.methods.simulation import MethodSimulation, Update
+from fedlocal.objective.widening import widen
 from fedlocal.rounds.attacks import Overheard, UpdateAttack
 from fedlocal.rounds.extensions.attack import find_forgers
 from fedlocal.rounds.messages.packing import OVERHEAD
@@ -37,6 +39,7 @@ class Inbox:
     attack_state: Tree
     facts: dict[str, float] = field(default_factory=dict)
     steps: dict[int, int] = field(default_factory=dict)
+    rates: dict[int, float] = field(default_factory=dict)
     nbytes: dict[int, int] = field(default_factory=dict)
     logs: dict[int, dict[str, float]] = field(default_factory=dict)
     stored: dict[int, Any] = field(default_factory=dict)
@@ -47,6 +50,8 @@ class Inbox:
         sim, link = self.sim, self.sim.link
         for client, reply, steps, logs, stored in self._forge(ids, updates):
             self.steps[client], self.nbytes[client] = steps, count_bytes(reply, sim.like.dtype)
+            if MEAN_RATE in logs:
+                self.rates[client] = logs.pop(MEAN_RATE)
             for name in FACTS & logs.keys():
                 self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))
             if link is not None and link.compresses:
@@ -55,7 +60,7 @@ class Inbox:
                 sent = view(reply, sim.constants)
                 update = link.decode(sent, client, self.round_index)
                 reply = pack(link.add(sent[1], self.broadcast, update), "the reply", sim.constants)
-            if sim.guard.mode != "off" and not _is_sound(reply, logs):
+            if sim.guard.mode != "off" and not _is_sound(sim, reply, logs):
                 self.not_finite.append(client)
                 if sim.guard.mode == "skip":
                     continue
@@ -105,6 +110,12 @@ def _copy_reply(update: Update) -> Update:
     return update._replace(reply=update.reply._replace(tensors=tensors))
 
 
-def _is_sound(reply: Any, logs: dict[str, float]) -> bool:
+def _is_sound(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
+    """Return whether a reply is finite; as for FedAvg, so must be the norm of its parameters."""
+    entries = view(reply, sim.constants) if sim.updated_names else None
+    found = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
+    trained = {id(one): one for one in found if is_dense(one) and one.is_floating_point()}
+    squares = sum(flat.dot(flat) for flat in (widen(one).flatten() for one in trained.values()))
+    others = reply._replace(tensors=tuple(one for one in reply.tensors if id(one) not in trained))
     # The logged loss is the only sign of a client that keeps its model to itself.
-    return is_finite(reply) and not np.isnan(logs.get(LOCAL_LOSS, 0.0))
+    return isfinite(squares) and is_finite(others) and not isnan(logs.get(LOCAL_LOSS, 0.0))

@@ -18,7 +18,8 @@ _TAKEN = {
 } - {LOCAL_LOSS}  # fmt: skip
 # Entries of the logs that report what a hook did, and never become columns.
 UPDATED, UNFROZE, AVERAGED = "_updated_statistics", "_unfroze_parameters", "_averaged_replies"
-STEPPED, READ_RATE, SCHEDULED = "_stepped_optimizer", "_read_rate", "_scheduled_steps"
+STEPPED, READ_RATE = "_stepped_optimizer", "_read_rate"
+SCHEDULED, MEAN_RATE = "_scheduled_steps", "_mean_rate"
 FACTS = {UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED}
 
 

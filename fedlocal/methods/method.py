@@ -10,9 +10,8 @@ from torch import nn
 
 from fedlocal.methods.averaging import average_replies
 from fedlocal.methods.optimizers import create_optimizer, fill_gradients
-from fedlocal.methods.participants import Client, Server, get_task
+from fedlocal.methods.participants import Client, Server, get_client_schedule, get_task
 from fedlocal.methods.scoring import evaluate_batches
-from fedlocal.methods.step_schedule import get_schedule
 from fedlocal.objective.widening import call_widened
 
 
@@ -97,16 +96,16 @@ class Method:
         model, losses = client.model, []
         if message is not None:
             model.load_state_dict(message)
-        # A hook may call `train` of a copy of the method that has another rate.
-        own_lr = None if self.lr == get_schedule().method_lr else self.lr
-        optimizer = create_optimizer(model.parameters(), own_lr)
-        for batch in client.batches():
-            optimizer.zero_grad()
-            loss = call_widened(client.loss, *get_task(client).run(model, batch))
-            loss.backward()
-            fill_gradients(optimizer)
-            optimizer.step()
-            losses.append(loss.detach())
+        # A hook may call this one in another thread.
+        with get_client_schedule(client).activate():
+            optimizer = create_optimizer(model.parameters(), self.lr)
+            for batch in client.batches():
+                optimizer.zero_grad()
+                loss = call_widened(client.loss, *get_task(client).run(model, batch))
+                loss.backward()
+                fill_gradients(optimizer)
+                optimizer.step()
+                losses.append(loss.detach())
         client.log(loss=torch.stack(losses).mean())
         return None if message is None else model.state_dict()
 
@@ -147,3 +146,9 @@ def overrides(method: Method, *hooks: str) -> bool:
     """Return whether a method has its own version of any of these hooks."""
     found = {hook: getattr(getattr(method, hook), "__func__", None) for hook in hooks}
     return any(function is not getattr(Method, hook) for hook, function in found.items())
+
+
+def sends_updates(method: Method) -> bool:
+    """Return whether a method's hooks imply that each reply is the broadcast model, trained."""
+    has_both = overrides(method, "train") and overrides(method, "aggregate")
+    return not (has_both or method.keeps_models or overrides(method, "broadcast"))

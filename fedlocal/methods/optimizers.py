@@ -70,12 +70,19 @@ class ClientOptimizer(torch.optim.Optimizer):
             # Torch wraps the `step` of each class in the step hooks, which must run only once.
             step = partial(step.__wrapped__, self)
         step()
+        schedule.stepped[record.position] = schedule.get_rate(record.position)
         record.position, record.is_clipped = record.position + 1, False
-        schedule.position = max(schedule.position, record.position)
         # A schedule need not have a rate after the last step.
         with suppress(IndexError):
             follow_schedule(self)
         return loss
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Load a state, and replace its learning rates by those of the current step."""
+        super().load_state_dict(state_dict)
+        # Outside of a hook there is no current step.
+        with suppress(MethodError):
+            follow_schedule(self)
 
 
 class ClientSGD(ClientOptimizer, torch.optim.SGD):
@@ -90,10 +97,15 @@ class ClientAdamW(ClientOptimizer, torch.optim.AdamW):
     """`torch.optim.AdamW` in a run."""
 
 
-def create_optimizer(params: Any, lr: Any = None) -> ClientOptimizer:
-    """Return the run's optimizer for the client whose hook runs; `lr` replaces its first rate."""
+def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
+    """Return the run's optimizer for the client whose hook runs.
+
+    `method_lr` is the rate of a copy of the method, with which a hook may call the default `train`.
+    """
     schedule = get_schedule()
-    inner, lr = schedule.protocol.inner, schedule.get_rate(schedule.position) if lr is None else lr
+    inner, lr = schedule.protocol.inner, schedule.get_rate(0)
+    if method_lr is not None and method_lr != schedule.method_lr:
+        lr = method_lr
     if isinstance(inner, AdamW):
         kind = ClientAdam if isinstance(inner, Adam) else ClientAdamW
         betas: Any = tuple(map(float, inner.betas))
@@ -102,12 +114,16 @@ def create_optimizer(params: Any, lr: Any = None) -> ClientOptimizer:
         optimizer = ClientSGD(params, lr, inner.momentum, 0, inner.weight_decay, inner.nesterov)
     else:
         optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
+    first = schedule.get_rate(0)
+    for group in optimizer.param_groups:
+        if isinstance(schedule.lr, Rate) and group["lr"] == first:
+            group["run_lr"] = first
     follow_schedule(optimizer)
     return optimizer
 
 
 def follow_schedule(optimizer: ClientOptimizer) -> None:
-    """Set the rate of the next step. A rate that the user gives a group lasts as a factor."""
+    """Set the rate of the next step. A multiple of `client.lr` in a group lasts as a factor."""
     schedule = get_schedule()
     rate = schedule.get_rate(schedule.get_record(optimizer).position)
     if not isinstance(schedule.lr, Rate):
@@ -115,6 +131,11 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
     for group in optimizer.param_groups:
         before, factor = group.get("run_lr", rate), group.get("lr_factor", 1.0)
         if before and group["lr"] != before * factor:
+            if "initial_lr" in group or not schedule.read:
+                raise MethodError(
+                    f"a scheduler or lr={group['lr']} would replace the run's rate={schedule.lr};"
+                    " set a multiple of client.lr, such as 0.1 * client.lr, or leave rate= out"
+                )
             factor = group["lr"] / before
         group.update(lr=rate * factor, run_lr=rate, lr_factor=factor)
     optimizer.defaults["lr"] = rate

@@ -7,11 +7,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.batches import BatchDrawer, RoundBatches
+from fedlocal.methods.batches import RoundBatches
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.optimizers import ClientOptimizer, create_optimizer
-from fedlocal.methods.step_schedule import get_schedule
+from fedlocal.methods.step_schedule import StepSchedule, get_schedule
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import FloatArray
 
@@ -42,7 +42,7 @@ class Client:
     device: torch.device
     public: Any
     _create_model: Callable[[int], nn.Module]
-    _drawer: BatchDrawer
+    _schedule: StepSchedule
     _logs: Logs = field(default_factory=Logs)
 
     def batches(self, *, all_examples: bool = False) -> RoundBatches:
@@ -56,7 +56,8 @@ class Client:
             all_examples: Yield each of the client's training examples once, in order and without
                 augmentation.
         """
-        return self._drawer.read_all() if all_examples else self._drawer.draw()
+        drawer = self._schedule.drawer
+        return drawer.read_all() if all_examples else drawer.draw()
 
     def optimizer(self, params: Iterable[Any] | None = None) -> ClientOptimizer:
         """Return a new torch optimizer with the run's learning rates, momentum, decay and clipping.
@@ -159,7 +160,12 @@ def get_weights(server: Server) -> FloatArray:
 
 def get_task(client: Client) -> Task:
     """Return how the run calls a model on a batch."""
-    return client._drawer.task
+    return client._schedule.drawer.task
+
+
+def get_client_schedule(client: Client) -> StepSchedule:
+    """Return the schedule of the hook's call that got this client."""
+    return client._schedule
 
 
 def get_logs(participant: Client | Server) -> Logs:

@@ -30,7 +30,7 @@ class RunProtocol:
         sampling: Selects the clients of a round.
         availability: The clients that can be selected.
         attack: The attack, with the ids of its clients.
-        taken: Settings of the optimizer that went to the method's constructor instead.
+        taken: Settings of the command that went to the method's constructor instead.
         refused: Settings of the command that cannot apply, which are reported with all others.
     """
 

@@ -38,11 +38,11 @@ def check_settings_used(sim: MethodSimulation, facts: Collection[str]) -> None:
         raise MethodError(f"{type(sim.method).__name__}, first round: {'; '.join(faults)}")
 
 
-def warn_of_own_settings(sim: MethodSimulation) -> None:
-    """Warn of the method's own settings that the run's optimizer does not get."""
+def warn_of_own_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
+    """Warn of the method's own settings that the run's optimizer or mean does not get."""
     method, protocol = sim.method, sim.protocol
     arguments = signature(type(method)).parameters
-    for name, remedy in _REMEDIES.items():
+    for name, remedy in _REMEDIES.items() if STEPPED in facts else ():
         # A constructor may keep its argument under another name.
         value = protocol.taken.get(name, getattr(method, name, name in arguments))
         if isinstance(value, int | float) and value and value != protocol.get_step_setting(name):
@@ -51,3 +51,9 @@ def warn_of_own_settings(sim: MethodSimulation) -> None:
                 f"{name} is a setting of this class, so the local steps of client.optimizer() and"
                 f" of the default train do not get its value; if they should, {remedy}",
             )
+    if AVERAGED in facts and protocol.taken.get("weights") == "uniform":
+        sim.hooks.warn_once(
+            "weights",
+            "weights is a setting of this class, so the default aggregate does not get its value,"
+            " and weights the clients by their examples",
+        )

@@ -1,7 +1,7 @@
 """One round of a `fedlocal.Method`: select, broadcast, train, aggregate, evaluate."""
 
 import logging
-from math import inf, isnan
+from math import inf
 from typing import NamedTuple
 
 import numpy as np
@@ -10,7 +10,7 @@ from torch import nn
 from fedlocal.methods.evaluation import average_client_models, score_global, summarize_client_tests
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
-from fedlocal.methods.logs import AVERAGED, SCHEDULED, STEPPED, average_over_clients
+from fedlocal.methods.logs import AVERAGED, SCHEDULED, average_over_clients
 from fedlocal.methods.messages import count_bytes, has_finite_values
 from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.protocol_state import read_carried
@@ -23,7 +23,6 @@ from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import NAMED
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import LOCAL_LOSS, Row, ends_early, is_due
-from fedlocal.rounds.server import average_rates
 from fedlocal.slots import Rate
 from fedlocal.slots.sampling.base import Candidates
 from fedlocal.utils.arrays import IntArray
@@ -106,11 +105,11 @@ def _train(
     server.load(state.server)
     server.watch.begin_round()
     messages = server.broadcast(number, _select_clients(sim, available, index))
-    inbox, steps = _exchange(sim, server, state, messages, carried)
+    inbox = _exchange(sim, server, state, messages, carried)
     record = _create_record(sim, messages, inbox)
     if not len(available):
         record = record._replace(duration_bounds=(availability.wait(count, state.sim_seconds), inf))
-    columns = _collect_columns(sim, server, inbox, steps, is_first=not state.steps)
+    columns = _collect_columns(sim, server, inbox, is_first=not state.steps)
     columns |= {} if availability == Availability() else {"available": len(available)}
     carried = _Carried(
         carried.first_step + int(inbox.facts.get(SCHEDULED, 0)),
@@ -157,7 +156,7 @@ def _exchange(
     state: MethodState,
     messages: dict[int, Packed],
     carried: _Carried,
-) -> tuple[Inbox, RoundSteps]:
+) -> Inbox:
     """Let the clients that do not fail train on their messages, and aggregate their replies."""
     index = state.round_index
     members = sim.faults.answering(np.array([*messages], np.int64), sim.seed, index).tolist()
@@ -176,7 +175,7 @@ def _exchange(
     if ids:
         server.aggregate(index + 1, ids, pairs)
         server.watch.end_round({*inbox.facts})
-    return inbox, steps
+    return inbox
 
 
 def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: Inbox) -> RoundRecord:
@@ -191,19 +190,18 @@ def _create_record(sim: MethodSimulation, messages: dict[int, Packed], inbox: In
 
 
 def _collect_columns(
-    sim: MethodSimulation, server: ServerRunner, inbox: Inbox, steps: RoundSteps, is_first: bool
+    sim: MethodSimulation, server: ServerRunner, inbox: Inbox, is_first: bool
 ) -> Columns:
     """Return the columns of training; in the first round, check that no setting was ignored."""
     honest = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
     logged = average_over_clients(honest, sim.weights) | server.compute_logs()
     if is_first and inbox.stored:
         check_settings_used(sim, {*inbox.facts, *logged})
-    if STEPPED in inbox.facts:
-        warn_of_own_settings(sim)
+    warn_of_own_settings(sim, {*inbox.facts, *logged})
     logged.pop(AVERAGED, None)
-    lr = average_rates(steps.compute_rates(sim.lr, int(inbox.facts.get(SCHEDULED, 1))))
+    busiest = max(inbox.rates, key=inbox.steps.__getitem__, default=-1)
     return {
-        "lr": lr if inbox.stored and not isnan(lr) else None,
+        "lr": inbox.rates.get(busiest) if inbox.stored else None,
         "answered": len(inbox.stored),
         **({"left_out": len(inbox.not_finite)} if sim.guard.mode == "skip" else {}),
         **logged,

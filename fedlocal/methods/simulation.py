@@ -17,7 +17,7 @@ from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import find_constants
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import Method, sends_updates
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.methods.scoring import WidenedLoss
@@ -212,6 +212,12 @@ class MethodSimulation:
     def constants(self) -> dict[str, Tensor]:
         """The tensors of the initial model that messages need not carry."""
         return {} if self.model is None else find_constants(self.model)
+
+    @cached_property
+    def updated_names(self) -> list[str]:
+        """The names of the trained parameters if replies are models, and otherwise none."""
+        model = self.model if self.model is not None and sends_updates(self.method) else nn.Module()
+        return [name for name, one in model.named_parameters() if one.requires_grad]
 
     @cached_property
     def trained_size(self) -> int:

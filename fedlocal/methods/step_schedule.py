@@ -3,19 +3,21 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from math import nan
+from math import isnan, nan
 from numbers import Real
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
+from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.methods.batches import BatchDrawer
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.logs import READ_RATE, SCHEDULED, STEPPED
+from fedlocal.methods.logs import MEAN_RATE, READ_RATE, SCHEDULED, STEPPED
 from fedlocal.methods.protocol import RunProtocol
+from fedlocal.rounds.server import average_rates
 from fedlocal.slots import Rate
 from fedlocal.utils.arrays import FloatArray
 
@@ -32,12 +34,6 @@ class RoundSteps(NamedTuple):
     first_step: int
     longest: int
 
-    def compute_rates(self, lr: Any, count: int) -> FloatArray:
-        """Return the first rates of the round, [count]; NaN if `lr` is no number or schedule."""
-        if isinstance(lr, Rate):
-            return lr.at(self.round_index, self.first_step, max(count, self.longest))[:count]
-        return np.full(count, lr if isinstance(lr, Real) else nan, np.float64)
-
 
 @dataclass
 class OptimizerRecord:
@@ -52,28 +48,27 @@ class OptimizerRecord:
 class StepSchedule:
     """The steps during one call of a client's hook.
 
-    Each optimizer counts its steps, starting where the round was when it was created. Optimizers
-    that step in turn therefore share their rates, and one for each epoch continues the schedule.
+    Each optimizer counts its own steps. A new one continues those that its parameters have taken,
+    so that one for each epoch follows the schedule, and that of another model starts it anew.
 
     Attributes:
         method_lr: `Method.lr`.
-        position: The number of rates that optimizers have used.
-        has_optimizer: Whether the hook has an optimizer of the run. Otherwise batches are counted.
-        is_read: Whether the hook has read `client.lr`.
+        stepped: The rates that optimizers have used, by their positions in the round.
+        read: Those that `client.lr` has returned.
     """
 
     protocol: RunProtocol
     method_lr: Any
     steps: RoundSteps
     drawer: BatchDrawer
-    position: int = 0
-    has_optimizer: bool = False
-    is_read: bool = False
+    stepped: dict[int, Any] = field(default_factory=dict)
+    read: dict[int, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.lr = self.protocol.rate or self.method_lr
-        # A hook may create an optimizer in every step.
+        # A hook may create an optimizer, or a model, in every step.
         self.records = WeakKeyDictionary[Any, OptimizerRecord]()
+        self._by_parameter, self._latest = WeakIdKeyDictionary(), OptimizerRecord(0)
 
     @contextmanager
     def activate(self) -> Iterator[None]:
@@ -86,38 +81,56 @@ class StepSchedule:
 
     def get_record(self, optimizer: Any) -> OptimizerRecord:
         """Return the record of an optimizer, which the first call creates."""
-        self.has_optimizer = True
-        return self.records.setdefault(optimizer, OptimizerRecord(self.position))
+        if optimizer not in self.records:
+            params = [one for group in optimizer.param_groups for one in group["params"]]
+            params = params if isinstance(self.lr, Rate) else []
+            earlier = filter(None, map(self._by_parameter.get, params))
+            self.records[optimizer] = OptimizerRecord(max([0, *(one.position for one in earlier)]))
+            for one in params:
+                self._by_parameter[one] = self.records[optimizer]
+        self._latest = self.records[optimizer]
+        return self._latest
 
     def get_rate(self, position: int) -> Any:
         """Return the learning rate of a step of the round."""
         if not isinstance(self.lr, Rate):
             return self.lr
-        if position >= len(self._rates):
-            further = self.steps.compute_rates(self.lr, position + 1)[len(self._rates) :]
-            self._rates = np.append(self._rates, further)
+        if position >= (known := len(self._rates)):
+            longer = self.lr.at(*self.steps[:2], 2 * position)
+            if not np.array_equal(longer[:known], self._rates):
+                # The schedule spreads its rates over the round, so further steps keep the last.
+                longer = np.pad(self._rates, (0, 2 * position - known), "edge")
+            self._rates = longer
         return float(self._rates[position])
 
     def read_rate(self) -> Any:
         """Return the rate of the batch that the hook took last, also after that batch's step."""
-        self.is_read, batch = True, self.drawer.drawn - 1
-        if self.has_optimizer:
-            batch = min(max(batch, self.position - 1), self.position)
-        return self.get_rate(max(batch, 0))
+        at, taken = self.drawer.drawn - 1, self._latest.position
+        # A hook may take its batches in advance, or use one for several steps.
+        if self.stepped or (self.records and at - 1 not in self.read):
+            at = min(max(at, taken - 1), taken)
+        return self.read.setdefault(max(at, 0), self.get_rate(max(at, 0)))
 
     def report(self) -> dict[str, float]:
         """Return the entries for `Update.logs`."""
-        facts = {STEPPED: self.position > 0, READ_RATE: self.is_read, SCHEDULED: self.count}
-        return {name: float(value) for name, value in facts.items() if value}
+        facts = {STEPPED: bool(self.stepped), READ_RATE: bool(self.read), SCHEDULED: self.count}
+        rate = {} if isnan(mean := self.compute_mean_rate()) else {MEAN_RATE: mean}
+        return {name: float(value) for name, value in facts.items() if value} | rate
 
     @property
     def count(self) -> int:
-        """The number of steps by which the hook has advanced the schedule."""
-        return self.position or self.drawer.drawn or self.drawer.steps
+        """The steps by which the schedule advances: at least FedAvg's, and at most one a batch."""
+        drawer = self.drawer
+        return min(max(len(self.stepped) or drawer.drawn, self.steps.longest), drawer.steps)
+
+    def compute_mean_rate(self) -> float:
+        """Return the mean of the rates that the hook has used; NaN if they are no numbers."""
+        rates = [*(self.stepped or self.read).values()] or [self.lr]
+        return average_rates(np.array(rates, np.float64)) if isinstance(rates[0], Real) else nan
 
     @cached_property
     def _rates(self) -> FloatArray:
-        return self.steps.compute_rates(self.lr, self.steps.longest)
+        return self.lr.at(*self.steps)
 
 
 def get_schedule() -> StepSchedule:

@@ -75,7 +75,7 @@ class Oversampler:
     "options",
     [
         {"batch_sampler": [[10], [7, 1], [4]]},
-        {"batch_size": 1, "sampler": Oversampler(3)},
+        {"batch_size": 1, "sampler": Oversampler(4)},
         {"batch_size": 1, "sampler": Oversampler(10**18)},
     ],
 )
@@ -84,6 +84,11 @@ def test_a_custom_sampler_only_selects_the_rows_and_is_named(kind, options, capl
     assert shares == pytest.approx(1.0 * (np.arange(13) % 3 == 1))
     (warning,) = caplog.messages
     assert [*options][-1] in warning and "only selects" in warning
+
+
+def test_a_custom_sampler_sets_the_length_of_an_epoch(kind):
+    loader = DataLoader(PAIRS, 2, sampler=Oversampler(14))
+    assert run(kind(epochs=1), [loader]).history[-1]["local_steps"] == 7
 
 
 @pytest.mark.parametrize(("size", "drops", "steps"), [(4, True, 6), (4, False, 7), (20, True, 2)])

@@ -113,6 +113,11 @@ def test_random_protocols(seed, tmp_path):
     assert resumed.params.equal(whole.params) and drop_times(resumed) == drop_times(whole)
 
 
+def test_the_guard_skips_an_update_whose_norm_overflows():
+    settings = {"attack": attacks.Gaussian([1], std=1e200), "guard": fedlocal.Guard("skip")}
+    assert_same_run(*(run(kind(period=2), **settings) for kind in (Method, fedavg)))
+
+
 def list_options(group):
     files = sorted((Path(__file__).parents[2] / "conf" / group).glob("*.yaml"))
     # These need further settings, or images.

@@ -1,5 +1,6 @@
 """A user's own hooks under the run's optimizer and conditions."""
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 import pytest
@@ -136,6 +137,51 @@ def test_the_step_sum_is_the_move_of_a_constant_gradient():
     assert read_column(result, "ratio") == pytest.approx([1] * 3) and len(calls) == 3 * H
     with pytest.raises(ValueError, match="step_sum needs SGD"):
         run(method, inner=Adam(0.1))
+
+
+@pytest.mark.parametrize("idiom", ["reloaded", "second_model", "thread"])
+def test_idioms_keep_the_schedule(idiom):
+    def train(self, client, message):
+        if idiom == "thread":
+            with ThreadPoolExecutor() as pool:
+                return pool.submit(Method.train, self, client, message).result()
+        client.model.load_state_dict(message)
+        optimizer = client.optimizer()
+        if idiom == "reloaded" and client.state:
+            optimizer.load_state_dict(client.state)
+            optimizer.param_groups[0]["lr"] = client.lr
+        reply = take_steps(client, optimizer)
+        client.state.update(optimizer.state_dict())
+        if idiom == "second_model":
+            take_steps(client, client.optimizer(client.new_model(0).parameters()))
+        return reply
+
+    found, expected = run(define(train=train), inner=SGD(RATE)), run(strategies.fedavg(RATE, H))
+    assert_close(found.params, expected.params)
+    assert read_column(found, "lr") == read_column(expected, "lr")
+
+
+def test_a_fixed_rate_cannot_replace_the_schedule():
+    def train(self, client, message):
+        client.model.load_state_dict(message)
+        groups = [{"params": client.model.parameters(), "lr": self.lr / 2}]
+        return take_steps(client, client.optimizer(groups))
+
+    assert run(define(train=train), inner=SGD(0.6)).params.equal(run(Method(0.3, H)).params)
+    with pytest.raises(ValueError, match=r"lr=0\.1 would replace the run's rate"):
+        run(define(train=train), inner=SGD(RATE))
+
+
+def test_the_column_has_the_rates_that_were_read():
+    def train(self, client, message):
+        return take_steps(client, torch.optim.SGD(client.model.parameters(), client.lr))
+
+    assert read_column(run(define(train=train), inner=SGD(RATE)), "lr") == RATES[:9:H]
+
+
+def test_inner_names_what_it_replaces():
+    with pytest.warns(UserWarning, match=r"replaces the method's momentum=0\.9"):
+        run(strategies.fedavg(period=1, momentum=0.9), inner=SGD(0.1))
 
 
 def test_unused_settings_stop_the_first_round():

@@ -61,8 +61,10 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
         )
     count = len(items)  # type: ignore[arg-type]
     if type(batches) is not BatchSampler:
-        rows, size = _survey_sampler(lambda: batches, count)
-        return _select(items, rows, name), LoaderOptions(loader, size, drop_last=False)
+        rows, size, share = _survey_sampler(lambda: batches, count)
+        return _select(items, rows, name), LoaderOptions(
+            loader, size, drop_last=False, epoch_share=share
+        )
     sampler: Any = batches.sampler
     options = LoaderOptions(loader, batches.batch_size, batches.drop_last)
     if type(sampler) is SubsetRandomSampler:
@@ -72,8 +74,8 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
     elif type(sampler) in (RandomSampler, SequentialSampler) and len(sampler.data_source) == count:
         weights = np.ones(count) if getattr(sampler, "replacement", False) else None
     else:
-        rows, _ = _survey_sampler(lambda: zip(sampler), count)
-        return _select(items, rows, name), options
+        rows, _, share = _survey_sampler(lambda: zip(sampler), count)
+        return _select(items, rows, name), replace(options, epoch_share=share)
     return items, replace(
         options,
         weights=weights,
@@ -141,8 +143,8 @@ def _check_weights(sampler: WeightedRandomSampler, count: int, name: str) -> Flo
     return weights
 
 
-def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[list[int], int]:
-    """Return the examples of a custom sampler, and the median size of its batches.
+def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[list[int], int, float]:
+    """Return the examples of a custom sampler, its median batch size, and its `epoch_share`.
 
     If its epochs differ or never end, these are all examples that it draws in many epochs.
 
@@ -163,11 +165,11 @@ def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[lis
         return sorted(rows)
 
     with seed_globals(0):
-        rows = list_epoch()
-        if len(rows) > limit or rows != list_epoch():
+        length = len(rows := list_epoch())
+        if length > limit or rows != list_epoch():
             seen, drawn = {*rows}, len(rows)
             while rows and len(seen) < count and drawn < _ENDLESS * len(seen):
                 seen.update(rows := list_epoch())
                 drawn += len(rows)
             rows = sorted(seen)
-    return rows, median_high(sizes or [1])
+    return rows, median_high(sizes or [1]), length / len(rows) if 0 < length <= limit else 1.0
