@@ -17,7 +17,7 @@ class _ArrayPacker(Packer):
 
     def _convert(self, value: Any, path: str, key: Any = None) -> Any:
         if isinstance(value, np.ndarray):
-            return ["array", self._keep(torch.from_numpy(value.copy()))]
+            return ["array", self.add_tensor(torch.from_numpy(value.copy()))[1]]
         return super()._convert(value, path, key)
 
 

@@ -81,8 +81,7 @@ class StateStore:
             MethodError: An entry cannot be stored; the message names its key.
         """
         graph, tensors, self._unstored = self._describe(state)
-        graph |= notes
-        tensors = add_carried(graph, tensors, carried)
+        tensors = add_carried(graph := graph | notes, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._find_lost(state, stored)
