@@ -80,6 +80,13 @@ def test_equal_conditions_in_another_spelling_are_compared(tmp_path):
     assert paper.contest.conditions == [] and "differ in" not in paper.results.markdown()
 
 
+def test_a_copy_of_the_data_is_equal_but_another_split_is_not(tmp_path):
+    for method, fraction in (("a", 0.1), ("b", 0.2)):
+        config = {"dataset": {"path": method, "test_fraction": fraction}}
+        amended(method_folder(tmp_path, method, config=config), data_sha256="same")
+    assert build_tables(tmp_path).contest.conditions == ["dataset.test_fraction"]
+
+
 def test_every_form_of_table_has_the_note(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
     config = {"clip_norm": 2, "strategy": {"momentum": 0.9}, "rate": {"factor": 0.5}, "H": 3}

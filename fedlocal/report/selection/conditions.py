@@ -56,7 +56,7 @@ def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str
     has_same_data = len(digests) == 1 and None not in digests
     shown = [key for key in typed if is_fixed_condition(key)]
     for key in sorted({key for row in conditions for key in row}, key=lambda k: ("." in k, k)):
-        if key in shown or (has_same_data and _get_group(key) == "dataset"):
+        if key in shown or (has_same_data and key in ("dataset.path", "dataset.reading")):
             continue
         related = [one for one in shown if _get_group(one) in (_get_group(key), *_list_causes(key))]
         # A run lacks the keys of other options, and those of later versions.
