@@ -23,7 +23,7 @@ FIRST_TIER = (
     # Oracles and laws of methods and their components.
     "tests/strategies/", "tests/oracles/", "tests/laws/", "tests/compress/", "tests/mixing/",
     "tests/selection/", "tests/partitions/", "tests/privacy/test_accounting.py",
-    "tests/methods/test_gallery.py", "tests/methods/test_interface.py",
+    "tests/methods/test_gallery.py", "tests/methods/test_interface.py", "tests/methods/test_law.py",
     # Oracles and laws of optimizers, schedules, metrics, the clock and messages.
     *(f"tests/core/test_{name}.py" for name in (
         "accuracy", "average", "client_optimizer", "clients", "clock", "deadline", "diagnostics",

@@ -28,7 +28,7 @@ _OFTEN_LARGER = "acc|auc|m?dice|m?iou|jaccard|precision|recall|sensitivity|speci
 _COSTS = "[a-z]*(bytes|seconds|steps)|(n|num|comm)?rounds|round(_time|_duration|$)|roundtrips?"
 # Phrases that may reverse the direction of a metric.
 _REVERSED = (
-    f"minus|error_free|neg(ative)?_(log_loss|brier|r?mse|mae|[a-z_]*error)"
+    f"minus|error_free|neg(ative)?_((log_)?loss|brier|r?mse|mae|[a-z_]*error)"
     f"|neg(ative)?_({_OFTEN_SMALLER}|{_OFTEN_LARGER})"
     f"|({_LARGER}|{_OFTEN_LARGER})_(drop|gap|decrease|degradation|var|variance|distance)"
     f"|({_SMALLER}|{_OFTEN_SMALLER}|{_COSTS})_(drop|reduction|decrease|improvement|saved)"

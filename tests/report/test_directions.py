@@ -66,7 +66,8 @@ NAMES = {
     " rounds best_round rounds_to_accuracy megabytes sim_seconds local_steps background_error"
     " foreground_hausdorff top_k_error client_accuracy_std loss_gap bytes_per_round",
     None: "background surround glossary lossless_share layer2 conf1 f10 maestro inaccuracy neg_mse"
-    " accuracy_drop loss_reduction one_minus_f1 steps_per_second lr neg_dice dice_5_steps",
+    " accuracy_drop loss_reduction one_minus_f1 steps_per_second lr neg_dice dice_5_steps"
+    " neg_loss",
 }
 
 
