@@ -5,6 +5,7 @@ from inspect import getsource
 from math import isfinite
 from typing import Any
 
+from fedlocal._compat.later_fields import list_restored_fields
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.progress import Progress
@@ -42,6 +43,7 @@ def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
 
 def _list_faults(sim: MethodSimulation) -> Iterator[str]:
     yield from list_changed_batches(sim)
+    yield from (f"the field {name} was ignored" for name in list_restored_fields(sim.data.augment))
     model = sim.create_model(0) if sim.model is None else sim.model
     classes = {kind for layer in model.modules() for kind in type(layer).__mro__}
     if overrides(sim.method, "train") or any(map(_mentions_autocast, classes)):
