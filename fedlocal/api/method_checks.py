@@ -41,7 +41,10 @@ _REASONS = {
     **dict.fromkeys(("guard=clip", "guard.factor"), "limit the replies' norms in aggregate"),
     "outer_rate": "its aggregate hook takes the server's step; compute the rate from server.round",
     "period": "its rounds have H batches, or strategy.epochs passes; train may take fewer or more",
-    "mixing": "its aggregate hook combines the replies; write the rule there",
+    "mixing": (
+        "its aggregate hook combines the replies; write the rule there, or give it only to a"
+        " baseline, as in +per_strategy.fedavg.mixing=krum"
+    ),
     "privacy": (
         "fedlocal cannot bound what its training code reveals, so no epsilon would hold;"
         f" {_OF_SLOTS}"

@@ -12,8 +12,6 @@ from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 from fedlocal.utils.escaping import is_number
 
-# A method whose own code decides an aspect is mentioned only if the others do something unusual.
-_USUAL = ("SGD", "none", "examples", "uniform")
 # Most conditions, values of an aspect, and methods for each value that a note lists.
 _LISTED = 4
 
@@ -59,7 +57,8 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
 
 def _differ(values: set[str]) -> bool:
     known = values - {"", UNKNOWN}
-    return len(known) > 1 or (UNKNOWN in values and not known.issubset(_USUAL))
+    # An unknown optimizer is named anyway, so its decay and clipping count only if others have any.
+    return len(known) > 1 or (UNKNOWN in values and bool(known - {"none"}))
 
 
 def _merge_protocols(group: Group) -> dict[str, str]:
