@@ -45,6 +45,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     # Clients of one size get the same weights under both rules; isolated clients get none.
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
     has_weights &= run.summary.get("own_models") != "instead"
+    is_recorded = "protocol" in run.summary or not inferred
     groups = "model", "augment", "deadline", "clock", "uplink"
     return {
         "client optimizer": optimizer,
@@ -53,7 +54,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         "weight decay": as_text(known.get("weight_decay", UNKNOWN) or "none"),
         **_describe_rates(run),
         "clipping": as_text(known.get("clip_norm", UNKNOWN) or "none"),
-        "client weights": as_text(known.get("weights", UNKNOWN)) * has_weights,
+        "client weights": as_text(known.get("weights", UNKNOWN * is_recorded)) * has_weights,
         "batch_size": resolved_value(run, "batch_size"),
         **{group: as_text(run.summary.get("choices", {}).get(group)) for group in groups},
         "sampling": resolved_value(run, "sampling") or "default" * ("choices" in run.summary),
