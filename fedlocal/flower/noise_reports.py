@@ -2,29 +2,25 @@
 
 import json
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
+from fedlocal.flower.limits.budget import ORDERS, BudgetLeft
 from fedlocal.rounds.privacy.sites import SiteNoise
 
-NOISE, BUDGET = "noise", "budget"
+NOISE, BUDGET = "noise", "budget_left"
+# Largest factor by which a site's noise is raised, so that a run fits its budget.
+MOST_RAISE = 2
 
 
-class BudgetLeft(NamedTuple):
-    """The steps that a budget allows at the run's noise, and the noise at which all steps fit."""
-
-    steps: float = inf
-    least_noise: float = 0.0
-
-
-def add_noise_report(outline: str, site: SiteNoise, left: BudgetLeft) -> str:
+def add_noise_report(outline: str, site: SiteNoise, left: BudgetLeft | None) -> str:
     """Return an outline with the site's noise, and with what its budget allows."""
     return json.dumps(json.loads(outline or "{}") | {NOISE: site, BUDGET: left})
 
 
-def read_noise_report(outline: str) -> tuple[SiteNoise | None, BudgetLeft]:
-    """Return the values of `add_noise_report`; the noise is None in an outline without them.
+def read_noise_report(outline: str) -> tuple[SiteNoise | None, BudgetLeft | None]:
+    """Return the values of `add_noise_report`; None for one that an outline lacks.
 
     Raises:
         TypeError, ValueError: A value is invalid.
@@ -33,7 +29,10 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, BudgetLeft]:
     site = SiteNoise(*map(float, report[NOISE])) if NOISE in report else None
     if site is not None and not (0 <= site.noise < inf and 0 < site.rate <= 1):
         raise ValueError(f"noise {site.noise} at sampling rate {site.rate} is invalid")
-    return site, BudgetLeft(*map(float, report.get(BUDGET, ())))
+    left = BudgetLeft(*report[BUDGET]) if report.get(BUDGET) else None
+    if left is not None and not (left.order in ORDERS and abs(left.divergence) < 1e300):
+        raise ValueError(f"the budget {left} is invalid")
+    return site, left
 
 
 def write_expected_noise(content: RecordDict, site: SiteNoise) -> None:

@@ -19,6 +19,7 @@ from fedlocal.flower.client.private_site import (
     charge_steps,
     check_private_request,
     get_site_gradients,
+    raise_site_noise,
 )
 from fedlocal.flower.eager_steps import follow_server, report_status
 from fedlocal.flower.handshake import read_token, write_greeting
@@ -191,6 +192,7 @@ def _run_slots(
 ) -> tuple[RecordDict, RecordDict | None]:
     """Return the reply to a request, and the node's new records if its clients have trained."""
     state, delivery = _stored_state(node, records, request.run), request.delivery
+    node = raise_site_noise(node, node_request.content, limits)
     check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
         return write_answer([write_score(score) for score in node.scores(state, delivery)]), None

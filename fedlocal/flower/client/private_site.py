@@ -17,11 +17,11 @@ from fedlocal.data.arrays import place_like
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.local_tables import prepared
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.limits.budget import charge_budget, count_steps_left, find_least_noise
-from fedlocal.flower.limits.required_settings import read_pinned
+from fedlocal.flower.limits.budget import charge_budget, read_budget
+from fedlocal.flower.limits.required_settings import check_value, read_pinned
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node, NodeState
-from fedlocal.flower.noise_reports import BudgetLeft, add_noise_report, read_expected_noise
+from fedlocal.flower.noise_reports import MOST_RAISE, NOISE, add_noise_report, read_expected_noise
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation
@@ -80,12 +80,8 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
     account, objective, seeded = sim.account, sim.objective, sim.objective.private
     assert isinstance(account, SiteAccount) and seeded is not None
     site, reader, rows = account.calibrate(client), objective.reader, sim.clients.examples(client)
-    left = BudgetLeft()
+    left = None if table is None else read_budget(limits)
     if table is not None:
-        steps = max(1, int(account.planned.after(sim.rounds)[client]))
-        left = BudgetLeft(
-            count_steps_left(limits, *site), find_least_noise(limits, site.rate, steps)
-        )
         x, y = place_like(table.x_train, sim.start, "x"), place_like(table.y_train, sim.start, "y")
         reader, rows = replace(reader, x=x, y=y), np.arange(len(y))
     private = SiteGradients(
@@ -97,6 +93,20 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
     )
     sim = replace(sim, objective=replace(objective, private=private), runtime=Loop())
     return replace(node, sim=sim, outline=add_noise_report(node.outline, site, left))
+
+
+def raise_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:
+    """Return the node with the larger noise that a request asks for, to fit the site's budget."""
+    private = get_site_gradients(node)
+    if private is None or private.allowance is None or NOISE not in content:
+        return node
+    noise, sim = read_expected_noise(content).noise, node.sim
+    is_calibrated = isinstance(sim.account, SiteAccount) and sim.account.calibration is not None
+    if not (is_calibrated and private.noise < noise <= MOST_RAISE * private.noise):
+        return node
+    check_value("privacy.noise", noise, limits)
+    objective = replace(sim.objective, private=replace(private, noise=noise))
+    return replace(node, sim=replace(sim, objective=objective))
 
 
 def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from hashlib import sha256
 from math import fsum, inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
@@ -27,12 +27,29 @@ RECORD = "budget.json"
 # Holds the number of charged requests, which shows that the record is missing or an older copy.
 COUNTER = ".budget-requests"
 # dp-accounting computes whole orders by a finite sum, and others by a series.
-_ORDERS = range(2, 1025)
+ORDERS = range(2, 1025)
 _MOST_STEPS = 10**12
 _HUNDREDTHS = range(4, 100_000)
 _RESTORE = "restore its latest copy; a new record would forget what the site has released"
 
 Record = dict[str, Any]
+
+
+class BudgetLeft(NamedTuple):
+    """The order of a site's filter, and the Rényi divergence that it still allows."""
+
+    order: int
+    divergence: float
+
+    def count_steps(self, noise: float, rate: float) -> int:
+        """Return how many more steps the budget allows."""
+        cost = _compute_divergence(self.order, noise, rate)
+        return int(min(max(self.divergence, 0) / cost, _MOST_STEPS))
+
+    def find_least_noise(self, rate: float, steps: int) -> float:
+        """Return the least noise multiplier, in hundredths, at which the steps fit; or infinity."""
+        place = bisect_left(_HUNDREDTHS, steps, key=lambda n: self.count_steps(n / 100, rate))
+        return _HUNDREDTHS[place] / 100 if place < len(_HUNDREDTHS) else inf
 
 
 def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: int) -> None:
@@ -60,29 +77,11 @@ def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: in
             os.fsync(descriptor)
 
 
-def count_steps_left(limits: Limits, noise: float, rate: float) -> int:
-    """Return how many more steps the budget allows; raise Declined if the record is unusable."""
+def read_budget(limits: Limits) -> BudgetLeft:
+    """Return what the budget still allows; raise Declined if the record is unusable."""
     with _refuse_on_failure(), _lock(Path(limits.folder)):
         record = _load_record(limits)
-    cost = _compute_divergence(record["order"], noise, rate)
-
-    def exceeds_budget(steps: int) -> bool:
-        return _compute_epsilon(record, limits, steps * cost) > limits.epsilon
-
-    return bisect_left(range(1, _MOST_STEPS), True, key=exceeds_budget)
-
-
-def find_least_noise(limits: Limits, rate: float, steps: int) -> float:
-    """Return the smallest noise multiplier, in hundredths, for which the steps fit; or infinity."""
-    with _refuse_on_failure(), _lock(Path(limits.folder)):
-        record = _load_record(limits)
-
-    def fits_budget(hundredths: int) -> bool:
-        cost = steps * _compute_divergence(record["order"], hundredths / 100, rate)
-        return _compute_epsilon(record, limits, cost) <= limits.epsilon
-
-    place = bisect_left(_HUNDREDTHS, True, key=fits_budget)
-    return _HUNDREDTHS[place] / 100 if place < len(_HUNDREDTHS) else inf
+    return BudgetLeft(record["order"], _compute_remainder(record, limits))
 
 
 def describe_budget(limits: Limits) -> str:
@@ -90,8 +89,10 @@ def describe_budget(limits: Limits) -> str:
     with _lock(Path(limits.folder)):
         record = _load_record(limits)
     charges = record["charges"]
+    used, left = fsum(one["divergence"] for one in charges), _compute_remainder(record, limits)
     return (
-        f"epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
+        f"{100 * used / (used + left) if left > 0 else 100:.1f} % used;"
+        f" epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
         f" {limits.delta:g} (runs: {len({one['run'] for one in charges})}, steps:"
         f" {sum(one['steps'] for one in charges)}, Renyi order: {record['order']})"
     )
@@ -105,7 +106,7 @@ def choose_order(epsilon: float, delta: float) -> int:
     """
     from dp_accounting import GaussianDpEvent, get_sigma_gaussian, rdp
 
-    accountant = rdp.RdpAccountant([*_ORDERS])
+    accountant = rdp.RdpAccountant([*ORDERS])
     accountant.compose(GaussianDpEvent(get_sigma_gaussian(epsilon, delta)))
     return int(accountant.get_epsilon_and_optimal_order(delta)[1])
 
@@ -124,6 +125,11 @@ def _compute_epsilon(record: Record, limits: Limits, further: float = 0.0) -> fl
 
     total = fsum([further, *(one["divergence"] for one in record["charges"])])
     return float(rdp.compute_epsilon([record["order"]], [total], limits.delta)[0])
+
+
+def _compute_remainder(record: Record, limits: Limits) -> float:
+    # Except near zero, epsilon is the divergence plus a constant of the order.
+    return limits.epsilon - (_compute_epsilon(record, limits, 1.0) - 1.0)
 
 
 def _add_charge(record: Record, kind: Record, steps: int, cost: float) -> None:

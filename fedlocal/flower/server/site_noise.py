@@ -6,12 +6,13 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
+import numpy as np
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import ConfigError, instantiate_group
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.flower.handshake import Greeting
-from fedlocal.flower.noise_reports import read_noise_report
+from fedlocal.flower.noise_reports import MOST_RAISE, read_noise_report
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
@@ -60,18 +61,64 @@ def check_site_budgets(
     """
     assert isinstance(sim.account, SiteAccount)
     first, before, end = map(sim.account.planned.after, (1, done, sim.rounds))
-    budgets = {p: read_noise_report(one.machine.outline)[1] for p, one in greetings.items()}
+    covered = dict[int, float]()
     for client, greeting in sorted(greetings.items()):
-        left, noise = budgets[client]
+        if (budget := read_noise_report(greeting.machine.outline)[1]) is None:
+            continue
+        site = sim.account.sites[client][1]
+        left = covered[client] = budget.count_steps(*site)
         if left >= (needed := end[client] - before[client]):
             continue
-        found = f"the budget of site {greeting.name} covers {left:.0f} of the {needed} steps ahead"
-        advice = f"a run with privacy.noise={noise:g} or more would fit it"
-        advice = advice if noise < inf else "it is too small for this run at any noise"
+        found = f"the budget of site {greeting.name} covers {left} of the {needed} steps ahead"
+        advice = _advise_on_noise(budget.find_least_noise(site.rate, int(end[client])))
         if done == 0 and left < first[client]:
             raise ConfigError(f"{found}, which is less than a round; {advice}")
         log.warning("%s, so the run will end early; %s", found, advice)
-    return {client: budget.steps for client, budget in budgets.items()}
+    return covered
+
+
+def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, float]:
+    """Return the noise of each site at which a new run needs more than the calibrated noise.
+
+    Raises:
+        ConfigError: The noise would differ too much from what `privacy.epsilon` asks for.
+    """
+    account, noises = sim.account, dict[int, float]()
+    assert isinstance(account, SiteAccount)
+    budgets = {
+        k: left for k, one in enumerate(sites) if (left := read_noise_report(one.outline)[1])
+    }
+    if account.calibration is None or not budgets:
+        return noises
+    totals = np.array([account.planned.after(n) for n in range(sim.rounds + 1)])
+    # Any one round may be repeated.
+    steps = totals[-1] + np.diff(totals, axis=0).max(0, initial=0)
+    for client, budget in budgets.items():
+        own = account.sites[client][1]
+        if budget.count_steps(*own) < steps[client]:
+            noises[client] = budget.find_least_noise(own.rate, int(steps[client]))
+    for client, noise in noises.items():
+        name, own = account.sites[client]
+        if noise > MOST_RAISE * own.noise:
+            raise ConfigError(
+                f"the budget of site {name} does not cover this run, even at {MOST_RAISE} times the"
+                f" noise {own.noise:.3g} of privacy.epsilon={account.calibration[0]:g}, and nothing"
+                f" was charged; {_advise_on_noise(max(noises.values()))}"
+            )
+    return noises
+
+
+def apply_noises(account: SiteAccount, noises: Mapping[int, float]) -> SiteAccount:
+    """Return the account in which these sites have another noise multiplier."""
+    each = enumerate(account.sites)
+    sites = [(name, one._replace(noise=noises.get(k, one.noise))) for k, (name, one) in each]
+    return replace(account, sites=sites, noise=max(one.noise for _, one in sites))
+
+
+def _advise_on_noise(noise: float) -> str:
+    if noise == inf:
+        return "it is too small for this run at any privacy.noise"
+    return f"a run with privacy.noise={noise:g} or more would fit it"
 
 
 def print_epsilons(report: Mapping[str, Any]) -> None:

@@ -17,6 +17,7 @@ import numpy as np
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.noise_reports import read_noise_report
 from fedlocal.flower.refusals import BudgetSpent
+from fedlocal.flower.server.site_noise import apply_noises, fit_noise_to_budgets
 from fedlocal.flower.sites import Site
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.accounting import Account
@@ -49,12 +50,14 @@ class StepRecord:
         path: The record's file.
         facts: Further entries of the privacy report.
         steps_left: Steps that the sites' own budgets allow according to their handshakes.
+        noises: The noise of the sites whose budgets need more than their calibrated noise.
     """
 
     sim: Simulation
     path: Path
     facts: dict[str, object] = field(default_factory=dict)
     steps_left: dict[int, float] = field(default_factory=dict)
+    noises: dict[int, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         account = self.sim.account
@@ -73,6 +76,19 @@ class StepRecord:
             steps = np.array(content["steps"], np.int64).reshape(len(self._account.sites))
             self._requested = RequestedSteps(steps, int(content["last_round"]))
             self.facts = dict(content["facts"])
+            self.noises = {int(k): float(one) for k, one in content.get("noises", {}).items()}
+
+    def fix_noises(self, sites: Sequence[Site]) -> None:
+        """Account for `noises`, which follow the sites' budgets only until the first request."""
+        if not self._requested.steps.any():
+            self.noises = fit_noise_to_budgets(self.sim, sites)
+            for client, noise in self.noises.items():
+                name, own = self._account.sites[client]
+                log.warning(
+                    "site %s adds noise %g in place of %.3g, so that the run fits its budget",
+                    *(name, noise, own.noise),
+                )
+        self._account = apply_noises(self._account, self.noises)
 
     def reconstruct(self, restarts: Sequence[Restart], last_round: int) -> None:
         """Count the steps of a run that version 0.5 began, which has no such file."""
@@ -143,7 +159,7 @@ class StepRecord:
         """Write the file."""
         steps, last = self._requested.steps.tolist(), self._requested.last_round
         content = {"format": FORMAT, "steps": steps, "last_round": last, "facts": self.facts}
-        write_atomically(self.path, json.dumps(content) + "\n")
+        write_atomically(self.path, json.dumps(content | {"noises": self.noises}) + "\n")
 
 
 def open_step_record(
@@ -182,4 +198,5 @@ def open_step_record(
             " the sites; only further rounds have noise that they cannot subtract",
             folder,
         )
+    record.fix_noises(sites)
     return record, record.apply(done)

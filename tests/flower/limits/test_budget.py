@@ -19,8 +19,8 @@ from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.limits.budget import (
     charge_budget,
     choose_order,
-    count_steps_left,
     describe_budget,
+    read_budget,
 )
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
@@ -255,7 +255,7 @@ def test_parallel_requests_cannot_overspend(limits):
             return True
         return False
 
-    left = count_steps_left(limits, 2, 0.4)
+    left = read_budget(limits).count_steps(2, 0.4)
     with ThreadPoolExecutor(8) as pool:
         assert sum(pool.map(is_charged, range(2 * left))) == left > 10
     assert f"steps: {left}," in describe_budget(limits)
@@ -264,7 +264,9 @@ def test_parallel_requests_cannot_overspend(limits):
 def test_another_budget_keeps_the_order_and_the_charges(limits):
     charge_budget(limits, "run", 2, 0.4, 10)
     found = describe_budget(Limits(limits.folder, 1, 1e-5))
-    assert found.startswith(f"epsilon {compute_filter_epsilon(4, (2, 0.4, 10)):.4g} of 1 ")
+    assert found.startswith(
+        f"100.0 % used; epsilon {compute_filter_epsilon(4, (2, 0.4, 10)):.4g} of 1 "
+    )
 
 
 def test_describe_refuses_under_a_budget(lab, capsys, monkeypatch):
