@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+from dataclasses import replace
 from datetime import timedelta
 from threading import Timer
 from typing import Any
@@ -17,8 +18,8 @@ from fedlocal.utils.launchers import ADDRESS, LOOPBACK, PORT, TASKS, count_ranks
 TIMEOUT_SECONDS = 1800.0
 # Wait for the other tasks after which a task says what it waits for.
 NOTICE_SECONDS = 30.0
-# The process group that `connect` has made. A user's own group keeps its timeout.
-_OURS: list[Any] = []
+# The process groups that this module has made, with their timeouts: gloo's, and then NCCL's.
+_OURS: dict[Any, timedelta] = {}
 
 
 def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
@@ -29,18 +30,19 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     """
     timeout = timedelta(seconds=timeout_seconds)
     if dist.is_initialized():
-        if dist.group.WORLD in _OURS:
-            _OURS[0].set_timeout(timeout)
+        # A user's own group keeps its timeout.
+        for group in _OURS if dist.group.WORLD in _OURS else ():
+            group.set_timeout(timeout)
+            _OURS[group] = timeout
         return
     has_tasks = TASKS in os.environ
     if has_tasks and count_ranks() == 1:
         return
-    # Each type of device has its own library; NCCL starts at its first use.
-    has_nccl = torch.cuda.is_available() and dist.is_nccl_available()
-    backend = "cpu:gloo,cuda:nccl" if has_nccl else "gloo"
     store = _meet_tasks(timeout) if has_tasks else _after_restart(timeout)
-    dist.init_process_group(backend, timeout=timeout, **store)
-    _OURS[:] = [dist.group.WORLD]
+    # NCCL would start at once, also for ranks that share a GPU or use none.
+    dist.init_process_group("gloo", timeout=timeout, **store)
+    _OURS.clear()
+    _OURS[dist.group.WORLD] = timeout
 
 
 def find_ranks(device: torch.device) -> Ranks:
@@ -50,10 +52,17 @@ def find_ranks(device: torch.device) -> Ranks:
     """
     cards = gather_values(_name_card(device))
     os.environ[MEMORY_SHARE] = str(1 / cards.count(_name_card(device)))
+    ranks = Ranks(dist.get_rank(), len(cards), torch.device("cpu"))
+    can_join = gather_values(device.type == "cuda" and dist.is_nccl_available())
     # NCCL refuses two processes on one GPU.
-    direct = "nccl" in dist.get_backend() and len({*cards}) == len(cards)
-    via = device if direct and device.type == "cuda" else torch.device("cpu")
-    return Ranks(dist.get_rank(), len(cards), via)
+    if not all(can_join) or len({*cards}) < len(cards):
+        return ranks
+    if dist.group.WORLD not in _OURS:
+        return replace(ranks, via=device) if "nccl" in dist.get_backend() else ranks
+    if len(_OURS) == 1:
+        timeout = _OURS[dist.group.WORLD]
+        _OURS[dist.new_group(timeout=timeout, backend="nccl", device_id=device)] = timeout
+    return replace(ranks, via=device, group=[*_OURS][1])
 
 
 def _name_card(device: torch.device) -> str:

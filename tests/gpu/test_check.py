@@ -32,7 +32,9 @@ IN_PROCESS = [name for name, case in CASES.items() if case not in (COMPILED, FLO
 
 
 def marked(name, float64):
-    is_quick = float64 and (name in SAMPLE or re.search("idiom|bf16|loss._target_", name))
+    is_quick = float64 and (
+        name in SAMPLE or re.search("idiom|bf16|loss._target_|Auto|frozen_|stream=", name)
+    )
     return pytest.param(name, float64, marks=() if is_quick else pytest.mark.slow)
 
 

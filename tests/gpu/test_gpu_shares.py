@@ -23,6 +23,7 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs import rank_start
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
+from fedlocal.runtime import rendezvous
 from fedlocal.runtime.group_size import GPU_SHARE, budget
 from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
@@ -171,15 +172,22 @@ def test_ranks_take_the_gpus_in_turn(machine, monkeypatch, name, cards, indices)
 )
 def test_ranks_that_share_a_gpu_do_without_nccl(machine, monkeypatch, uuids, via, share):
     def gather(cards, own):
-        cards[:] = [own.removesuffix("a") + uuid for uuid in uuids]
+        cards[:] = [own is True or own.removesuffix("a") + uuid for uuid in uuids]
 
     machine(1)
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(uuid="a"))
     monkeypatch.setattr(dist, "get_world_size", lambda: len(uuids))
     monkeypatch.setattr(dist, "get_rank", lambda: 0)
-    monkeypatch.setattr(dist, "get_backend", lambda: "cpu:gloo,cuda:nccl")
+    started = []
+    monkeypatch.setattr(rendezvous, "_OURS", {})
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    for name in ("init_process_group", "new_group"):
+        monkeypatch.setattr(dist, name, lambda backend, **_: started.append(backend) or backend)
     monkeypatch.setattr(dist, "all_gather_object", gather)
-    assert find_ranks(CUDA).via == torch.device(via)
+    rendezvous.connect()
+    ranks, group = find_ranks(CUDA), "nccl" if via == CUDA else None
+    assert (ranks.via, ranks.group) == (torch.device(via), group) and find_ranks(CUDA) == ranks
+    assert started == [*filter(None, ["gloo", group])]
     assert float(os.environ[MEMORY_SHARE]) == share
 
 

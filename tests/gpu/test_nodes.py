@@ -11,7 +11,7 @@ from torch import nn
 import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.cli.check.cases import all_cases
+from fedlocal.cli.check.cases import AUTOCAST, all_cases
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
@@ -33,7 +33,8 @@ WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_f
 OPTIONS = {
     case.name: case
     for case in all_cases()
-    if case.name.removeprefix("strategy=") not in NAMES and not case.name.startswith("spill=")
+    if case.name.removeprefix("strategy=") not in NAMES
+    and not case.name.startswith(("spill=", AUTOCAST))
 }
 
 

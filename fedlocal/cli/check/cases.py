@@ -26,6 +26,7 @@ _TOO_LARGE = ("model=resnet50", "model=vgg11")
 _RUN = "K=8 H=2 rounds=3 batch_size=8"
 _VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"
 _OWN = "model=own model._target_=fedlocal.cli.check.models"
+AUTOCAST = "strategy=fedlocal.cli.check.models.Autocast"
 _IMAGES = "dataset.path=small_images.npz"
 _LARGE_IMAGES = "dataset.path=images.npz K=2 rounds=2 batch_size=4"
 _TOKENS = "dataset=tokens dataset.path=text.txt dataset.context=8 K=2 rounds=2"
@@ -90,7 +91,13 @@ _SETTINGS = (
 # Cases that run further kernels or processes on a GPU, with the settings that they need.
 _GPU_PATHS = {
     # Long steps, so that a wrong gradient exceeds the wide tolerance.
-    **dict.fromkeys(("precision=bf16", "precision=tf32"), f"{_OWN}.smooth dtype=float32 lr=0.5"),
+    **dict.fromkeys(
+        ("precision=bf16", "precision=tf32", AUTOCAST), f"{_OWN}.smooth dtype=float32 lr=0.5"
+    ),
+    "dataset.stream=true": (
+        "dataset=own dataset._target_=fedlocal.cli.check.models.LazyVectors partition=iid"
+    ),
+    "model.frozen_dtype=bfloat16": "model.frozen=[last_layer]",
     "runtime.program=compiled": "",
     "model._target_=fedlocal.cli.check.models.WithLSTM": "model=own",
     "loss._target_=torch.nn.CrossEntropyLoss": f"loss=own {_OWN}.segmenter dataset.path=masks.npz",

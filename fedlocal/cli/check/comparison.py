@@ -15,12 +15,14 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from fedlocal.cli.check.cases import Case
+from fedlocal.cli.check.cases import AUTOCAST, Case
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.objective.precision import comparable
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.local_run import run_to_result
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime.tracing import backends
@@ -32,7 +34,7 @@ from fedlocal.utils.run_layout import MODEL, SUMMARY
 
 # Mixed precision may differ from float32 by its machine epsilon; TF32 has the digits of float16.
 _MIXED_TOLERANCES = {
-    "precision=bf16": torch.finfo(torch.bfloat16).eps,
+    **dict.fromkeys(("precision=bf16", AUTOCAST), torch.finfo(torch.bfloat16).eps),
     "precision=tf32": torch.finfo(torch.float16).eps,
 }
 
@@ -76,6 +78,7 @@ def compare(case: Case, device: torch.device) -> Outcome:
     dtype = "float32" if "dtype=float32" in case.needs else dtype_on(device)
     line = f"{case.overrides} dtype={dtype}"
     plain = " ".join(one for one in line.split() if not one.startswith(("runtime", "precision=")))
+    plain = plain.replace(AUTOCAST, "strategy=fedavg")
     try:
         with comparable(), _compiler_warnings() as refusals:
             expected = _run_here(f"{plain} runtime=loop device=cpu")
@@ -117,7 +120,10 @@ def _run_here(overrides: str) -> _Final:
     recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
     job = build(compose(f"{recorded} {overrides}").cfg)
     with cudnn_mode(job.deterministic):
-        result = result_of(job.slots, run(job.slots, initial_progress(job.slots)))
+        if isinstance(sim := job.simulation, Simulation):
+            result = result_of(sim, run(sim, initial_progress(sim)))
+        else:
+            result = run_to_result(sim, [], None, None, False)
     return _Final([result.params, result.client_params], result.history[-1], result.executor)
 
 

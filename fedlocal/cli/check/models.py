@@ -1,10 +1,15 @@
-"""Models that `fedlocal-check` uses in place of users' models."""
+"""Models, data and a method that `fedlocal-check` uses in place of a user's own."""
 
 from collections.abc import Callable, Sequence
 from math import prod
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+from fedlocal.methods.method import Method
+from fedlocal.methods.participants import Client
 
 _HIDDEN = 8
 
@@ -81,3 +86,29 @@ def segmenter(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
 def log_probabilities(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     """Return a linear classifier whose outputs are log-probabilities."""
     return nn.Sequential(nn.Linear(prod(input_shape), num_outputs), nn.LogSoftmax(-1))
+
+
+class Autocast(Method):
+    """FedAvg with mixed precision in its own training loop."""
+
+    def train(self, client: Client, message: Any) -> Any:
+        client.model.load_state_dict(message)
+        optimizer = client.optimizer()
+        for x, y in client.batches():
+            with torch.autocast(client.device.type, torch.bfloat16):
+                loss = client.loss(client.model(x), y)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            client.log(loss=loss)
+        return client.model.state_dict()
+
+
+class LazyVectors(Dataset[tuple[Tensor, int]]):
+    """Examples that are computed when they are read."""
+
+    def __len__(self) -> int:
+        return 160
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        return torch.randn(16, generator=torch.Generator().manual_seed(index)), index % 3

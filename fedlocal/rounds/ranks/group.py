@@ -63,11 +63,13 @@ class Ranks:
         rank: Index of this process.
         size: Number of processes.
         via: Device on which updates are exchanged.
+        group: The process group for that device; None for the default group.
     """
 
     rank: int
     size: int
     via: torch.device
+    group: Any = None
 
     def divide(self, clients: IntArray) -> list[IntArray]:
         """Return for each rank the indices of the clients that belong to it.
@@ -95,7 +97,7 @@ class Ranks:
     def add_up(self, part: Tensor) -> Tensor:
         """Return the sum of a tensor over the ranks, with equal bits on all; `part` may change."""
         total = part.to(self.via).contiguous()
-        dist.all_reduce(total)
+        dist.all_reduce(total, group=self.group)
         return total.to(part.device)
 
     @explain_lost_ranks()
@@ -122,7 +124,7 @@ class Ranks:
         sent = torch.cat([sent, sent[:1].expand(max(counts) - len(sent), -1)])
         received = [torch.empty_like(sent) for _ in counts]
         with explain_lost_ranks():
-            dist.all_gather(received, sent)
+            dist.all_gather(received, sent, self.group)
         rows = torch.cat([each[:count] for each, count in zip(received, counts, strict=True)])
         split = rows.split([part.shape[1] for part in parts], 1)
         whole = like(own, [_restore(each, t) for each, t in zip(split, tensors, strict=True)])
