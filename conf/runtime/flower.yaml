@@ -8,6 +8,7 @@ timeout_seconds: 600
 # Maximum wait for SuperNodes that the run needs; then the run fails and can be resumed.
 patience_seconds: 600
 # SuperNodes needed to start and to count a round; null starts with all and continues with one.
+# With null, a lasting fault of a SuperNode, such as a damaged file, stops the run.
 min_nodes: null
 # Mask the updates, so that the server learns only their sum; needs at least 3 SuperNodes.
 secure_aggregation: false

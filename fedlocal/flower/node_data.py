@@ -1,17 +1,24 @@
 """Notice on a node that its data have changed during a run.
 
 The node keeps the digests of the data that it has used in a run. Only the position of the present
-digest in that list, the data version, is sent to the server.
+digest in that list, the data version, is sent to the server. Repaired data take the place of the
+run's first data in the list; see `fedlocal.flower.used_files`.
 """
 
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from flwr.app import ConfigRecord, RecordDict
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedlocal.flower.node_file import load_records, save_records
+from fedlocal.flower.used_files import UNUSED, UsedFiles
 
 # Name of the record, in messages and on the node.
 DATA = "data"
+# Name of the node's record with the stamps of the used files, under the key `UsedFiles.digest`.
+_STAMPS = "file stamps"
 
 
 def expected_data(examples: int, version: int) -> ConfigRecord:
@@ -19,37 +26,67 @@ def expected_data(examples: int, version: int) -> ConfigRecord:
     return ConfigRecord({"examples": examples, "version": version})
 
 
-def data_version(run: str, digest: str, rows: int, state: str, kept: RecordDict) -> int:
-    """Return the version of the node's data in a run, and print a line when they have changed.
+class DataHistory:
+    """The data that a node has used in a run."""
 
-    Args:
-        run: The run's token.
-        digest: Digest of the present data.
-        rows: Their number of rows.
-        state: Folder of the node's state; "" if `kept` holds the state.
-        kept: The node's records between messages, which are updated if there is no folder.
+    def __init__(self, run: str, state: str, kept: RecordDict, used: UsedFiles | None) -> None:
+        """Load the history.
 
-    Raises:
-        FileRefused: The node's file is damaged.
-    """
-    file = Path(state) / f"{run}-{DATA}.npz" if state else None
-    record = (load_records(file) if file else kept).config_records.get(DATA)
-    if record is None or record["run"] != run:
-        record = ConfigRecord({"run": run, "digests": [digest], "last": "", "rows": rows})
-    digests = [*dict.fromkeys([*record["digests"], digest])]  # type: ignore[misc]
-    if record["last"] != digest:
-        if record["last"]:
-            print(
-                f"this site's data have changed during the run: it had {record['rows']} rows, and"
-                f" now has {rows}",
-                flush=True,
-            )
-        record = ConfigRecord({"run": run, "digests": digests, "last": digest, "rows": rows})
-        if file is None:
-            kept[DATA] = record
+        Args:
+            run: The run's token.
+            state: Folder of the node's state; "" if `kept` holds the state.
+            kept: The node's records between messages, which are updated if there is no folder.
+            used: The files of the present data; None if no file may be replaced.
+
+        Raises:
+            DamagedState: The node's file is damaged.
+        """
+        self._file = Path(state) / f"{run}-{DATA}.npz" if state else None
+        self._kept, self._used = kept, used
+        records = load_records(self._file) if self._file else kept
+        self._data: dict[str, Any] = {**records.config_records.get(DATA, {})}
+        self._stamps = {k: one.numpy() for k, one in records.array_records.get(_STAMPS, {}).items()}
+        if self._data.get("run") != run:
+            self._data = {"run": run, "digests": [], "last": ""}
+            self._stamps = {used.digest: np.full(len(used.files), UNUSED)} if used else {}
+
+    def find_version(self, digest: str, rows: int, report: Callable[[str], None]) -> int:
+        """Return the version of the present data, and report if they have changed."""
+        data, digests = self._data, self._data["digests"]
+        if data["last"] != digest:
+            if digests and digest not in digests and self._is_repair():
+                digests = [digest, *digests[1:]]
+                report("files that the run has not used were replaced; the run continues")
+            elif digests:
+                report(
+                    f"this site's data have changed during the run: it had {data['rows']} rows,"
+                    f" and now has {rows}"
+                )
+            data.update(digests=[*dict.fromkeys([*digests, digest])], last=digest, rows=rows)
+            self._save()
+        elif self._file is not None:
+            # The files of runs that seem inactive are removed.
+            self._file.touch()
+        return data["digests"].index(digest)
+
+    def record_reply(self, version: int) -> None:
+        """Store the files that a reply has used; a reply from changed data rules out repairs."""
+        for key, before in [*self._stamps.items()]:
+            if version or self._used is None or self._used.digest != key:
+                self._stamps = {}
+                self._save()
+            elif not np.array_equal(before, after := self._used.add_stamps(before)):
+                self._stamps = {key: after}
+                self._save()
+
+    def _is_repair(self) -> bool:
+        used, stamps = self._used, self._stamps
+        return used is not None and used.digest in stamps and used.have_stamps(stamps[used.digest])
+
+    def _save(self) -> None:
+        stamps = ArrayRecord({key: Array(one) for key, one in self._stamps.items()})
+        records = RecordDict({DATA: ConfigRecord(self._data), _STAMPS: stamps})
+        if self._file is None:
+            self._kept.update(records)
         else:
-            save_records(RecordDict({DATA: record}), file)
-    elif file is not None:
-        # The files of runs that seem inactive are removed.
-        file.touch()
-    return digests.index(digest)
+            save_records(records, self._file)

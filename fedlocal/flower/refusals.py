@@ -46,6 +46,16 @@ def write_refusal(cause: str, text: str) -> RecordDict:
     return RecordDict({"refused": ConfigRecord({"cause": cause, "text": text})})
 
 
+def mark_data_fault(refusal: RecordDict) -> None:
+    """State in a refusal that the site cannot read its data, so that waiting does not help."""
+    refusal.config_records["refused"]["data-fault"] = True
+
+
+def is_data_fault(content: RecordDict) -> bool:
+    """Return whether a reply has the mark of `mark_data_fault`."""
+    return bool(content.config_records.get("refused", {}).get("data-fault"))
+
+
 def read_refusal(content: RecordDict) -> tuple[str, str] | None:
     """Return cause and text if the reply is a refusal."""
     refused = content.config_records.get("refused")

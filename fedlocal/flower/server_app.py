@@ -12,6 +12,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
+from fedlocal.flower.event_log import record_problems
 from fedlocal.flower.message_memory import keep_freeing_messages
 from fedlocal.flower.server.server_run import RunLocation, serve
 from fedlocal.flower.sites import SUPERLINK_FAILED
@@ -58,10 +59,10 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
         with suppress(ValueError):  # composing the line reports unbalanced quotes
             if (given := with_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
                 line = shlex.join(given)
-        if not serve(
-            grid, line, RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
-        ):
-            break
+        place = RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
+        with record_problems(None if place.is_simulated else own):
+            if not serve(grid, line, place):
+                break
 
 
 def _show_warnings() -> None:

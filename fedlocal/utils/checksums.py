@@ -6,11 +6,11 @@ from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS
+from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS, EVENTS
 
 
 def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
-    """Write the checksums of all files in the folder, except for hidden ones.
+    """Write the checksums of all files in the folder, except for hidden ones and the log.
 
     Args:
         folder: The folder; its subfolders are left out, except for those of adapters and of
@@ -20,7 +20,7 @@ def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
-    digests = {name: _digest(folder / name) for name in names - planned.keys() - {CHECKSUMS}}
+    digests = {name: _digest(folder / name) for name in names - {*planned, CHECKSUMS, EVENTS}}
     digests |= {name: hashlib.sha256(content).hexdigest() for name, content in planned.items()}
     lines = [f"{digest}  {name}\n" for name, digest in sorted(digests.items())]
     write_atomically(folder / CHECKSUMS, "".join(lines))

@@ -51,6 +51,8 @@ SUMMARY = "summary.json"
 SITES = "sites.json"
 STOP = ".stop"
 SITE_MODEL = "site.json"
+# The dated log, also in a node's folder. It grows after the run has ended, so it has no checksum.
+EVENTS = "events.log"
 # The steps of DP-SGD that the server has requested of each site.
 REQUESTED_STEPS = "requested_steps.json"
 

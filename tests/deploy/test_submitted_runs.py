@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from fedlocal.flower.deploy import run_commands
+from fedlocal.flower.deploy import command, manager, run_commands
 from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.control_api import FlowerRun
 from fedlocal.flower.deploy.manager import MOST_STARTS, RAISED, Manager
 from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, place_of
 from fedlocal.flower.deploy.submitted_app import store_app
+from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, save_sites
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import STOP
@@ -23,7 +24,7 @@ class Played:
 
     def __init__(self, superlink, folder):
         self.superlink, self.folder = superlink, folder
-        self.attempts, self.online = {}, []
+        self.attempts, self.online, self.hangs = {}, [], False
         self.restart()
 
     def restart(self):
@@ -37,6 +38,9 @@ class Played:
 
     def runs(self, run_id=None):
         return [one for one in self.attempts.values() if run_id in (None, one.run_id)]
+
+    def is_starting(self, run_id):
+        return self.hangs
 
     def stop(self, run_id):
         self.end("stopped", run_id=run_id)
@@ -239,3 +243,57 @@ def test_a_refused_run_does_not_hide_the_last_answer_of_a_site(link, capsys):
     save_sites(Path("refused"), [Site("0", version="2")])
     site = json.loads(called(capsys, "status", link.superlink, "--json")[1])["sites"][0]
     assert (site["last_answer"], site["version"]) == ("2026-01-02T03:04:05+00:00", "2")
+
+
+def test_a_server_app_that_never_starts_is_reported_and_given_up(link, capsys, monkeypatch):
+    link.hangs = True
+    monkeypatch.setattr(manager, "LAUNCH_SECONDS", -1)
+    link.look()
+    link.look()
+    assert (
+        "did not start within -1 s (attempt 1 of 5)"
+        in called(capsys, "status", link.superlink)[1].split(": running")[1]
+    )
+    monkeypatch.setattr(run_commands, "sleep", lambda _: link.look())
+    code, output = called(capsys, *link.command)
+    assert code == 1 and output.count("; the run starts again") == MOST_STARTS - 1
+    assert "has failed: 5 attempts completed no round; the last ended with: the ServerApp" in output
+    assert [one.end for one in link.runs()] == ["stopped"] * MOST_STARTS
+    assert (link.folder / "events.log").read_text().count("is queued: the ServerApp") == MOST_STARTS
+
+
+def test_only_the_start_of_an_attempt_has_a_time_limit(link, monkeypatch):
+    link.hangs = True
+    assert [link.look().run_id for _ in range(2)] == [1, 1]
+    monkeypatch.setattr(manager, "LAUNCH_SECONDS", -1)
+    link.end("failed", "killed")
+    assert link.look().message == "killed"
+    link.hangs = False
+    assert (link.look().message, link.look().run_id) == ("", 2)
+
+
+def test_stop_ends_one_run_and_leaves_the_others(link, capsys, monkeypatch):
+    called(capsys, "run", link.superlink, "--folder", "second", "--detach")
+    link.look()
+    monkeypatch.setattr(run_commands, "sleep", lambda _: (link.end("completed"), link.look()))
+    code, output = called(capsys, "stop", link.superlink, "--folder", "third")
+    assert code == 2 and "no run was submitted with the folder" in output
+    assert called(capsys, "stop", link.superlink, "--folder", "second")[0] == 0
+    assert "second is not active" in called(capsys, "stop", link.superlink, "--folder", "second")[1]
+    assert [one.state for one in load_submissions(link.superlink)] == ["running", "stopped"]
+    assert not (link.folder / STOP).exists()
+
+
+def test_status_shows_a_node(deployment, capsys, monkeypatch):
+    node = deployment / "nodes/1"
+    output = called(capsys, "status", node)[1]
+    assert "site 1: the SuperNode is not running" in output and "no round has been" in output
+    for number in range(12):
+        append_event(node, f"round {number}")
+    (node / "models/first").mkdir(parents=True)
+    (node / "models/first/site.json").touch()
+    found = json.loads(called(capsys, "status", node, "--json")[1])
+    assert [int(line.split()[-1]) for line in found["events"]] == [*range(2, 12)]
+    assert found["models"] == [str(node / "models/first")]
+    monkeypatch.setattr(command, "supervise", lambda *_: run_commands.status(node, False))
+    assert "the SuperNode is running" in called(capsys, "supernode", node)[1]

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.client import handlers
+from fedlocal.flower.client import handlers, slot_responder
 from fedlocal.flower.refusals import DIFFERENT, with_sender, write_refusal
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
@@ -146,14 +146,14 @@ def test_a_misconfigured_site_that_connects_first_does_not_decide(lab, count):
 
 
 def test_a_site_that_fails_for_a_while_is_waited_for(lab, monkeypatch):
-    trained, failures = handlers._uploads, iter(range(5))
+    trained, failures = slot_responder._uploads, iter(range(5))
 
     def failing(node, *others):
         if node.clients[0] == 1 and next(failures, None) is not None:
             raise OSError("the disk is full")
         return trained(node, *others)
 
-    monkeypatch.setattr(handlers, "_uploads", failing)
+    monkeypatch.setattr(slot_responder, "_uploads", failing)
     lab.run("strategy=vrl_sgd rounds=2")
     assert lab.answered() == [3, 3] and next(failures, None) is None
 

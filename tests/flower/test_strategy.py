@@ -138,7 +138,7 @@ def test_the_server_app_leaves_the_same_folder(tmp_path):
     run_in_process(server_app, client_app, 3, config)
 
     names = {path.name for path in here.iterdir()}
-    assert {path.name for path in there.iterdir()} == names | {"sites.json"}
+    assert {path.name for path in there.iterdir()} == names | {"sites.json", "events.log"}
     summaries = [json.loads((folder / "summary.json").read_text()) for folder in (here, there)]
     assert all(summary.pop(key) > 0 for summary in summaries for key in MEASURED)
     assert summaries[1].pop("node_devices") == ["cpu"] * 3

@@ -8,7 +8,7 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal.flower.client.handlers import _stored_state
+from fedlocal.flower.client.slot_responder import _stored_state
 from fedlocal.flower.node import Node
 from fedlocal.flower.records import write_state
 from fedlocal.rounds.attacks import ALIE

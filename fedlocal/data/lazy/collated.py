@@ -84,7 +84,7 @@ class CollatedStream(Stream):
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
         hashed = digest, self.examples.starts, self.examples.digest_listings()
-        self.digest = digest_values((hashed, self.targets))
+        self.digest, self.sample_digest = digest_values((hashed, self.targets)), digest
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""

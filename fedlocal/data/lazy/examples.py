@@ -19,6 +19,9 @@ from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
 from fedlocal.vectors.rng import Purpose, client_keys, generator
 
+# Beginnings of the notes on errors of the user's code.
+_READING, _COLLATING = "while reading", "while collating"
+
 
 class Request(NamedTuple):
     """The examples of a batch [b], and the seeds of their random transforms [b].
@@ -82,7 +85,7 @@ class LazySet:
             raise FileRefused(f"cannot read {self.name_item(index)}: {error}") from error
         except Exception as error:
             if not isinstance(error, FileRefused):
-                error.add_note(f"while reading {self.name_item(index)}")
+                error.add_note(f"{_READING} {self.name_item(index)}")
             raise
 
     def join(self, read: Callable[[], list[Any]], first: int) -> Any:
@@ -113,7 +116,7 @@ class LazySet:
         except Exception as error:
             batch = f"the batch that begins with {self.name_item(first)}"
             if self.collate is not default_collate:
-                error.add_note(f"while collating {batch}")
+                error.add_note(f"{_COLLATING} {batch}")
                 raise
             raise FileRefused(
                 f"{batch} cannot be stacked: {error!r}; pass a DataLoader whose collate_fn joins"
@@ -168,8 +171,12 @@ class LazyExamples:
         """Return a digest of the files that the sets list, and of their loaders' options."""
         listing = (one.items for one in self.sets if find_file(one.items, 0))
         files = (find_file(items, row) for items in listing for row in range(len(items)))
+        return digest_files(filter(None, files)) + self.digest_options()
+
+    def digest_options(self) -> bytes:
+        """Return a digest of the options of the sets' loaders; empty without a loader."""
         options = [vars(one.options) | {"loader": 0} for one in self.sets if one.options]
-        return digest_files(filter(None, files)) + digest_values(options).encode() * bool(options)
+        return digest_values(options).encode() * bool(options)
 
 
 def open_set(given: Any, name: str) -> LazySet:
@@ -188,6 +195,14 @@ def open_set(given: Any, name: str) -> LazySet:
     if len(items) == 0:
         raise ValueError(f"{name} has no examples; at least 1 is needed")
     return LazySet(name, items, collate, options, OwnGenerators(find_generators(items)))
+
+
+def is_read_error(error: Exception) -> bool:
+    """Return whether an error arose in reading or collating examples."""
+    has_note = any(
+        one.startswith((_READING, _COLLATING)) for one in getattr(error, "__notes__", ())
+    )
+    return has_note or isinstance(error, FileRefused)
 
 
 def is_arrays(given: Any) -> bool:

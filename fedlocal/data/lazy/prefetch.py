@@ -15,7 +15,9 @@ from itertools import count
 from typing import Any
 from weakref import WeakSet, WeakValueDictionary, finalize
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.utils.data import DataLoader
 
 from fedlocal.data.lazy.examples import LazyExamples, Request
@@ -55,7 +57,12 @@ class Prefetcher:
 
     With workers, this process reads an example only to report its error. A dataset may therefore
     open its files on first use, and each worker gets its own handles.
+
+    Attributes:
+        was_taken: A caller's mask [n], in which the examples of delivered batches are set.
     """
+
+    was_taken: NDArray[np.bool_] | None = None
 
     def __init__(self, examples: LazyExamples, workers: int) -> None:
         """Raise ValueError unless `workers` is a count; at most one for each core is started."""
@@ -87,6 +94,12 @@ class Prefetcher:
 
     def take(self, queue: BatchQueue, index: int) -> Any:
         """Return the batch of a request; the queue skips all requests before that one."""
+        batch = self._fetch(queue, index)
+        if self.was_taken is not None:
+            self.was_taken[queue.requests[index].rows] = True
+        return batch
+
+    def _fetch(self, queue: BatchQueue, index: int) -> Any:
         request = queue.requests[index]
         with _LOCK:
             if not self.workers:

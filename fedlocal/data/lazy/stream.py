@@ -13,6 +13,7 @@ from fedlocal.data.arrays import short
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.inspection import announce_pass, select_sample
 from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
+from fedlocal.data.lazy.structures import digest_values
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 
@@ -51,11 +52,15 @@ class Stream:
         targets: The target of each example under its fixed transforms, [n, ...].
         has_labels: Whether these targets are labels, which no transform changes.
         digest: Changes with the targets, the sampled inputs and the listed files.
+        sample_digest: Changes with the sampled inputs.
+        row_digests: A non-negative digest of each example, [n], if `digest` covers them all.
     """
 
     targets: Tensor
     has_labels: bool
     digest: str
+    sample_digest: str
+    row_digests: IntArray | None = None
 
     def __init__(self, prefetcher: Prefetcher) -> None:
         self.prefetcher, self.examples = prefetcher, prefetcher.examples
@@ -104,7 +109,7 @@ class ExampleStream(Stream):
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
             digest.update(part.contiguous().numpy().data)
-        self.digest = digest.hexdigest()
+        self.digest, self.sample_digest = digest.hexdigest(), digest_values(inputs)
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Pairs]:
         """Yield the checked batch of each request."""

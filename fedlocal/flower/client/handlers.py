@@ -1,44 +1,34 @@
 """Compute a node's replies, in the short-lived ClientApp process or in the node's worker."""
 
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
+from traceback import print_exception
 
 from flwr.app import RecordDict
-from torch import Tensor
 
+from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.flower.client.masked_replies import (
-    agree,
-    check_weights,
-    follow_roster,
     masker_of,
     new_offer,
 )
 from fedlocal.flower.client.method_node import MethodNode
-from fedlocal.flower.client.node_build import node_of, restarted
+from fedlocal.flower.client.node_build import node_of
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
-from fedlocal.flower.client.private_site import (
-    charge_steps,
-    check_private_request,
-    get_site_gradients,
-    raise_site_noise,
-)
-from fedlocal.flower.eager_steps import follow_server, report_status
+from fedlocal.flower.client.responder import SiteTask
+from fedlocal.flower.client.slot_responder import SlotResponder
+from fedlocal.flower.event_log import add_time, append_error, append_event
 from fedlocal.flower.handshake import read_token, write_greeting
-from fedlocal.flower.limits.least_rows import check_trained_rows
-from fedlocal.flower.limits.required_settings import check_requested
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
-from fedlocal.flower.node import LostError, Node, NodeState, StaleError
-from fedlocal.flower.node_data import DATA, data_version, expected_data
+from fedlocal.flower.node import LostError, Node, StaleError
+from fedlocal.flower.node_data import DATA, DataHistory, expected_data
 from fedlocal.flower.node_file import DamagedState, load_records, save_records
-from fedlocal.flower.node_models import CLOSING, keep_models
+from fedlocal.flower.node_models import CLOSING
 from fedlocal.flower.records import (
     TrainRequest,
-    read_restart_seed,
     read_run_spec,
-    read_state,
     read_train_request,
     write_answer,
-    write_score,
-    write_state,
 )
 from fedlocal.flower.refusals import (
     BROKEN,
@@ -50,22 +40,17 @@ from fedlocal.flower.refusals import (
     HookFailed,
     Refused,
     kept_at_site,
+    mark_data_fault,
     with_sender,
     write_refusal,
 )
 from fedlocal.flower.run_parts import explain_mismatch
-from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
 from fedlocal.flower.transport import Machine
+from fedlocal.flower.used_files import track_files
 from fedlocal.methods.simulation import AnySimulation, get_device
-from fedlocal.rounds.messages.packing import Header
-from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
-from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import describe_device
-from fedlocal.utils.escaping import visible
-from fedlocal.vectors.trees import leaves, take
 
 
 def answer(
@@ -80,8 +65,13 @@ def answer(
     try:
         node, digest, deterministic = node_of(node_request, limits)
     except Refused as error:
-        print(visible(f"this site refuses the run: {error}"), flush=True)
-        return with_sender(write_refusal(DIFFERENT, str(error)), site.name), node_request.kept
+        _log(site, f"this site refuses the run: {error}")
+        refusal = with_sender(write_refusal(DIFFERENT, str(error)), site.name)
+        # A refusal by a rule has no cause.
+        if node_request.data and error.__cause__ is not None:
+            append_error(site.folder, error.__cause__)
+            mark_data_fault(refusal)
+        return refusal, node_request.kept
     with cudnn_mode(deterministic):
         return answer_as(node, digest, node_request, site, limits)
 
@@ -106,15 +96,19 @@ def answer_as(
     except (LostError, DamagedState) as error:
         reply = write_refusal(LOST, str(error))
     except HookFailed as error:
+        append_error(site.folder, error.__cause__ or error)
         # A site that cannot write its model does not make a finished run fail.
         reply = write_refusal(
             BROKEN if CLOSING in node_request.content else HOOK_FAILED, str(error)
         )
     except Refused as error:
-        print(visible(f"this site refuses the request: {error}"), flush=True)
+        _log(site, f"this site refuses the request: {error}")
         reply = write_refusal(error.cause, str(error))
     except Exception as error:
+        append_error(site.folder, error)
         reply = write_refusal(BROKEN, _failure(node, error))
+        if is_read_error(error):
+            mark_data_fault(reply)
     return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
 
 
@@ -122,6 +116,10 @@ def _failure(node: Node | MethodNode, error: Exception) -> str:
     """Return what the server learns of an error; raise it again for Flower to report it."""
     if node.is_masked or node.data_digest:
         return kept_at_site(error)
+    if is_read_error(error):
+        # All machines have these data.
+        print_exception(error)
+        return f"{type(error).__name__}: {error}"
     if not isinstance(error, KeyError | ValueError):
         raise error
     return f"the message cannot be read: {error}"
@@ -133,7 +131,10 @@ def _reply(
     """Do what a message asks for; `node_request.kept` is updated in place."""
     content, kept = node_request.content, node_request.kept
     masker = masker_of(node, node_request, site)
-    rows, version = _own_data(node, node_request)
+    history, rows, version = None, 0, 0
+    if node.data_digest:
+        history, rows = _load_history(node, node_request), _held(node.sim, node_request.partition)
+        version = history.find_version(node.data_digest, rows, partial(_log, site))
     if node_request.kind == "query":
         machine = Machine(
             0, node_request.partition, node_request.num_partitions, rows, node.outline
@@ -148,113 +149,42 @@ def _reply(
     request = read_train_request(content)
     file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
     before = load_records(file) if file else kept
-    if isinstance(node, Node) and (seed := read_restart_seed(content)) is not None:
-        node = restarted(node, seed)
+    task = SiteTask(node_request, request, before, masker, site, limits)
+    responder = SlotResponder(node) if isinstance(node, Node) else node
     if is_closing and site.folder:
-        closing = content, site.name, Path(site.folder)
-        if isinstance(node, Node):
-            keep_models(node, _stored_state(node, before, request.run), request, *closing)
-        else:
-            node.keep_models(request, before, *closing)
+        responder.keep_models(task)
         return write_answer([b"\1"] * len(request.delivery.plan.members))
-    if _is_training(node, node_request, request):
-        check_requested(node.sim, request.delivery.plan, limits)
-    if isinstance(node, Node):
-        # An evaluation has the index of the next round.
-        number = request.delivery.plan.round_index + _is_training(node, node_request, request)
-        follow_server(node, content, number)
-        reply, after = _run_slots(node, node_request, request, before, masker, site, limits)
-        report_status(node, content, reply)
-    elif request.delivery.plan.scores:
-        reply, after = node.score(request, before), None
-    else:
-        reply, after = node.train(request, before)
+    reply, after, losses = responder.respond(task)
+    if history is not None:
+        history.record_reply(version)
     if after is not None and file is not None:
         save_records(after, file)
     elif after is not None:
         kept.update(after)
+    if after is not None and len(request.delivery.plan.members) and (site.folder or rows):
+        _log(site, _describe_round(request, node.sim.rounds, losses))
     return reply
 
 
-def _is_training(node: Node | MethodNode, node_request: NodeRequest, request: TrainRequest) -> bool:
-    is_for_models = isinstance(node, Node) and node_request.kind == "evaluate"
-    return not (request.delivery.plan.scores or is_for_models)
+def _describe_round(request: TrainRequest, rounds: int, losses: Sequence[float]) -> str:
+    loss = f"  local loss {sum(losses) / len(losses):.4g}" if losses else ""
+    return f"run {request.run[:8]}  round {request.delivery.plan.round_index + 1}/{rounds}{loss}"
 
 
-def _run_slots(
-    node: Node,
-    node_request: NodeRequest,
-    request: TrainRequest,
-    records: RecordDict,
-    masker: Masker | None,
-    site: OwnSite,
-    limits: Limits,
-) -> tuple[RecordDict, RecordDict | None]:
-    """Return the reply to a request, and the node's new records if its clients have trained."""
-    state, delivery = _stored_state(node, records, request.run), request.delivery
-    node = raise_site_noise(node, node_request.content, limits)
-    check_private_request(node, request, node_request.content)
-    if delivery.plan.scores:
-        return write_answer([write_score(score) for score in node.scores(state, delivery)]), None
-    agreed = masker and agree(masker, node, node_request, request)
-    if node_request.kind == "evaluate":
-        return _vectors(node, request, node.models(state, delivery)), None
-    if limits.least_rows and get_site_gradients(node) is None:
-        check_trained_rows(node.sim, delivery.plan, limits.least_rows)
-    if agreed:
-        check_weights(agreed, request, limits)
-    if agreed and site.folder:
-        state = follow_roster(agreed, state, request, node_request.content, site.folder)
-    if delivery.plan.gradients_only:
-        gradients = node.gradients(state, delivery)
-        reply = agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
-        return reply, None
-    with charge_steps(node, state, request, limits):
-        after, uploads = node.train(state, delivery)
-    reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
-    return reply, write_state(request.run, after)
+def _log(site: OwnSite, text: str) -> None:
+    """Write a dated line to the node's output and to the log in its folder."""
+    print(add_time(text), flush=True)
+    append_event(site.folder, text)
 
 
-def _own_data(node: Node | MethodNode, node_request: NodeRequest) -> tuple[int, int]:
-    """Return the number of rows and the version of the node's local data; zeros without any."""
-    if not node.data_digest:
-        return 0, 0
-    run, rows = read_token(node_request.content), _held(node.sim, node_request.partition)
-    return rows, data_version(run, node.data_digest, rows, node_request.state, node_request.kept)
+def _load_history(node: Node | MethodNode, node_request: NodeRequest) -> DataHistory:
+    # Masked and private runs refuse all changed data.
+    used = None if node.is_masked or node.sim.account is not None else track_files(node.sim)
+    run = read_token(node_request.content)
+    return DataHistory(run, node_request.state, node_request.kept, used)
 
 
 def _held(sim: AnySimulation, client: int) -> int:
     """Count the examples of a client, including its held-out examples."""
     held_out = 0 if sim.client_test is None else len(sim.client_test.rows[client])
     return len(sim.clients.examples(client)) + held_out
-
-
-def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
-    """Read a node's state; version 0.4 also stored optimizer buffers that every round resets."""
-    like, sim = node.init(), node.sim
-    stored = len(records.array_records.get("kept", ()))
-    if stored <= len([*leaves((like.states, like.anchor))]) or not are_reset(sim.strategy):
-        return read_state(records, run, like)
-    states = all_with_buffers(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
-    state = read_state(records, run, like._replace(states=states))
-    return state._replace(states=without_buffers(state.states))
-
-
-def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
-    plan, dtype = train_request.delivery.plan, node.sim.start.dtype
-    payloads = []
-    for row, (client, steps) in enumerate(zip(plan.members, plan.steps, strict=True)):
-        examples = sum(len(chunk) for chunk in node.sim.clients.chunks[client])
-        header = Header(int(client), plan.round_index, examples, int(steps))
-        payloads.append(pack_upload(node.sim.messages.upload, take(uploads, row), header, dtype))
-    return write_answer(payloads)
-
-
-def _vectors(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
-    plan = train_request.delivery.plan
-    return write_answer(
-        [
-            pack_model(node.sim.messages.model, vector, int(client), plan.round_index)
-            for client, vector in zip(plan.members, vectors, strict=True)
-        ]
-    )

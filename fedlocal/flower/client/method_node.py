@@ -16,7 +16,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from torch import nn
 
 from fedlocal.config.errors import own_failure
+from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.tables.preparation import Preparation
+from fedlocal.flower.client.responder import Responder, Response, SiteTask
+from fedlocal.flower.limits.required_settings import check_requested
 from fedlocal.flower.method_payloads import (
     NOTHING,
     read_payload,
@@ -33,6 +36,7 @@ from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.step_schedule import RoundSteps
+from fedlocal.rounds.metrics import LOCAL_LOSS
 from fedlocal.runs.results.method_files import list_trained_names
 from fedlocal.utils.arrays import IntArray
 
@@ -41,7 +45,7 @@ STATES, RUN = "method states", "method run"
 
 
 @dataclass(frozen=True, eq=False)
-class MethodNode:
+class MethodNode(Responder):
     """The clients of a node; the attributes are those of `fedlocal.flower.node.Node`."""
 
     sim: MethodSimulation
@@ -55,24 +59,30 @@ class MethodNode:
     def _runner(self) -> ClientRunner:
         return ClientRunner(self.sim)
 
-    def train(self, request: TrainRequest, records: RecordDict) -> tuple[RecordDict, RecordDict]:
-        """Run the members' round; return the reply, and the records that the node must keep."""
+    def respond(self, task: SiteTask) -> Response:
+        if task.request.delivery.plan.scores:
+            return Response(self._score(task.request, task.records))
+        check_requested(self.sim, task.request.delivery.plan, task.limits)
+        return self._train(task.request, task.records)
+
+    def _train(self, request: TrainRequest, records: RecordDict) -> Response:
         plan, index, payloads = request.delivery.plan, request.delivery.plan.round_index, []
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
-        states = _read_states(records, request.run)
+        states, losses = _read_states(records, request.run), []
         for client, counted, message, stored in self._open(request, states):
             with self._report_errors():
                 update = self._runner.train(client, steps, message, stored)
             payloads.append(write_update(update, index + 1))
+            losses += [update.logs[LOCAL_LOSS]] if LOCAL_LOSS in update.logs else []
             before = states.get(client, {})
             states[client] = {} if counted == FRESH else {counted: before[counted]}
             if update.stored is not None:
                 states[client][index] = Array(np.frombuffer(write_payload(update.stored), np.uint8))
         arrays = {f"{k} {at}": one for k, own in states.items() for at, one in own.items()}
         kept = RecordDict({STATES: ArrayRecord(arrays), RUN: ConfigRecord({RUN: request.run})})
-        return write_answer(payloads), kept
+        return Response(write_answer(payloads), kept, losses)
 
-    def score(self, request: TrainRequest, records: RecordDict) -> RecordDict:
+    def _score(self, request: TrainRequest, records: RecordDict) -> RecordDict:
         """Evaluate the model in the request on the members, or else their own models."""
         number, payloads = request.delivery.plan.round_index, []
         for client, _, model, stored in self._open(request, _read_states(records, request.run)):
@@ -83,10 +93,9 @@ class MethodNode:
             payloads.append(write_set_scores(scores))
         return write_answer(payloads)
 
-    def keep_models(
-        self, request: TrainRequest, records: RecordDict, content: RecordDict, site: str, home: Path
-    ) -> None:
-        """Write the model of the closing message, or the members' own models, into `home`."""
+    def keep_models(self, task: SiteTask) -> None:
+        request, records, content = task.request, task.records, task.message.content
+        site, home = task.site.name, Path(task.site.folder)
         members = self._open(request, _read_states(records, request.run))
         models = (self._load_model(client, model, stored) for client, _, model, stored in members)
         parts = ((model, list_trained_names(model), {}) for model in models)
@@ -120,6 +129,8 @@ class MethodNode:
         try:
             yield
         except Exception as error:
+            if is_read_error(error):
+                raise
             place, reason = _split_place(error)
             if self.data_digest:
                 reason = kept_at_site(error)

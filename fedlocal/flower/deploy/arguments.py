@@ -165,9 +165,13 @@ def _parser() -> argparse.ArgumentParser:
     node.add_argument("--stock", action="store_true", help="has no effect")
 
     submit = commands.add_parser("run", help="start or resume a run, and show its progress")
-    show = commands.add_parser("status", help="show the run and the sites")
-    stop = commands.add_parser("stop", help="end the run after its current round")
-    for one in (submit, show, stop):
+    show = commands.add_parser("status", help="show the runs and the sites, or one node")
+    stop = commands.add_parser("stop", help="end runs after their current round")
+    show.add_argument(
+        "superlink", type=Path, metavar="DIR", help="folder of the SuperLink or a node"
+    )
+    stop.add_argument("--folder", type=Path, help="folder of the run to end (default: all runs)")
+    for one in (submit, stop):
         one.add_argument("superlink", type=Path, metavar="DIR", help="the SuperLink's folder")
     submit.add_argument(
         "overrides", nargs="*", metavar="KEY=VALUE", help="settings, as for the command fedlocal"

@@ -4,6 +4,7 @@ import argparse
 import shlex
 import sys
 from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from time import monotonic
@@ -27,6 +28,7 @@ from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.isolation import free_port
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.systems import is_windows
 
 # A SuperLink that ends within so many seconds has failed to start, and is not started again.
@@ -166,7 +168,11 @@ def _supernode(options: argparse.Namespace) -> int:
     print(f"rules of this site: {load_rules(folder) or NO_RULES}")
     port = options.port or free_port()
     program = programs.supernode_program(folder, settings, port, insecure=options.insecure)
-    return _run(folder, program, None, options.dry_run)
+    with ExitStack() as stack:
+        # The lock only informs `status`; the folder may be read-only, or shared by several nodes.
+        with suppress(OSError):
+            stack.enter_context(lock_folder(folder))
+        return _run(folder, program, None, options.dry_run)
 
 
 def _operate(options: argparse.Namespace) -> int:
@@ -176,7 +182,7 @@ def _operate(options: argparse.Namespace) -> int:
     if options.command == "status":
         return run_commands.status(options.superlink, options.json)
     if options.command == "stop":
-        return run_commands.stop(options.superlink)
+        return run_commands.stop(options.superlink, options.folder)
     given = options.folder, options.overrides, options.app, options.detach
     return run_commands.run(options.superlink, *given)
 

@@ -74,6 +74,12 @@ class ControlApi:
             for run in runs.values()
         ]
 
+    def is_starting(self, run_id: int) -> bool:
+        """Return whether Flower still waits for the ServerApp of a run to start."""
+        with self._client() as client:
+            runs = client.ListRuns(control_pb2.ListRunsRequest(run_id=run_id)).run_dict
+        return any(run.status.status in ("pending", "starting") for run in runs.values())
+
     def stop(self, run_id: int) -> None:
         """End a run at once."""
         with self._client() as client:

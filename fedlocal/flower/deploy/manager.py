@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event, Thread
+from time import monotonic
 
 import tomli_w
 
@@ -26,6 +27,7 @@ from fedlocal.flower.deploy.submissions import (
     save_submission,
     warn_once,
 )
+from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import visible
@@ -36,6 +38,8 @@ from fedlocal.utils.secret_files import SECRET
 
 # Seconds between two looks at the submissions, and for `flwr run`.
 PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
+# Seconds for an attempt's ServerApp to start. Flower launches it again every 30 s, without end.
+LAUNCH_SECONDS = 70.0
 # A run fails after so many attempts without a completed round.
 MOST_STARTS = 5
 # Beginning of Flower's details on a ServerApp that raised an exception.
@@ -64,6 +68,8 @@ class Manager:
         """Manage the submissions in the SuperLink's folder."""
         self._superlink, self._api = superlink.absolute(), api
         self._has_recovered = False
+        # The time by which each attempt that is still starting must have started, by its id.
+        self._deadlines: dict[int, float] = {}
 
     def run(self, ended: Event) -> None:
         """Look at the submissions until the event is set."""
@@ -89,13 +95,31 @@ class Manager:
             self._recover()
             self._has_recovered = True
         for submission in load_submissions(self._superlink):
-            # A run that holds its folder is alive, and each request to Flower leaks some memory.
-            if submission.state == "running" and is_in_use(Path(submission.folder)):
-                continue
-            if submission.state == "running" and (run := self._run_of(submission)).end:
-                self._end(submission, run)
+            if submission.state == "running":
+                self._watch(submission)
             if submission.state == "queued":
                 self._start(submission)
+
+    def _watch(self, submission: Submission) -> None:
+        """Record that an attempt has started or ended; give it up if it does not start."""
+        folder, run_id = Path(submission.folder), submission.run_id
+        # A run that holds its folder is alive, and each request to Flower leaks some memory.
+        is_alive = is_in_use(folder)
+        if not is_alive and (run := self._run_of(submission)).end:
+            return self._end(submission, run)
+        if run_id not in self._deadlines:
+            return
+        if is_alive or not self._api.is_starting(run_id):
+            del self._deadlines[run_id]
+            submission.message = ""
+            save_submission(self._superlink, submission)
+        elif monotonic() > self._deadlines[run_id]:
+            reason = (
+                f"the ServerApp did not start within {LAUNCH_SECONDS:g} s (attempt"
+                f" {submission.starts} of {MOST_STARTS}); check the machine's load and the"
+                " SuperLink's output"
+            )
+            self._set(submission, "queued", reason)
 
     def _recover(self) -> None:
         """Queue the runs that the last life of the SuperLink has left unfinished."""
@@ -142,7 +166,9 @@ class Manager:
             submission.run_id = self._submit(submission)
         except (RuntimeError, subprocess.TimeoutExpired) as error:
             return self._set(submission, "queued", str(error))
-        self._set(submission, "running")
+        self._deadlines[submission.run_id] = monotonic() + LAUNCH_SECONDS
+        # Until this attempt has started, `run` and `status` show why the last one ended.
+        self._set(submission, "running", submission.message)
 
     def _submit(self, submission: Submission) -> int:
         """Start an attempt with `flwr run`; return its id, or raise RuntimeError."""
@@ -179,5 +205,6 @@ class Manager:
         save_submission(self._superlink, submission)
         if not submission.is_active:
             Path(submission.folder, STOP).unlink(missing_ok=True)
-        reason = f": {message}" if message else ""
+        reason = f": {message}" if message and state != "running" else ""
+        append_event(submission.folder, f"the run is {state}{reason}")
         print(visible(f"run {submission.folder} is {state}{reason}"), flush=True)

@@ -1,4 +1,4 @@
-"""`fedlocal-deploy run`, `status` and `stop`: commands for the SuperLink's machine."""
+"""`fedlocal-deploy run`, `status` and `stop`: the commands of an operator."""
 
 import json
 import os
@@ -11,7 +11,8 @@ from pathlib import Path
 from time import monotonic, sleep, strftime
 
 from fedlocal.flower.deploy.control_api import ControlApi
-from fedlocal.flower.deploy.machine_settings import load_port
+from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, load_port
+from fedlocal.flower.deploy.node_status import format_node_status, read_node_status
 from fedlocal.flower.deploy.run_sites import roster_advice
 from fedlocal.flower.deploy.status import last_row, status_lines, status_of
 from fedlocal.flower.deploy.submissions import (
@@ -73,22 +74,31 @@ def run(
     return 0 if _followed(superlink, path, with_log=True).state == "finished" else 1
 
 
-def status(superlink: Path, as_json: bool) -> int:
-    """Print the runs and the sites."""
-    load_port(superlink)
-    found = status_of(superlink, ControlApi(superlink))
-    if as_json:
-        print(json.dumps(found, indent=2))
+def status(folder: Path, as_json: bool) -> int:
+    """Print the runs and the sites of a SuperLink's folder, or the state of a node's folder."""
+    if (folder / NODE_SETTINGS).is_file():
+        lines = format_node_status(found := read_node_status(folder))
     else:
-        for line in status_lines(found):
-            _say(line)
+        load_port(folder)
+        lines = status_lines(found := status_of(folder, ControlApi(folder)))
+    _say(json.dumps(found, indent=2) if as_json else "\n".join(lines))
     return 0
 
 
-def stop(superlink: Path) -> int:
-    """End all submitted runs after their current rounds; return 1 if one of them has failed."""
+def stop(superlink: Path, folder: Path | None = None) -> int:
+    """End the run in `folder`, or all runs, after the current round; return 1 if one has failed.
+
+    Raises:
+        ValueError: No run was submitted with this folder.
+    """
     load_port(superlink)
     submissions = load_submissions(superlink)
+    if folder is not None:
+        path = folder.expanduser().resolve()
+        submissions = [one for one in submissions if Path(one.folder).resolve() == path]
+        if not submissions:
+            command = _command("status", superlink)
+            raise ValueError(f"no run was submitted with the folder {path}; see `{command}`")
     active = [one for one in submissions if one.is_active]
     waiting = [one for one in submissions if one.resumes]
     for submission in waiting:
@@ -98,7 +108,7 @@ def stop(superlink: Path) -> int:
     for submission in active:
         Path(submission.folder, STOP).touch()
     if not active and not waiting:
-        _say("no submitted run is active")
+        _say(f"run {folder} is not active" if folder else "no submitted run is active")
     if active and not is_in_use(superlink / SUBMITTED):
         _say("the SuperLink is not running; when it starts, it only writes the models of its runs")
         return 0
@@ -135,16 +145,17 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
         while True:
             if (submission := load_submission(superlink, folder)) is None:
                 raise ValueError(f"the submission of {folder} has been removed from {superlink}")
+            news = submission.message and f"{submission.message}; the run starts again"
+            if not is_in_use(superlink / SUBMITTED):
+                news = "the SuperLink is not running; the run resumes when it starts"
+            # Before the log, which blocks until the attempt ends.
+            if submission.is_active and news and said != news:
+                _say(said := news)
             if with_log and submission.run_id:
                 with suppress(ConnectionError):
                     run_log.show(submission.run_id)
             if not submission.is_active:
                 break
-            news = submission.message and f"{submission.message}; the run starts again"
-            if not is_in_use(superlink / SUBMITTED):
-                news = "the SuperLink is not running; the run resumes when it starts"
-            if news and said != news:
-                _say(said := news)
             sleep(PAUSE_SECONDS)
     except KeyboardInterrupt:
         _say(f"\nno longer waiting; `{_command('status', superlink)}` shows the run")

@@ -60,6 +60,7 @@ class MaskedExchange:
         wait, attempts = Wait(registry, len(requests)), count(1)
         while True:
             missing = requests.keys() - registry.present() or self._collect_offers(requests)
+            registry.check_data_faults(requests, {})
             longest = LONGEST_PAUSE
             if not missing:
                 sums = self._attempt(requests, write, weights, shapes)
@@ -87,6 +88,7 @@ class MaskedExchange:
         terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
         contents = {p: with_terms(content, terms) for p, content in write(requests).items()}
         replies = ask(self.registry, "train", requests, contents)
+        self.registry.check_data_faults(requests, replies)
         sums = [np.zeros(shape, np.uint64) for shape in shapes]
         for partition, reply in replies.items():
             if (parts := self._read(partition, reply, shapes, terms.to_bytes())) is not None:

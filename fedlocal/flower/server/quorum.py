@@ -80,7 +80,7 @@ def gather(
         The values by client, and the clients that have received the broadcast.
 
     Raises:
-        NodesMissing: Too few sites answer within the patience.
+        NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
         Stopped: The operator has asked the run to stop while it waits.
     """
     counted = {p for p, one in requests.items() if least is None or len(one.plan.members)}
@@ -88,12 +88,17 @@ def gather(
     values, reached = dict[int, Any](), np.array([], dtype=np.int64)
     pending, answered, wait = requests, set[int](), Wait(registry, needed)
     tracing = sim.tracing if isinstance(sim, Simulation) else None
+    # The closing message needs no site, so no fault ends it.
+    watched, refusals = counted if needed else (), dict[int, RecordDict]()
     while pending:
         present = registry.present()
+        registry.check_data_faults(watched, {}, len(counted) - needed)
         asked = {p: request for p, request in pending.items() if p in present}
         reader = _ReplyReader(read, _count_replies_at_once(sim), {})
         replies = ask(registry, kind, asked, write(asked), reader, tracing)
         settled = settle(sim, asked, replies, read, registry.sites, may_reset, reader.values)
+        registry.check_data_faults(watched, replies, len(counted) - needed)
+        refusals |= replies
         values |= settled.values
         reached = np.union1d(reached, settled.reached)
         for partition in asked.keys() - settled.again.keys():
@@ -110,6 +115,12 @@ def gather(
             is_failing = any(one.attempts >= ATTEMPTS for one in pending.values())
             wait.pause(counted & {*pending}, LONGEST_RETRY if is_failing else LONGEST_PAUSE)
     registry.mark_awaited(())
+    if kind == "train":
+        registry.faults.count_round(
+            {registry.sites[p].name for p in answered & counted},
+            {registry.sites[p].name: one for p, one in refusals.items()},
+            any(one.plan.gradients_only for one in requests.values()),
+        )
     return values, reached
 
 

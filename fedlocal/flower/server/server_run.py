@@ -14,6 +14,7 @@ from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.unused_settings import with_lengths
+from fedlocal.flower.event_log import append_event
 from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.runtime import FlowerEngine, is_masked
@@ -62,7 +63,6 @@ from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
-from fedlocal.utils.escaping import visible
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import CHECKPOINT, LEDGER, ORIGIN, SITES, STOP, SUMMARY
 
@@ -105,6 +105,7 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     warn_of_limits(job)
     registry = create_registry(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
     registry.names, registry.folder = place.site_names, None if place.is_simulated else folder
+    registry.faults.are_tolerated = engine.min_nodes is not None
     run = _ServerRun(job, composed, registry, engine.min_nodes, place)
     try:
         run.train()
@@ -138,6 +139,9 @@ class _ServerRun:
         folder, registry = self.place.folder, self.registry
         self._check_folder()
         done, is_finished = restore_sites(registry, folder), (folder / SUMMARY).exists()
+        if done or not is_finished:
+            start = f"resumes after round {done}" if done else "starts"
+            append_event(registry.folder, f"run {registry.token[:8]} {start}")
         if is_masked(self.job):
             self._leave_out_lost_sites(is_finished)
         meet_sites(self.job, registry, self.min_nodes, is_finished)
@@ -179,10 +183,12 @@ class _ServerRun:
         """Write the model of the last completed round, and give it to the sites."""
         saved = self._checkpoint()
         if saved is None or not saved.progress.history:
-            print("stopped before the first round", flush=True)
+            self.registry.report("stopped before the first round")
             return
         job, progress = self._with_sites()[0], saved.progress
-        print(f"stopped after round {len(progress.history)}; repeat the command to resume")
+        self.registry.report(
+            f"stopped after round {len(progress.history)}; repeat the command to resume"
+        )
         self._print_attendance(progress.records)
         # An operator who stops the run does not want to wait for absent sites.
         self.registry.patience_seconds = 0
@@ -310,7 +316,7 @@ class _ServerRun:
     def _print_attendance(self, records: Sequence[RoundRecord]) -> None:
         entries = site_entries(self.registry.sites, records, len(self.job.simulation.clients))
         for line in attendance_lines(entries, len(records)):
-            print(visible(line), flush=True)
+            self.registry.report(line)
 
 
 def _build_result(sim: AnySimulation, progress: Progress) -> Result:

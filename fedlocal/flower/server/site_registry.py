@@ -2,7 +2,7 @@
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic, sleep
@@ -11,16 +11,21 @@ from uuid import uuid4
 from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
+from fedlocal.flower.event_log import append_event
 from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
 from fedlocal.flower.records import RunSpec
+from fedlocal.flower.refusals import is_data_fault
 from fedlocal.flower.run_parts import PARTS
 from fedlocal.flower.server.objections import objection_to
+from fedlocal.flower.server.site_faults import SiteFaults
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import CONTINUED, RESUMABLE, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
+from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.run_layout import STOP, SUMMARY
+from fedlocal.utils.version import __version__
 
 log = logging.getLogger(__name__)
 
@@ -35,11 +40,12 @@ LONGEST_PAUSE, LONGEST_RETRY = 4.0, 60.0
 
 @dataclass
 class _LeftOut:
-    """A node that cannot take part, and when it is asked again."""
+    """A node that cannot take part, when it is asked again, and its refusal, if it sent one."""
 
     objection: Objection
     pause: float
     until: float
+    refusal: RecordDict | None
 
 
 @dataclass(eq=False)
@@ -60,6 +66,7 @@ class SiteRegistry:
         greetings: The latest handshake of each site that has a node, by partition id.
         lost: Partition ids of the sites without which a masked run continues.
         step_record: Counts the requests to sites that add their own noise; else None.
+        faults: Decides whether the fault of a site stops the run.
     """
 
     grid: Grid
@@ -75,6 +82,7 @@ class SiteRegistry:
     greetings: dict[int, Greeting] = field(default_factory=dict, init=False)
     lost: set[int] = field(default_factory=set, init=False)
     step_record: StepRecord | None = field(default=None, init=False)
+    faults: SiteFaults = field(default_factory=SiteFaults, init=False)
     _left_out: dict[int, _LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
@@ -135,7 +143,7 @@ class SiteRegistry:
                 raise self.missing_error(missing, least)
             is_known = present or expected or self.names or not is_new
             if said != (said := f"waiting for {named(missing) if is_known else 'the sites'}"):
-                print(said, flush=True)
+                self.report(said)
             self.wait(pause)
             pause = min(2 * pause, LONGEST_PAUSE)
         self._claims = None
@@ -153,6 +161,20 @@ class SiteRegistry:
                 log.warning("site %s is %s", self.sites[partition].name, news)
         self._absent = absent
         return present
+
+    def check_data_faults(
+        self, partitions: Collection[int], replies: Mapping[int, RecordDict], spare: int = 0
+    ) -> None:
+        """Apply `SiteFaults.check_data` to the handshakes and the replies of these sites."""
+        # With another version, the run itself may be what a node cannot build.
+        left_out = (one for one in self._left_out.values() if one.objection.version == __version__)
+        handshakes, faults = {one.objection.site: one.refusal for one in left_out}, {}
+        for partition in partitions:
+            name = self.sites[partition].name
+            reply = replies.get(partition) if partition in self.greetings else handshakes.get(name)
+            if reply is not None and is_data_fault(reply):
+                faults[name] = reply
+        self.faults.check_data(faults, spare)
 
     def dismiss(self, partition: int) -> None:
         """Require a new handshake of a site before it is asked again."""
@@ -172,6 +194,11 @@ class SiteRegistry:
         """Record which sites the run is waiting for."""
         for partition, site in enumerate(self.sites):
             site.is_awaited = partition in partitions
+
+    def report(self, text: str) -> None:
+        """Print a line, and add it to the run's log."""
+        print(visible(text), flush=True)
+        append_event(self.folder, text)
 
     def save(self) -> None:
         """Write the sites into the run's folder."""
@@ -225,7 +252,8 @@ class SiteRegistry:
             self._resize(max(votes, key=lambda n: (votes[n], n == len(self.sites), n)))
         for node in nodes:
             if not isinstance(answer := answers.get(node), Greeting):
-                self._leave_out(node, answer or Objection("it has not answered the handshake"))
+                objection = answer or Objection("it has not answered the handshake")
+                self._leave_out(node, objection, replies.get(node))
         # Admit the most common outline first, so that a site that differs is the one left out.
         outlines = Counter(one.machine.outline for one in greetings)
         for greeting in sorted(greetings, key=lambda one: -outlines[one.machine.outline]):
@@ -251,12 +279,14 @@ class SiteRegistry:
         site.outline, site.keeps_models = site.outline or machine.outline, greeting.keeps_models
         site.note_answer()
 
-    def _leave_out(self, node: int, objection: Objection) -> None:
+    def _leave_out(
+        self, node: int, objection: Objection, refusal: RecordDict | None = None
+    ) -> None:
         before = self._left_out.get(node)
         if before is None or before.objection != objection:
             log.warning("%s is left out: %s", _describe_node(node, objection), objection.reason)
         pause = 1.0 if before is None else min(2 * before.pause, LONGEST_RETRY)
-        self._left_out[node] = _LeftOut(objection, pause, monotonic() + pause)
+        self._left_out[node] = _LeftOut(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):
             if site.name == objection.site and partition not in self.greetings:
                 site.version = objection.version

@@ -1,0 +1,125 @@
+"""Answer the requests of a `Strategy`'s run on a node."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from flwr.app import RecordDict
+from torch import Tensor
+
+from fedlocal.flower.client.masked_replies import (
+    agree,
+    check_weights,
+    follow_roster,
+)
+from fedlocal.flower.client.node_build import restarted
+from fedlocal.flower.client.private_site import (
+    charge_steps,
+    check_private_request,
+    get_site_gradients,
+    raise_site_noise,
+)
+from fedlocal.flower.client.responder import Responder, Response, SiteTask
+from fedlocal.flower.eager_steps import follow_server, report_status
+from fedlocal.flower.limits.least_rows import check_trained_rows
+from fedlocal.flower.limits.required_settings import check_requested
+from fedlocal.flower.node import Node, NodeState
+from fedlocal.flower.node_models import keep_models
+from fedlocal.flower.records import (
+    TrainRequest,
+    read_restart_seed,
+    read_state,
+    write_answer,
+    write_score,
+    write_state,
+)
+from fedlocal.rounds.messages.packing import Header
+from fedlocal.rounds.messages.payload import pack_model, pack_upload
+from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
+from fedlocal.rounds.run_state import Upload
+from fedlocal.vectors.trees import leaves, take
+
+
+@dataclass(frozen=True)
+class SlotResponder(Responder):
+    """The `Responder` of a `Node`."""
+
+    node: Node
+
+    def respond(self, task: SiteTask) -> Response:
+        content, plan = task.message.content, task.request.delivery.plan
+        node = self._apply_restart(content)
+        if is_training := not (plan.scores or task.message.kind == "evaluate"):
+            check_requested(node.sim, plan, task.limits)
+        # An evaluation has the index of the next round.
+        follow_server(node, content, plan.round_index + is_training)
+        response = _compute_response(node, task)
+        report_status(node, content, response.reply)
+        return response
+
+    def keep_models(self, task: SiteTask) -> None:
+        content, site = task.message.content, task.site
+        node = self._apply_restart(content)
+        state = _stored_state(node, task.records, task.request.run)
+        keep_models(node, state, task.request, content, site.name, Path(site.folder))
+
+    def _apply_restart(self, content: RecordDict) -> Node:
+        seed = read_restart_seed(content)
+        return self.node if seed is None else restarted(self.node, seed)
+
+
+def _compute_response(node: Node, task: SiteTask) -> Response:
+    node_request, request, records, masker, site, limits = task
+    state, delivery = _stored_state(node, records, request.run), request.delivery
+    node = raise_site_noise(node, node_request.content, limits)
+    check_private_request(node, request, node_request.content)
+    if delivery.plan.scores:
+        return Response(write_answer([*map(write_score, node.scores(state, delivery))]))
+    agreed = masker and agree(masker, node, node_request, request)
+    if node_request.kind == "evaluate":
+        return Response(_vectors(node, request, node.models(state, delivery)))
+    if limits.least_rows and get_site_gradients(node) is None:
+        check_trained_rows(node.sim, delivery.plan, limits.least_rows)
+    if agreed:
+        check_weights(agreed, request, limits)
+    if agreed and site.folder:
+        state = follow_roster(agreed, state, request, node_request.content, site.folder)
+    if delivery.plan.gradients_only:
+        gradients = node.gradients(state, delivery)
+        reply = agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
+        return Response(reply)
+    with charge_steps(node, state, request, limits):
+        after, uploads = node.train(state, delivery)
+    reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
+    losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
+    return Response(reply, write_state(request.run, after), losses)
+
+
+def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
+    """Read a node's state; version 0.4 also stored optimizer buffers that every round resets."""
+    like, sim = node.init(), node.sim
+    stored = len(records.array_records.get("kept", ()))
+    if stored <= len([*leaves((like.states, like.anchor))]) or not are_reset(sim.strategy):
+        return read_state(records, run, like)
+    states = all_with_buffers(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
+    state = read_state(records, run, like._replace(states=states))
+    return state._replace(states=without_buffers(state.states))
+
+
+def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
+    plan, dtype = train_request.delivery.plan, node.sim.start.dtype
+    payloads = []
+    for row, (client, steps) in enumerate(zip(plan.members, plan.steps, strict=True)):
+        examples = sum(len(chunk) for chunk in node.sim.clients.chunks[client])
+        header = Header(int(client), plan.round_index, examples, int(steps))
+        payloads.append(pack_upload(node.sim.messages.upload, take(uploads, row), header, dtype))
+    return write_answer(payloads)
+
+
+def _vectors(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
+    plan = train_request.delivery.plan
+    return write_answer(
+        [
+            pack_model(node.sim.messages.model, vector, int(client), plan.round_index)
+            for client, vector in zip(plan.members, vectors, strict=True)
+        ]
+    )

@@ -1,0 +1,42 @@
+"""`fedlocal-deploy status` at a site, which reads only the node's folder."""
+
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.utils.run_layout import EVENTS, SITE_MODEL
+
+# Lines of the log that are shown.
+SHOWN = 10
+
+
+def read_node_status(node: Path) -> dict[str, Any]:
+    """Return a node's state, its models and the end of its log; JSON can hold the result."""
+    settings, events = load_node(node), []
+    config = settings.node_config
+    home = Path(str(config.get("site-folder") or node))
+    with (
+        suppress(FileNotFoundError),
+        (home / EVENTS).open(encoding="utf-8", errors="replace") as log,
+    ):
+        events = [line.rstrip("\n") for line in deque(log, SHOWN)]
+    return {
+        "site": str(config.get("site-name", config.get("partition-id", ""))),
+        "superlink": settings.superlink,
+        "supernode_is_running": is_in_use(node),
+        "models": sorted(str(file.parent) for file in home.glob(f"models/**/{SITE_MODEL}")),
+        "events": events,
+    }
+
+
+def format_node_status(status: dict[str, Any]) -> Iterator[str]:
+    """Yield the result of `read_node_status` as text."""
+    state = "running" if status["supernode_is_running"] else "not running"
+    yield f"site {status['site']}: the SuperNode is {state}; its SuperLink is {status['superlink']}"
+    yield from (f"model: {folder}" for folder in status["models"])
+    yield ""
+    yield from status["events"] or ["no round has been logged"]

@@ -1,0 +1,66 @@
+"""The dated log in the folder of a deployed run or of a node. This module has light imports."""
+
+import logging
+import os
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.run_layout import EVENTS
+from fedlocal.utils.secret_files import SECRET
+
+
+def add_time(text: str) -> str:
+    """Return a text as one line that begins with the date and time."""
+    return f"{datetime.now(UTC).isoformat(timespec='seconds')}  {visible(text)}"
+
+
+def append_event(folder: Path | str | None, text: str) -> None:
+    """Add a line to the log of a folder, if one is given. An unwritable log stops no run."""
+    if folder:
+        # A line may hold a private run's seed, or quote a site's data.
+        path, opener = Path(folder, EVENTS), partial(os.open, mode=SECRET)
+        with suppress(OSError), open(path, "a", encoding="utf-8", opener=opener) as file:
+            file.write(f"{add_time(text)}\n")
+
+
+def append_error(folder: Path | str | None, error: BaseException) -> None:
+    """Add an error with its notes to the log of a folder."""
+    notes = getattr(error, "__notes__", ())
+    append_event(folder, "; ".join([f"error: {type(error).__name__}: {error}", *notes]))
+
+
+class _WarningHandler(logging.Handler):
+    def __init__(self, folder: Path | None) -> None:
+        super().__init__(logging.WARNING)
+        self._folder = folder
+
+    def emit(self, record: logging.LogRecord) -> None:
+        append_event(self._folder, f"warning: {record.getMessage()}")
+
+
+@contextmanager
+def record_problems(folder: Path | None) -> Iterator[None]:
+    """Copy the warnings of a block, and the error that ends it, to the log of a folder."""
+    logger, handler = logging.getLogger("fedlocal"), _WarningHandler(folder)
+    show = warnings.showwarning
+
+    def show_and_record(message: Warning | str, *args: Any, **kwargs: Any) -> None:
+        append_event(folder, f"warning: {message}")
+        show(message, *args, **kwargs)
+
+    logger.addHandler(handler)
+    warnings.showwarning = show_and_record
+    try:
+        yield
+    except Exception as error:
+        append_error(folder, error)
+        raise
+    finally:
+        warnings.showwarning = show
+        logger.removeHandler(handler)

@@ -1,0 +1,55 @@
+"""Stop a run for a site's lasting fault, which would otherwise count as a dropout."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from flwr.app import RecordDict
+
+from fedlocal.flower.refusals import BROKEN, cause_of, read_refusal
+from fedlocal.flower.transport import NodesMissing
+from fedlocal.utils.escaping import visible
+
+# An error other than a data fault is lasting once it has occurred in so many consecutive rounds.
+MOST_FAILED_ROUNDS = 3
+
+
+class SiteFaults:
+    """The policy of a run for sites that are connected but fail. Sites are given by name.
+
+    Attributes:
+        are_tolerated: True if the run continues while enough other sites answer.
+    """
+
+    def __init__(self) -> None:
+        self.are_tolerated = True
+        self._failed_rounds = Counter[tuple[str, bool]]()
+
+    def check_data(self, refusals: Mapping[str, RecordDict], spare: int = 0) -> None:
+        """Raise NodesMissing for these data faults, unless the run can spare as many sites."""
+        if len(refusals) > (spare if self.are_tolerated else 0):
+            raise _build_error(refusals, "cannot read its data")
+
+    def count_round(
+        self, answered: Collection[str], refusals: Mapping[str, RecordDict], gradients_only: bool
+    ) -> None:
+        """Record the outcome of a training exchange; raise NodesMissing for a lasting error."""
+        for name in answered:
+            del self._failed_rounds[name, gradients_only]
+        for name, refusal in refusals.items():
+            if name not in answered and cause_of(refusal) == BROKEN and not self.are_tolerated:
+                self._failed_rounds[name, gradients_only] += 1
+                if self._failed_rounds[name, gradients_only] >= MOST_FAILED_ROUNDS:
+                    problem = f"has failed in {MOST_FAILED_ROUNDS} consecutive rounds"
+                    raise _build_error({name: refusal}, problem)
+
+
+def _build_error(refusals: Mapping[str, RecordDict], problem: str) -> NodesMissing:
+    reasons = ". ".join(
+        f"site {name} {problem}: {refused[1]}"
+        for name, content in sorted(refusals.items())
+        if (refused := read_refusal(content))
+    )
+    return NodesMissing(
+        f"{visible(reasons)}. The run stops; repair the site and repeat the command to resume, or"
+        " see runtime.min_nodes in docs/deployment.md"
+    )

@@ -1,0 +1,86 @@
+"""Track which streamed files have entered a site's replies; the others may be replaced.
+
+The digest of streamed data covers a stamp of each example: the size of its file, and its entry in
+`Stream.row_digests`, if any. A repair changes only the stamps of unused examples.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from os.path import basename, getsize
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from torch import Tensor
+
+from fedlocal.data.lazy.examples import LazySet
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.listings import find_file
+from fedlocal.data.lazy.stream import Stream
+from fedlocal.data.lazy.structures import digest_values
+from fedlocal.data.loaders.vision.image_stream import ImageFiles
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.utils.arrays import IntArray
+
+# Stands for the stamp of an example that has entered no reply.
+UNUSED = -1
+
+
+class UsedFiles:
+    """Observes the reads of some tensors, of which at least one is streamed.
+
+    Attributes:
+        files: The file of each example of their streams, [n]; "" where a set lists none.
+        digest: A digest of the tensors that leaves out the stamps.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        streams = dict.fromkeys(x.stream for x in tensors if isinstance(x, StreamedInputs))
+        self.files, self._masks = list[str](), []
+        for stream in streams:
+            self.files += [file for one in stream.examples.sets for file in _list_files(one)]
+            if stream.prefetcher.was_taken is None:
+                stream.prefetcher.was_taken = np.zeros(len(stream.targets), bool)
+            self._masks.append(stream.prefetcher.was_taken)
+        self._row_digests = np.concatenate([*map(_get_row_digests, streams)])
+        values = examples_digest(*(x.rows if isinstance(x, StreamedInputs) else x for x in tensors))
+        samples = [(one.sample_digest, one.examples.digest_options()) for one in streams]
+        self.digest = digest_values(ascii((values, samples, [*map(basename, self.files)])))
+
+    def add_stamps(self, stamps: IntArray) -> IntArray:
+        """Return the stamps [n] together with those of the files that have been read since."""
+        stamps, is_new = stamps.copy(), np.concatenate(self._masks) & (stamps == UNUSED)
+        stamps[is_new] = [*map(self._read_stamp, np.flatnonzero(is_new))]
+        return stamps
+
+    def have_stamps(self, stamps: IntArray) -> bool:
+        """Return whether the used files still have these stamps [n]."""
+        return all(self._read_stamp(row) == stamps[row] for row in np.flatnonzero(stamps != UNUSED))
+
+    def _read_stamp(self, row: int | np.integer) -> int:
+        with suppress(OSError, ValueError):
+            return self._row_digests[row] ^ getsize(self.files[row])
+        return self._row_digests[row]
+
+
+_TRACKED = WeakKeyDictionary[AnySimulation, UsedFiles]()
+
+
+def track_files(sim: AnySimulation) -> UsedFiles | None:
+    """Return the observer of a run's files, from the first call on; None for loaded data."""
+    tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
+    tensors = sim.clients.x, sim.clients.y, *tests
+    if sim not in _TRACKED and any(isinstance(one, StreamedInputs) for one in tensors):
+        _TRACKED[sim] = UsedFiles(tensors)
+    return _TRACKED.get(sim)
+
+
+def _get_row_digests(stream: Stream) -> IntArray:
+    known = stream.row_digests
+    return np.zeros(len(stream.targets), np.int64) if known is None else known
+
+
+def _list_files(source: LazySet) -> Sequence[str]:
+    if isinstance(source.items, ImageFiles):
+        return source.items.files
+    return [find_file(source.items, row) or "" for row in range(len(source.items))]

@@ -1,0 +1,58 @@
+"""The dated logs of a run and of its sites."""
+
+import warnings
+from datetime import datetime
+
+import pytest
+
+from fedlocal.flower.event_log import append_event, record_problems
+from fedlocal.flower.transport import NodesMissing
+from fedlocal.report.runs import read_rows
+from tests.flower.lab import NAMES, Lab
+
+
+def read_events(folder):
+    file = folder / "events.log"
+    lines = [line.split("  ", 1) for line in file.read_text().splitlines()]
+    assert all(datetime.fromisoformat(time).tzinfo for time, _ in lines)
+    assert file.stat().st_mode & 0o777 == 0o600
+    return [text for _, text in lines]
+
+
+def test_a_run_logs_absences_failures_and_restarts(lab):
+    lab.events[1] = lambda: lab.down.update(NAMES)
+    with pytest.raises(NodesMissing):
+        lab.run("rounds=2")
+    lab.down.clear()
+    lab.run("rounds=2")
+    events, run = read_events(lab.folder), read_events(lab.home / "west")[0][:12]
+    assert events[0] == f"{run} starts" and f"{run} resumes after round 1" in events
+    assert events.count("warning: site west is absent") == 1
+    assert any(line.startswith("error: NodesMissing: the run needs") for line in events)
+    assert events[-1] == "every site took part in all 2 rounds"
+    assert "events.log" not in (lab.folder / "SHA256SUMS").read_text()
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "strategy=mime evaluate.clients=true",
+        "strategy=tests.flower.own_methods.Stateful",
+        "privacy=example privacy.noise=2",
+    ],
+)
+def test_a_site_logs_each_round_with_its_loss_unless_it_is_private(tmp_path, settings):
+    lab = Lab(tmp_path, {"north": 40})
+    lab.run(f"rounds=2 {settings}")
+    assert [line.split("  ")[1:] for line in read_events(tmp_path / "north")] == [
+        [f"round {row['round']}/2"]
+        + ([] if "privacy" in settings else [f"local loss {row['local_loss']:.4g}"])
+        for row in read_rows(lab.folder)
+    ]
+
+
+def test_a_python_warning_is_shown_and_logged_in_one_line(tmp_path):
+    with pytest.warns(UserWarning, match="two"), record_problems(tmp_path):
+        append_event(tmp_path / "removed", "lost")
+        warnings.warn("two\nlines", stacklevel=1)
+    assert read_events(tmp_path) == [r"warning: two\nlines"]
