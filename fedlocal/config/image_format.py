@@ -3,15 +3,42 @@
 import json
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
+from omegaconf import DictConfig
 from torch import nn
 
+from fedlocal.config.target_lookup import locate
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.image_input import ImageInput
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
+
+_CHANNELS = (), (1,), (3,)
+# The loaders that bring files to `dataset.size`.
+_FITS = {"vision.imagefolder": "stretch", "nodes.on_nodes": "stretch", "vision.imagenet": "crop"}
+
+
+@dataclass(frozen=True)
+class ImageReading:
+    """The conversion of an image file to an input of a classifier.
+
+    Attributes:
+        shape: The shape of an input, [C, H, W] or [H, W].
+        scaling: Mean and std by which values from 0 to 1 are scaled.
+        fit: "stretch" or "crop" for files of another size; None if they are refused.
+        background: The color of transparent pixels; None if they are refused.
+        classes: The names of the classes.
+    """
+
+    shape: tuple[int, ...]
+    scaling: Pixels
+    fit: str | None
+    background: tuple[int, ...] | None
+    classes: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -24,19 +51,23 @@ class ImageFormat:
         pretrained: Whether the model converts the images for pretrained weights.
         transform_input: Whether the network scales them again, as torchvision's pretrained
             GoogLeNet and Inception v3 do.
+        reading: The dataset's conversion of files; None if it is unknown.
     """
 
     size: tuple[int, ...]
     scaling: Pixels | None
     pretrained: bool
     transform_input: bool
+    reading: ImageReading | None = None
 
     def to_json(self) -> str:
         """Return the content of `image_format.json`."""
         return json.dumps({"format": FORMAT, "images": asdict(self)}) + "\n"
 
 
-def image_format_of(dataset: Dataset, model: nn.Module) -> ImageFormat | None:
+def image_format_of(
+    dataset: Dataset, model: nn.Module, group: DictConfig | None = None
+) -> ImageFormat | None:
     """Return the format of the images that a model's layers get; None if no format is known."""
     scaling, conversion = scaling_of(dataset), vars(model).get("image_input")
     if not isinstance(conversion, ImageInput):
@@ -49,7 +80,19 @@ def image_format_of(dataset: Dataset, model: nn.Module) -> ImageFormat | None:
         scaling=(conversion.given and conversion.expected) or scaling,
         pretrained=conversion.expected is not None,
         transform_input=getattr(model, "transform_input", False) is True,
+        reading=None if group is None else _describe_reading(dataset, group),
     )
+
+
+def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | None:
+    scaling, shape = scaling_of(dataset), dataset.input_shape
+    if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
+        return None
+    loader = getattr(locate("dataset", group._target_), "__module__", "")
+    fit = _FITS.get(loader.removeprefix("fedlocal.data.loaders.")) if group.get("size") else None
+    background = tuple(group.background) if fit and group.get("background") else None
+    names = getattr(vocabulary_of(dataset), "classes", None) or range(dataset.num_outputs)
+    return ImageReading(shape, scaling, fit, background, tuple(map(str, names)))
 
 
 def read_image_format(path: Path) -> ImageFormat:
@@ -63,6 +106,23 @@ def read_image_format(path: Path) -> ImageFormat:
         check_format(path, content["format"])
         images = content["images"]
         size, scaling = tuple(map(int, images["size"])), images["scaling"]
-        if scaling is not None:
-            scaling = Pixels(*(tuple(map(float, scaling[key])) for key in ("mean", "std")))
-        return ImageFormat(size, scaling, images["pretrained"], images["transform_input"])
+        flags, reading = (images["pretrained"], images["transform_input"]), images.get("reading")
+        return ImageFormat(
+            size, scaling and _parse_pixels(scaling), *flags, reading and _parse_reading(reading)
+        )
+
+
+def _parse_reading(stored: dict[str, Any]) -> ImageReading:
+    if stored["fit"] not in (None, *_FITS.values()):
+        raise ValueError(f"the fit {stored['fit']!r} is unknown")
+    return ImageReading(
+        shape=tuple(map(int, stored["shape"])),
+        scaling=_parse_pixels(stored["scaling"]),
+        fit=stored["fit"],
+        background=stored["background"] and tuple(map(int, stored["background"])),
+        classes=tuple(map(str, stored["classes"])),
+    )
+
+
+def _parse_pixels(stored: dict[str, Any]) -> Pixels:
+    return Pixels(*(tuple(map(float, stored[key])) for key in ("mean", "std")))

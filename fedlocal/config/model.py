@@ -26,6 +26,7 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.models.causal import CausalLM, causal_lm
 from fedlocal.models.image_input import ImageInput
@@ -56,9 +57,7 @@ def model_of(
         ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
     """
     make = model_maker(cfg) if client is None else partial(model_maker(cfg), client_id=client)
-    if cfg.model._target_ in _RESCALING and "scaling" not in cfg.model:
-        pixels = scaling_of(dataset)
-        make = partial(make, scaling=None if pixels is None else asdict(pixels))
+    make = partial(make, **select_scaling(cfg, scaling_of(dataset)))
     # For two classes, binary cross-entropy needs a single logit.
     one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     given: list[Any] = [dataset.input_shape, 1 if one else dataset.num_outputs]
@@ -103,6 +102,12 @@ def model_of(
         _check_word_vectors(cfg, dataset)
     options = {key: one for key, one in _select_shared_options(cfg).items() if key != "forward"}
     return apply_memory_options(model, cfg.model.frozen, **options)
+
+
+def select_scaling(cfg: DictConfig, pixels: Pixels | None) -> dict[str, Any]:
+    """Return the argument that tells a library's network the scaling of its images."""
+    is_taken = cfg.model._target_ in _RESCALING and "scaling" not in cfg.model
+    return {"scaling": pixels and asdict(pixels)} if is_taken else {}
 
 
 def find_forward(cfg: DictConfig) -> Any:

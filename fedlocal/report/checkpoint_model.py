@@ -23,6 +23,7 @@ from fedlocal.config.own_clients import TABLE
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.report.new_inputs import read_preprocessing
 from fedlocal.report.selection.hydra_records import read_record
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
@@ -37,7 +38,7 @@ from fedlocal.utils.formats import (
     writing_version,
 )
 from fedlocal.utils.reading import parsing, read_json
-from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, ORIGIN, PREPARATION
+from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, ORIGIN, PREPARATION
 
 log = logging.getLogger(__name__)
 
@@ -65,15 +66,12 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
         The entries `config`, `own_models` and `best_round` of a summary.
 
     Raises:
-        FileNotFoundError: The run is not on a table.
+        FileNotFoundError: The run is neither on a table nor on images.
         ValueError: It has no checkpoint, or needs training data that are missing or have changed.
     """
     cfg = _configuration(folder)
-    if cfg.dataset.get("_target_") != TABLE and not (folder / PREPARATION).exists():
-        raise FileNotFoundError(
-            f"there is no {folder / PREPARATION}; only runs on tabular data have this file, which"
-            " describes how to preprocess new rows"
-        )
+    if cfg.dataset.get("_target_") != TABLE:
+        read_preprocessing(folder)
     if not has_checkpoint(folder / CHECKPOINT):
         raise ValueError(
             f"{folder} holds an unfinished run without a checkpoint; finish it with fedlocal"
@@ -87,7 +85,6 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
                 f"{folder} is unfinished, and using its checkpoint needs its training data: {error}"
             ) from error
         saved = _checkpoint(folder)
-    assert job.preparation is not None
     sim = job.simulation
     if _needs_absent_models(sim, saved.progress.state.clients):
         raise ValueError(
@@ -98,7 +95,9 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
     progress = saved.progress if best else saved.progress._replace(best=None)
     result = create_trainer(sim).build_result(with_whole_stacks(progress))
     result.save_files(into)
-    (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
+    for name, content in ((PREPARATION, job.preparation), (IMAGE_FORMAT, job.images)):
+        if content is not None:
+            (into / name).write_text(content.to_json(), encoding="utf-8")
     rounds = len((result.best or result).history)
     which = "model" if result.best is None else "best model so far,"
     log.warning("%s is unfinished: this is its %s after round %d", folder, which, rounds)

@@ -1,10 +1,9 @@
-"""`fedlocal.predict`: apply the trained model of a run folder to new table rows."""
+"""`fedlocal.predict`: apply the trained model of a run folder to new table rows or images."""
 
 import csv
 import logging
 from collections import Counter
-from collections.abc import Mapping
-from contextlib import nullcontext
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -16,14 +15,11 @@ from safetensors.torch import load_file
 from torch import nn
 
 from fedlocal.config.components import loss_function
-from fedlocal.config.model import load_weights, model_maker, takes_client_id
-from fedlocal.data.tables.columns import Frame, listed
-from fedlocal.data.tables.files.frames import read_sheet
-from fedlocal.data.tables.preparation import Preparation, read_preparation
-from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import located
+from fedlocal.config.model import load_weights, model_maker, select_scaling, takes_client_id
+from fedlocal.data.tables.columns import listed
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.report.checkpoint_model import export_checkpoint
+from fedlocal.report.new_inputs import NewInputs, read_inputs, read_preprocessing
 from fedlocal.report.runs import read_runs
 from fedlocal.runs.results.client_names import read_client_names
 from fedlocal.runs.results.method_files import get_client_file
@@ -36,7 +32,6 @@ from fedlocal.utils.run_layout import (
     MODEL,
     ORIGIN,
     PERSONAL,
-    PREPARATION,
     SUMMARY,
     insert_suffix,
 )
@@ -46,17 +41,14 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Rows of one batch.
-ROWS = 10_000
-
 
 def predict(
     folder: str | Path,
-    rows: "str | Path | DataFrame",
+    rows: "str | Path | DataFrame | Iterable[Any]",
     client: int | str | None = None,
     best: bool | None = None,
 ) -> "DataFrame":
-    """Apply the model that a run trained on tabular data to new rows.
+    """Apply the model that a run trained on a table or on images to new rows or image files.
 
     The rows get the same preprocessing as the training examples: imputation, encoding and scaling,
     with the same missing-value codes and units. For an unfinished run, the model of its last
@@ -66,6 +58,8 @@ def predict(
         folder: The run folder, or `models/RUN` in the folder of a site of a deployment.
         rows: A file or a DataFrame with the columns of the training table, in any order; the target
             column is not needed. One row as `{column: value}`, or a list of such rows, also works.
+            For images: a file, a folder or a list of them, which are resized and scaled as in the
+            run.
         client: The client whose personalized model is used, as a number from 0 to K - 1 or as a
             name. None uses the global model, if the run has one. A site's folder holds one model,
             which is the site's personalized model if it has one.
@@ -75,10 +69,11 @@ def predict(
     Returns:
         A DataFrame with the predicted target of each row, with classes given by name. For
         classification it also has a column `probability of CLASS` for each class. An empty row of a
-        file gets no prediction, and its row number is missing from the index.
+        file gets no prediction, and its row number is missing from the index. Images are indexed by
+        their paths, and their predictions are in the column `class`.
 
     Raises:
-        FileNotFoundError: The file does not exist, or the run did not use tabular data.
+        FileNotFoundError: The file does not exist, or the run used neither a table nor images.
         ValueError: The folder has no run or checkpoint, the client or the best model does not
             exist, a column is missing or has a different unit, or the model's outputs are not
             finite.
@@ -114,25 +109,16 @@ def _predict(
     """See `predict`; `files` is the folder with the models of the run in `folder`."""
     cfg = OmegaConf.create(with_present_targets(summary["config"]))
     assert isinstance(cfg, DictConfig)
-    preparation = _preparation(files)
+    preprocessing = read_preprocessing(files)
     suffix = _choose_round(folder, summary.get("best_round"), best)
     number = None if client is None else _number_of(client, folder, files, cfg.K)
-    if isinstance(rows, str | Path):
-        reading = {key: cfg.dataset.get(key) for key in ("header", "encoding", "decimal")}
-        sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
-    else:
-        frame = _as_read(rows if hasattr(rows, "columns") else _frame_of(rows), preparation)
-        sheet = preparation.sheet_of(frame)
-    sheet = preparation.adopted(sheet)
-    with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
-        x = torch.from_numpy(preparation.encoded(sheet.frame))
-    log_schema_warnings(sheet, preparation)
-    model = _choose_model(folder, files, suffix, summary, cfg, preparation, number)
+    inputs = read_inputs(rows, preprocessing, cfg.dataset)
+    model = _choose_model(folder, files, suffix, summary, cfg, inputs, number)
     with torch.no_grad():
-        outputs = np.concatenate([model(batch).double().numpy() for batch in x.split(ROWS)])
+        outputs = np.concatenate([model(batch).double().numpy() for batch in inputs.batches])
     if not np.isfinite(outputs).all():
         raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
-    return preparation.answers(outputs, sheet.frame.index if sheet.places is None else sheet.places)
+    return inputs.tabulate(outputs)
 
 
 def _choose_model(
@@ -141,7 +127,7 @@ def _choose_model(
     suffix: str,
     summary: Mapping[str, Any],
     cfg: DictConfig,
-    preparation: Preparation,
+    inputs: NewInputs,
     client: int | None,
 ) -> nn.Module:
     """Return the global model or a client's; `suffix` chooses the round."""
@@ -150,14 +136,14 @@ def _choose_model(
     if get_client_file(files, 0, suffix).exists() and not is_global:
         if client is None:
             raise _ask_for_client(folder, cfg.K)
-        return _model(get_client_file(files, client, suffix), cfg, preparation, client)
+        return _model(get_client_file(files, client, suffix), cfg, inputs, client)
     path, personal = (files / insert_suffix(name, suffix) for name in (MODEL, PERSONAL))
     if "own_models" in summary and not (is_global or personal.exists()):
         raise ValueError(
             f"{folder}: the personalized models are on the clients' machines, and not in this"
             " folder; each site has its own in models/"
         )
-    model = _model(path, cfg, preparation, summary.get("client", 0))
+    model = _model(path, cfg, inputs, summary.get("client", 0))
     if personal.exists() and not is_global:
         _take_own(model, folder, personal, client)
     return model
@@ -189,61 +175,17 @@ def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> st
     return ".best" if best else ""
 
 
-def _frame_of(rows: Any) -> Frame:
-    """Return a frame of one row, {column: value}, or of several, [{column: value}, ...]."""
-    import pandas as pd
-
-    return pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
-
-
-def _as_read(frame: Frame, preparation: Preparation) -> Frame:
-    """Return a user's frame with column names and strings normalized as for a file.
-
-    Raises:
-        ValueError: Its columns are unnamed but the table's are named, or a name occurs twice.
-    """
-    inputs = [column.name for column in preparation.columns]
-    names = [" ".join(str(name).split()) for name in frame.columns]
-    if names == [*map(str, range(len(names)))] and not {*inputs} <= {*names}:
-        # Those of a table without a header.
-        names = [f"column {place}" for place in range(1, len(names) + 1)]
-        if not {*inputs} <= {*names}:
-            raise ValueError(
-                f"the frame has {len(names)} unnamed columns, but the training table has column"
-                f" names; pass pandas.DataFrame(rows, columns=[...]) with {listed(inputs)}"
-            )
-    if twice := [name for name in inputs if names.count(name) > 1]:
-        raise ValueError(f"the frame has several columns {twice[0]}; keep the right one")
-    frame = frame.set_axis(names, axis=1)
-    texts = {
-        name: frame[name].map(lambda cell: cell.strip() if isinstance(cell, str) else cell)
-        for name in inputs
-        if name in names and frame[name].dtype.kind == "O"
-    }
-    return frame.assign(**texts)
-
-
-def _preparation(folder: Path) -> Preparation:
-    path = folder / PREPARATION
-    if not path.exists():
-        raise FileNotFoundError(
-            f"there is no {path}; only runs on tabular data have this file, which describes how to"
-            " preprocess new rows"
-        )
-    check_unchanged(path)
-    return read_preparation(path)
-
-
-def _model(path: Path, cfg: DictConfig, preparation: Preparation, client: int) -> nn.Module:
+def _model(path: Path, cfg: DictConfig, inputs: NewInputs, client: int) -> nn.Module:
     """Return the trained model in eval mode, in a client's architecture if these differ."""
-    classes = preparation.target.classes
+    classes = inputs.classes
     binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
     own = {"client_id": client} if takes_client_id(cfg) else {}
+    own |= select_scaling(cfg, inputs.scaling)
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        model = model_maker(cfg)((len(preparation.feature_names),), outputs, **own).float()
+        model = model_maker(cfg)(inputs.shape, outputs, **own).float()
     check_unchanged(path)
     load_weights(model, path)
     # After loading: `eval()` may cache values of the weights.

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.data.tables.class_answers import tabulate_classes
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Kind, Number, Range, encoded, kind_of
@@ -133,16 +134,7 @@ class Preparation:
         if self.target.classes is None:
             values = outputs[:, 0] * self.target.scale + self.target.mean
             return pd.DataFrame({self.target.name: values}, index=index)
-        if outputs.shape[1] == 1:
-            outputs = np.concatenate([np.zeros_like(outputs), outputs], axis=1)
-        shares = np.exp(outputs - outputs.max(axis=1, keepdims=True))
-        shares /= shares.sum(axis=1, keepdims=True)
-        columns = {
-            f"probability of {name}": shares[:, k] for k, name in enumerate(self.target.classes)
-        }
-        whole = all(re.fullmatch(r"0|-?[1-9]\d{0,17}", name) for name in self.target.classes)
-        names = np.array(self.target.classes, dtype=object).astype(np.int64 if whole else object)
-        return pd.DataFrame({self.target.name: names[shares.argmax(axis=1)], **columns}, index)
+        return tabulate_classes(outputs, self.target.classes, self.target.name, index)
 
     def to_json(self) -> str:
         """Return the preprocessing as text, which `from_json` reads."""

@@ -1,0 +1,159 @@
+"""Turn the rows or image files that `fedlocal.predict` gets into the inputs of a run's model."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from omegaconf import DictConfig
+from torch import Tensor
+
+from fedlocal.config.image_format import ImageReading, read_image_format
+from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
+from fedlocal.data.loaders.vision.imagefolder import hidden
+from fedlocal.data.pixels import Pixels, standardise
+from fedlocal.data.tables.class_answers import tabulate_classes
+from fedlocal.data.tables.columns import Frame, listed
+from fedlocal.data.tables.files.frames import read_sheet
+from fedlocal.data.tables.preparation import Preparation, read_preparation
+from fedlocal.data.tables.schema_check import log_schema_warnings
+from fedlocal.data.tables.sheets import located
+from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION
+
+# Rows and images in one batch.
+_ROWS, _IMAGES = 10_000, 32
+
+
+class NewInputs(NamedTuple):
+    """Batches for a model, and what is needed to build it and to name its outputs."""
+
+    batches: Iterable[Tensor]
+    shape: tuple[int, ...]
+    classes: Sequence[str] | None
+    tabulate: Callable[[FloatArray], Frame]
+    scaling: Pixels | None = None
+
+
+def read_preprocessing(folder: Path) -> Preparation | ImageReading:
+    """Return how a run read its table or images; raise FileNotFoundError if it does not say."""
+    if (path := folder / PREPARATION).exists():
+        check_unchanged(path)
+        return read_preparation(path)
+    if (folder / IMAGE_FORMAT).exists():
+        check_unchanged(folder / IMAGE_FORMAT)
+        if reading := read_image_format(folder / IMAGE_FORMAT).reading:
+            return reading
+    raise FileNotFoundError(
+        f"there is no {path}; only runs on tabular data have this file, which describes how to"
+        " preprocess new rows. Image files need a classifier that version 0.7 or later has trained"
+        " on unflattened images of a known scaling, without model.forward"
+    )
+
+
+def read_inputs(given: Any, how: Preparation | ImageReading, dataset: DictConfig) -> NewInputs:
+    """Return the inputs for the argument `rows` of `predict`."""
+    if isinstance(how, Preparation):
+        return _read_rows(given, how, dataset)
+    files = _list_images(given)
+    blocks = (files[first : first + _IMAGES] for first in range(0, len(files), _IMAGES))
+    batches = (torch.stack([_read_image(file, how) for file in block]) for block in blocks)
+    tabulate = partial(
+        tabulate_classes, classes=how.classes, name="class", index=[*map(str, files)]
+    )
+    return NewInputs(batches, how.shape, how.classes, tabulate, how.scaling)
+
+
+def _list_images(given: Any) -> list[Path]:
+    from torchvision.datasets.folder import IMG_EXTENSIONS
+
+    is_listed = isinstance(given, Iterable) and not isinstance(given, str | Mapping)
+    paths, files = (
+        [*given] if is_listed and not hasattr(given, "columns") else [given],
+        list[Path](),
+    )
+    if not paths or not all(isinstance(one, str | Path) for one in paths):
+        raise ValueError(
+            "this run trained on images; give an image file, a folder or a list of them"
+        )
+    for path in (Path(one).expanduser() for one in paths):
+        inside = (one for one in sorted(path.rglob("*")) if one.suffix.lower() in IMG_EXTENSIONS)
+        shown = [
+            one for one in inside if not any(map(hidden, map(Path, one.parts[len(path.parts) :])))
+        ]
+        if path.is_dir() and not shown:
+            raise FileNotFoundError(f"{path} has no images in a format that is read, such as PNG")
+        files += shown or [path]
+    return files
+
+
+def _read_image(file: Path, how: ImageReading) -> Tensor:
+    image, _ = read_rgb(file, how.background)  # type: ignore[arg-type]
+    height, width = how.shape[-2:]
+    if how.fit is not None:
+        image = (crop if how.fit == "crop" else stretch)(image, height)
+    if image.size != (width, height):
+        raise ValueError(
+            f"{file} has {image.width} x {image.height} pixels, and the run's images had"
+            f" {width} x {height}; resize it as they were"
+        )
+    values = np.asarray(image).transpose(2, 0, 1)
+    if how.shape[:-2] != (3,):
+        if (values != values[0]).any():
+            raise ValueError(f"{file} has colors, and the run's images were gray; convert it")
+        values = values[:1]
+    return standardise(values[None], how.scaling.mean, how.scaling.std).view(how.shape)
+
+
+def _read_rows(rows: Any, preparation: Preparation, dataset: DictConfig) -> NewInputs:
+    if isinstance(rows, str | Path):
+        reading = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
+        sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
+    else:
+        frame = _as_read(rows if hasattr(rows, "columns") else _frame_of(rows), preparation)
+        sheet = preparation.sheet_of(frame)
+    sheet = preparation.adopted(sheet)
+    with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
+        x = torch.from_numpy(preparation.encoded(sheet.frame))
+    log_schema_warnings(sheet, preparation)
+    index = sheet.frame.index if sheet.places is None else sheet.places
+    tabulate = partial(preparation.answers, index=index)
+    return NewInputs(x.split(_ROWS), (x.shape[1],), preparation.target.classes, tabulate)
+
+
+def _frame_of(rows: Any) -> Frame:
+    """Return a frame of one row, {column: value}, or of several, [{column: value}, ...]."""
+    import pandas as pd
+
+    return pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
+
+
+def _as_read(frame: Frame, preparation: Preparation) -> Frame:
+    """Return a user's frame with column names and strings normalized as for a file.
+
+    Raises:
+        ValueError: Its columns are unnamed but the table's are named, or a name occurs twice.
+    """
+    inputs = [column.name for column in preparation.columns]
+    names = [" ".join(str(name).split()) for name in frame.columns]
+    if names == [*map(str, range(len(names)))] and not {*inputs} <= {*names}:
+        # Those of a table without a header.
+        names = [f"column {place}" for place in range(1, len(names) + 1)]
+        if not {*inputs} <= {*names}:
+            raise ValueError(
+                f"the frame has {len(names)} unnamed columns, but the training table has column"
+                f" names; pass pandas.DataFrame(rows, columns=[...]) with {listed(inputs)}"
+            )
+    if twice := [name for name in inputs if names.count(name) > 1]:
+        raise ValueError(f"the frame has several columns {twice[0]}; keep the right one")
+    frame = frame.set_axis(names, axis=1)
+    texts = {
+        name: frame[name].map(lambda cell: cell.strip() if isinstance(cell, str) else cell)
+        for name in inputs
+        if name in names and frame[name].dtype.kind == "O"
+    }
+    return frame.assign(**texts)
