@@ -101,6 +101,7 @@ nav:
       - distributed.md
       - flower.md
       - deployment.md
+      - site-data.md
       - site-keys.md
       - site-rules.md
       - site-privacy.md

@@ -9,6 +9,7 @@ columns: null       # for tables: the server's columns.json, from `fedlocal-depl
 preparation: null   # the server's preprocessing file of public knowledge; replaces columns.json
 input_shape: null   # shape of one input, such as [8,8]; null takes it from columns.json
 num_classes: null   # null for regression, or to take the number from columns.json
+size: null          # height and width to which folders of images are resized; null keeps them
 test: null          # the server's test data: a table, an .npz file or a folder of images
 # These keys work as in dataset=csv, and add to the preprocessing file. With columns.json, pass
 # missing and units to `fedlocal-deploy describe` instead.

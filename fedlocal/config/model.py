@@ -161,7 +161,8 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
     """Warn if a pretrained network gets images of unknown scale, or shrunk and enlarged again."""
     conversion = vars(model)["image_input"]
     assert isinstance(conversion, ImageInput) and conversion.size and conversion.expected
-    if conversion.given is None:
+    awaits_sites = dataset.here == () and cfg.dataset.get("sizes") is None
+    if conversion.given is None and not awaits_sites:
         log.warning(
             "the scaling of the images of %s is unknown, so %s gets them unchanged; its weights"
             " expect values from 0 to 1, minus the mean %s and divided by the std %s",

@@ -18,7 +18,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
 from fedlocal.config.own_clients import TABLE
 from fedlocal.config.protocol import record_changes
-from fedlocal.jobs.provenance import TARGET, Origin, is_bound, load_origin, same_part
+from fedlocal.jobs.provenance import OF_SITES, TARGET, Origin, is_bound, load_origin, same_part
 from fedlocal.jobs.same_command import has_value, is_same_command
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
@@ -42,8 +42,6 @@ log = logging.getLogger(__name__)
 LENGTH = ("rounds", "steps")
 # Keys for which a run replaces null by a value derived from its data and method, and stores it.
 CHOSEN = ("K", "evaluate.clients", "goal.metric")
-# Keys that the server of a deployment sets to what its nodes report at each start.
-REPORTED = ("dataset.sizes", "dataset.tested", "dataset.learnt")
 ON_NODES = "fedlocal.data.on_nodes"
 # A reference whose value changes when a run is extended, moved or started again.
 _VARYING = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
@@ -283,7 +281,7 @@ def _select_stored_defaults(before: Origin, overrides: Sequence[str]) -> dict[st
     """Return the stored settings that neither the original nor the current command overrides."""
     keys = {*map(override_key, [*before.overrides, *overrides]), "checkpoint.keep", "baselines"}
     if before.config.get("dataset", {}).get(TARGET) == ON_NODES:
-        keys |= {*REPORTED}
+        keys |= {*OF_SITES}
     same_length = _select_length_overrides(before.overrides) == _select_length_overrides(overrides)
     return {
         key: value

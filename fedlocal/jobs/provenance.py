@@ -51,7 +51,7 @@ BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_ste
 # Keys in other groups that may differ: how long a Flower run waits, and for how many nodes.
 WAITING = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")
 # Keys of `dataset=on_nodes` that the server sets from the sites' answers.
-OF_SITES = ("dataset.sizes", "dataset.tested", "dataset.learnt")
+OF_SITES = ("dataset.sizes", "dataset.tested", "dataset.learnt", "dataset.has_images")
 # Number of differences that an error lists.
 SHOWN = 8
 TARGET = "_target_"

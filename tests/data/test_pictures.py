@@ -58,7 +58,7 @@ def test_more_than_a_byte_a_channel_is_refused(folder, mode):
     assert str(error.value) == f"dataset imagefolder: {message}"
     with pytest.raises(ValueError) as error:
         load_local(folder)
-    assert str(error.value) == message
+    assert str(error.value) == f"dataset on_nodes: {message}"
 
 
 def deep_rgb(path):

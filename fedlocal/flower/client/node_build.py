@@ -146,8 +146,6 @@ def _node(
     job, table = _job(overrides, partition if data else 0, data, classes, columns, limits)
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)
-    held_out = sim.client_test if data and sim.clients.ties is not None else None
-    tested = None if held_out is None else len(held_out.rows[partition])
     if isinstance(sim, MethodSimulation):
         node = MethodNode(sim, clients, preparation=job.preparation)
     else:
@@ -156,7 +154,7 @@ def _node(
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
         rows = (sim.clients.x, sim.clients.y) if table is None else (table.x_train, table.y_train)
         digest = examples_digest(*rows, *tests)
-        node = replace(node, outline=outline(job.preparation, tested), data_digest=digest)
+        node = replace(node, outline=_outline_data(job, partition, data), data_digest=digest)
     if isinstance(node, Node) and isinstance(sim.account, SiteAccount):
         node = add_site_noise(node, partition, table, limits)
     private = get_site_gradients(node)
@@ -167,6 +165,14 @@ def _node(
         # The trial behind the formats takes several models; the handshake itself holds none.
         _ = node.sim.messages
     return node, digest_shared_run(sim), job.deterministic
+
+
+def _outline_data(job: Job, client: int, data: str) -> str:
+    """Return the facts about the node's data that the server cannot derive from the settings."""
+    clients, tests = job.simulation.clients, job.simulation.client_test
+    is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
+    tested = None if tests is None or is_random_share else len(tests.rows[client])
+    return outline(job.preparation, tested, has_images=Path(data).expanduser().is_dir())
 
 
 @lru_cache(maxsize=64)

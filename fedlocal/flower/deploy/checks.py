@@ -135,22 +135,11 @@ def data(config: Mapping[str, Value]) -> str:
         return (
             "no local data in node.toml; dataset=on_nodes needs `data` there, or supernode --data"
         )
-    from fedlocal.data.loaders.nodes.local_files import read_local
-    from fedlocal.data.tables.columns import listed
+    # This imports torch.
+    from fedlocal.flower.deploy.data_trial import try_data
 
-    classes, columns = (
-        None if config.get(key) is None else str(config[key]) for key in ("classes", "columns")
-    )
-    held = read_local(str(config["data"]), classes, columns=columns)
-    x, y, preparation = held.x_train, held.y_train, held.preparation
-    kind = f"regression targets {list(y.shape)}"
-    if not y.is_floating_point():
-        kind = f"classes {y.unique().tolist()}"
-    found = f"{len(x)} examples {list(x.shape[1:])}, {kind}"
-    if preparation is None or not preparation.columns:
-        return found
-    names = listed([column.name for column in preparation.columns])
-    return f"{found}; the target is {preparation.target.name}, the inputs are {names}"
+    files = (str(config.get(key, "")) or None for key in ("classes", "columns"))
+    return try_data(str(config["data"]), *files)
 
 
 def state(config: Mapping[str, Value]) -> str:

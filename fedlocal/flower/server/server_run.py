@@ -37,6 +37,7 @@ from fedlocal.flower.server.site_data import (
     build_with_counts,
     check_changes,
 )
+from fedlocal.flower.server.site_images import adopt_image_sites
 from fedlocal.flower.server.site_noise import check_site_budgets, print_epsilons
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.server.step_record import open_step_record
@@ -148,6 +149,7 @@ class _ServerRun:
         if not is_finished:
             # Before a private run is charged for a restart.
             check_changes(self.job, registry, done)
+        adopt_image_sites(self.job, self.composed.cfg, registry, done)
         job, cfg = self._with_sites()
         if registry.step_record is not None and (done or not is_finished):
             registry.step_record.steps_left = check_site_budgets(

@@ -135,6 +135,8 @@ def _with_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
     outlines = [read_outline(site.outline if site.examples else "") for site in sites]
     with open_dict(cfg.dataset):
         cfg.dataset.sizes = examples
+        if any(outline.get("has_images") for outline in outlines):
+            cfg.dataset.has_images = True
         learnt = (what for outline in outlines for what in outline.get("learnt", []))
         cfg.dataset.learnt = [*dict.fromkeys(learnt)]
         tested = [outline.get("tested") for outline in outlines]

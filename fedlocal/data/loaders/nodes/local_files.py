@@ -18,14 +18,17 @@ from fedlocal.data.loaders.download import check_unpacked
 from fedlocal.data.loaders.names import unified_names
 from fedlocal.data.loaders.nodes.local_tables import prepared, read_numbers, shared_columns
 from fedlocal.data.loaders.numpy_files import read_archive
-from fedlocal.data.loaders.vision.image_cache import read_rgb, say_cmyk, stretch
+from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import (
     check_case,
     class_names,
+    find_splits,
     images_of,
     shared_inside,
+    train_and_test,
 )
+from fedlocal.data.loaders.vision.scaling import ScaledImages
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.tables.preparation import Preparation
@@ -61,6 +64,8 @@ def read_local(
     regression: bool = False,
     stream: bool = False,
     workers: int = 0,
+    size: int | None = None,
+    may_split: bool = False,
 ) -> Dataset:
     """Read a machine's local data, so that inputs and classes are the same on every machine.
 
@@ -68,7 +73,7 @@ def read_local(
         path: One of
             a table, as `fedlocal.data.csv` reads one;
             `FILE.npz` with the arrays x [n, ...] and y [n]; bytes are pixels, divided by 255;
-            a folder with one subfolder of images per class, all images of one size.
+            a folder with one subfolder of images per class.
         classes: The names of all classes in the order of their indices, or a text file with a
             name per line. None takes `classes.txt` in the folder (of the file), or where there is
             none the sorted names found here, which agree only between machines that hold all
@@ -84,9 +89,11 @@ def read_local(
         regression: Whether whole numbers in a table are regression targets rather than classes.
         stream: Whether the images of a folder are decoded whenever a batch needs them.
         workers: Number of processes that decode them.
+        size: Height and width to which the images of a folder are resized; None keeps their size.
+        may_split: Whether a folder may have `train/` and `test/`, which gives a test set.
 
     Returns:
-        Training examples only: float32 inputs [n, ...] (images [n, 3, H, W], standardized like
+        The examples: float32 inputs [n, ...] (images [n, 3, H, W], standardized like
         the dataset imagefolder); class indices int64 [n], or for targets written with a decimal
         point regression targets float32 [n, 1]. `preparation` has the names of columns and classes.
 
@@ -103,8 +110,22 @@ def read_local(
     names = _class_names(path, classes)
     made = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
-        x, y = _read_images(path, names, stream, workers)
-    elif path.suffix.lower() == ".npz":
+        # A lone folder named train or test is a class.
+        splits = find_splits(path) if may_split and all(train_and_test(path)) else None
+        listings = [_list_images(folder, names) for folder in splits or [path]]
+        labels = np.concatenate([labels for _, labels in listings])
+        targets, count, found = _number_folders(path, labels, names, num_classes)
+        x, *x_test = (_open_images(*listing, size, stream, workers) for listing in listings)
+        return ScaledImages(
+            *(str(path), x, targets[: len(x)]),
+            *((x_test[0], targets[len(x) :]) if splits else (None, None)),
+            num_classes=count,
+            preparation=replace(made, target=Target("class", found)),
+            learnt=(),
+            set_aside=(),
+            scaling=IMAGENET,
+        )
+    if path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
         x, y, made = read_numbers(path)
@@ -202,9 +223,26 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
     return as_numbers(channels_first(x, f"{path}: x"), f"{path}: x").float(), single(y)
 
 
-def _read_images(
-    folder: Path, names: list[str] | None, stream: bool, workers: int
-) -> tuple[Tensor, NDArray[np.str_]]:
+def _number_folders(
+    folder: Path, labels: NDArray[np.str_], names: list[str] | None, num_classes: int | None
+) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
+    """Return `_targets`, with the list next to the folder if its subfolders do not suffice."""
+    try:
+        return _targets(folder, labels, names, num_classes)
+    except ValueError:
+        if names or not (names := _class_names(folder.absolute().parent, None)):
+            raise
+    # A machine that holds all classes does not read this file, and sorts their names.
+    if names != sorted(names):
+        log.warning(
+            "%s: the classes are numbered in sorted order; for the order of %s, move that file"
+            " into the folder on every machine",
+            *(folder, _CLASSES),
+        )
+    return _targets(folder, labels, sorted(names), num_classes)
+
+
+def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDArray[np.str_]]:
     found, listed = class_names(folder), images_of(folder)
     if not listed:
         raise FileNotFoundError(
@@ -217,26 +255,17 @@ def _read_images(
             " subfolders are the classes, give the folder of this machine",
             *(folder, ", ".join(found), ", ".join(inside)),
         )
-    files, labels = [file for file, _ in listed], np.array([name for _, name in listed])
+    return [file for file, _ in listed], np.array([name for _, name in listed])
+
+
+def _open_images(
+    files: list[Path], labels: NDArray[np.str_], size: int | None, stream: bool, workers: int
+) -> Tensor:
     if stream:
         # The stream compares these numbers only with one another.
         numbers = np.unique(labels, return_inverse=True)[1]
-        on_disk = ImageFiles([*map(str, files)], numbers, None, stretch, scaling=IMAGENET)
-        return on_disk.stream("on_nodes", workers), labels
-    check_data_fit(str(folder), len(files), 6 * np.asarray(read_rgb(files[0])[0]).size)
-    read = [read_rgb(file) for file in files]
-    say_cmyk(str(folder), files, [mode for _, mode in read])
-    images = [np.asarray(image) for image, _ in read]
-    odd = next((i for i, image in enumerate(images) if image.shape != images[0].shape), None)
-    if odd is not None:
-        raise ValueError(
-            f"{files[odd]} is {_size(images[odd])} but {files[0]} is {_size(images[0])}; all"
-            " images must have one size"
-        )
-    pixels = np.stack(images).transpose(0, 3, 1, 2)
-    # Convert as the dataset imagefolder does, so that an image gives the same numbers.
-    return standardise(pixels, IMAGENET.mean, IMAGENET.std), labels
-
-
-def _size(image: NDArray[np.uint8]) -> str:
-    return f"{image.shape[1]} x {image.shape[0]}"
+        on_disk = ImageFiles([*map(str, files)], numbers, size, stretch, scaling=IMAGENET)
+        return on_disk.stream("on_nodes", workers)
+    images = read_images("on_nodes", files, size, stretch).numpy()
+    check_data_fit("dataset on_nodes", len(files), 4 * images[0].size)
+    return standardise(images, IMAGENET.mean, IMAGENET.std)

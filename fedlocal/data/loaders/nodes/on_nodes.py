@@ -14,6 +14,8 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.loaders.nodes.local_tables import shared_columns
+from fedlocal.data.loaders.vision.scaling import ScaledImages, scaling_of
+from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import BadCell
 from fedlocal.data.tables.inputs import Category, Number
@@ -22,6 +24,7 @@ from fedlocal.data.tables.preparation import COLUMNS, Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
+from fedlocal.utils.checks import check_whole
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +66,8 @@ def on_nodes(
     stream: bool = False,
     workers: int = 0,
     reading: int = 2,
+    size: int | None = None,
+    has_images: bool = False,
 ) -> Dataset:
     """Load the data of a deployment on the machine that holds it, and placeholders elsewhere.
 
@@ -90,12 +95,15 @@ def on_nodes(
         units: Unit conversions.
         positive: The positive class (index 1) in binary classification.
         indicators: Whether to add a missing-value indicator for each numeric column.
-        tested: On the server, the number of test examples of each machine, if its groups determine
-            that number.
+        tested: On the server, the number of test examples of each machine, if its groups or its
+            own test set determine that number.
         stream: Whether the images of a folder stay on disk; see `fedlocal.data.imagefolder`.
         workers: Number of processes that decode streamed images on each machine.
         reading: Loader version. 1 only warns of settings that invalidate the statistics in
             `columns`, and with `indicators` also marks columns without missing values.
+        size: Height and width to which folders of images are resized, which also defines
+            `input_shape`; None keeps the size of the files.
+        has_images: On the server, whether a machine has reported a folder of images.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -114,6 +122,9 @@ def on_nodes(
             common, group, Notation.of(missing, units), positive, indicators, reading
         )
     shared = common.alone() if isinstance(common, Public) else common
+    if size is not None:
+        check_whole("dataset.size", size, 1)
+        input_shape = input_shape or (3, size, size)
     if input_shape is None:
         if shared is None:
             raise SetupError(
@@ -127,9 +138,9 @@ def on_nodes(
         input_shape = [len(shared.feature_names)]
         num_classes = None if shared.target.classes is None else len(shared.target.classes)
     shape = tuple(input_shape)
-    options = num_classes, common, num_classes is None, stream, workers
+    options = num_classes, common, num_classes is None, stream, workers, size
     try:
-        mine = None if own is None else read_local(own, own_classes, *options)
+        mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
     except ValueError as error:
         if str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
@@ -141,7 +152,12 @@ def on_nodes(
         counts[own_client] = len(mine.x_train)
     owners = np.repeat(np.arange(num_clients), counts)
     x_train, y_train = _placeholders(len(owners), shape, num_classes)
+    x_test, y_test = (None, None) if held_out is None else (held_out.x_train, held_out.y_train)
+    test_owners, read = None, mine or held_out
     if mine is not None:
+        if mine.x_test is not None:
+            x_test, y_test = mine.x_test, mine.y_test
+            test_owners = np.full(len(x_test), own_client)
         rows = torch.from_numpy(np.flatnonzero(owners == own_client))
         if isinstance(mine.x_train, StreamedInputs):
             # The nearest example of this machine is the placeholder.
@@ -156,19 +172,18 @@ def on_nodes(
     elif shared is not None and held_out is not None and held_out.preparation is not None:
         shared = replace(shared, notation=shared.notation | held_out.preparation.notation)
     told = tuple(dict.fromkeys([*(shared.learnt if shared else ()), *learnt]))
-    return Dataset(
-        "on_nodes",
-        x_train,
-        y_train,
-        *((None, None) if held_out is None else (held_out.x_train, held_out.y_train)),
+    return ScaledImages(
+        *("on_nodes", x_train, y_train, x_test, y_test),
         num_classes=num_classes,
         client_ids=owners,
+        test_client_ids=test_owners,
         here=() if mine is None else (own_client,),
         preparation=None if shared is None else replace(shared, learnt=told),
         learnt=told,
         set_aside=(),
         ties=_ties(counts, own_client, mine, tested),
         overview=None if mine is None else mine.overview,
+        scaling=IMAGENET if has_images and mine is None else read and scaling_of(read),
     )
 
 

@@ -32,6 +32,10 @@ _FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 Colour = tuple[int, int, int] | tuple[()]
 
 
+class UnequalSizes(ValueError):
+    """Images that are not resized differ in size."""
+
+
 def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]":
     """Read one image as RGB, and return it with the Pillow mode of the file.
 
@@ -107,7 +111,7 @@ def crop(image: "Image", size: int) -> "Image":
 def read_images(
     name: str,
     files: Sequence[Path],
-    size: int,
+    size: int | None,
     fit: "Fit",
     cache: str | Path | None = None,
     background: Colour | None = None,
@@ -117,7 +121,7 @@ def read_images(
     Args:
         name: The dataset's name, for messages.
         files: Paths of the images, in output order.
-        size: Height and width in pixels.
+        size: Height and width in pixels; None keeps the size of the files, which must be equal.
         fit: `stretch` or `crop`.
         cache: Folder that caches the decoded images for the next run, in an .npy file keyed by the
             files' paths, sizes and modification times, `size` and `fit`. The cache is
@@ -128,9 +132,10 @@ def read_images(
     Raises:
         ValueError: An image that `read_rgb` refuses, or more of them than fit into memory.
     """
-    shape = (len(files), 3, size, size)
+    width, height = read_rgb(files[0], background)[0].size if size is None else (size, size)
+    shape = (len(files), 3, height, width)
     if cache is None:
-        check_data_fit(f"dataset {name} at size={size}", len(files), 3 * size**2)
+        check_data_fit(f"dataset {name} at size={height}", len(files), 3 * height * width)
         images = np.empty(shape, dtype=np.uint8)
         _decode(name, files, size, fit, images, background)
         return torch.from_numpy(images)
@@ -153,7 +158,7 @@ def read_images(
 def _decode(
     name: str,
     files: Sequence[Path],
-    size: int,
+    size: int | None,
     fit: "Fit",
     images: NDArray[np.uint8],
     background: Colour | None = None,
@@ -163,7 +168,14 @@ def _decode(
             image, mode = read_rgb(files[row], background)
         except ValueError as error:
             raise ValueError(f"dataset {name}: {error}") from error
-        images[row] = np.asarray(fit(image, size)).transpose(2, 0, 1)
+        image = image if size is None else fit(image, size)
+        if (image.height, image.width) != images.shape[2:]:
+            raise UnequalSizes(
+                f"{files[row]} is {image.width} x {image.height} but {files[0]} is"
+                f" {images.shape[3]} x {images.shape[2]}; all images must have one size, or the run"
+                " needs dataset.size"
+            )
+        images[row] = np.asarray(image).transpose(2, 0, 1)
         return mode
 
     modes: list[str] = []
@@ -171,11 +183,6 @@ def _decode(
         # A block at a time: a bad image ends the work soon, and a million tasks take memory.
         for first in range(0, len(files), 4096):
             modes += pool.map(one, range(first, min(first + 4096, len(files))))
-    say_cmyk(name, files, modes)
-
-
-def say_cmyk(name: str, files: Sequence[Path], modes: Sequence[str]) -> None:
-    """Log how many images were CMYK, whose conversion to RGB is approximate."""
     if "CMYK" in modes:
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"

@@ -80,7 +80,7 @@ def imagefolder(
             f"dataset imagefolder: no folder {path}; it should hold one subfolder of images per"
             " class, or such folders inside train/ and test/"
         )
-    if parts := _parts(path, reading):
+    if parts := find_splits(path, reading):
         train, test = (_list_images(part, clients, reading) for part in parts)
         for kind in ("classes", "clients"):
             names = [getattr(part, kind) for part in (train, test)]
@@ -137,7 +137,7 @@ class _Listing(NamedTuple):
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
 
-def _parts(path: Path, reading: int) -> tuple[Path, Path] | None:
+def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
     """Return the training and test folders, if they exist."""
     train, test = train_and_test(path, reading)
     if train and test:

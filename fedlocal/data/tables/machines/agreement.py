@@ -14,10 +14,11 @@ from fedlocal.data.tables.units import common_unit
 log = logging.getLogger(__name__)
 
 
-def outline(preparation: Preparation | None, tested: int | None = None) -> str:
+def outline(preparation: Preparation | None, tested: int | None = None, **facts: object) -> str:
     """Return what all machines must agree on, as JSON: names, categories and scaling; no rows.
 
-    `tested` is how many examples the machine holds out, if its groups determine that number.
+    `tested` is how many examples the machine holds out, if its data determine that number.
+    Further `facts` are included unless they are empty or false.
     """
     if preparation is None:
         return ""
@@ -34,6 +35,7 @@ def outline(preparation: Preparation | None, tested: int | None = None) -> str:
             "learnt": preparation.learnt,
             "units": notation.units,
             "tested": tested,
+            **{key: fact for key, fact in facts.items() if fact},
         }
     )
 

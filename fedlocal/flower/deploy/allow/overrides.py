@@ -20,6 +20,7 @@ def _keys(table: str) -> frozenset[str]:
 OPTIONS: dict[str, list[str]] = {group: text.split() for group, text in _LISTS["options"].items()}
 PLAIN, MAPPINGS, OFF, REPLACED = map(_keys, ("plain", "mappings", "off", "replaced"))
 PATTERNS: dict[str, str] = _LISTS["patterns"]
+BOUNDED: dict[str, int] = _LISTS["bounded"]
 # Places of components that have no option in conf/.
 _NAMED_PARTS = ("callbacks", "extensions")
 _ADVICE = "the site can add it to allow.settings"
@@ -80,8 +81,10 @@ def _check_target(setting: Setting, files: Mapping[str, bytes]) -> None:
 def _check_value(setting: Setting, last: Setting, is_on_nodes: bool) -> None:
     """Check a key's value; `last` is the override that gives the key its final value."""
     text, key, value = setting
-    if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS)):
+    if not any(key in keys for keys in (PLAIN, MAPPINGS, OFF, REPLACED, PATTERNS, BOUNDED)):
         raise refusal(text, "has a key that is not accepted")
+    if key in BOUNDED and value is not None and value not in range(1, BOUNDED[key] + 1):
+        raise refusal(text, f"is not a whole number from 1 to {BOUNDED[key]}; {_ADVICE}")
     # A mapping would be merged, and so set keys below this one.
     if key not in MAPPINGS and any(isinstance(part, dict) for part in parts_of(value)):
         raise refusal(text, "has a mapping as its value; set each key by itself")

@@ -1,0 +1,31 @@
+"""Read a site's data for `fedlocal-deploy doctor`, and describe them."""
+
+from functools import partial
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.vision.image_cache import UnequalSizes
+from fedlocal.data.tables.columns import listed
+
+
+def try_data(data: str, classes: str | None, columns: str | None) -> str:
+    """Return a line about the data; raise ValueError or OSError if they cannot be read."""
+    read = partial(read_local, data, classes, columns=columns, may_split=True)
+    try:
+        return _describe_data(read())
+    except UnequalSizes:
+        return _describe_data(read(size=1), "of different sizes (a run needs dataset.size)")
+
+
+def _describe_data(held: Dataset, form: str = "") -> str:
+    y, preparation = held.y_train, held.preparation
+    kind = f"regression targets {list(y.shape)}"
+    if not y.is_floating_point():
+        kind = f"classes {y.unique().tolist()}"
+    found = f"{len(y)} examples {form or list(held.input_shape)}, {kind}"
+    if held.y_test is not None:
+        found += f"; {len(held.y_test)} test examples"
+    if preparation is None or not preparation.columns:
+        return found
+    names = listed([column.name for column in preparation.columns])
+    return f"{found}; the target is {preparation.target.name}, the inputs are {names}"

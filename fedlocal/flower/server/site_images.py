@@ -1,0 +1,51 @@
+"""Record which sites have folders of images, whose scaling a pretrained network converts."""
+
+import json
+import logging
+
+from omegaconf import DictConfig
+
+from fedlocal.config.build import Job
+from fedlocal.data.pixels import IMAGENET
+from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.sites import Site, named
+from fedlocal.methods.simulation import MethodSimulation
+
+log = logging.getLogger(__name__)
+
+
+def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: int) -> None:
+    """Complete the outlines of versions before 0.7, and warn where the network's inputs differ.
+
+    `done` is the number of completed rounds.
+    """
+    is_resumed = 0 < done < job.simulation.rounds
+    corrected, others = list[Site](), list[Site]()
+    for partition, greeting in sorted(registry.greetings.items()):
+        site = registry.sites[partition]
+        if not read_outline(greeting.machine.outline).get("has_images"):
+            others.append(site)
+        elif is_resumed and not (stored := read_outline(site.outline)).get("has_images"):
+            site.outline = json.dumps(stored | {"has_images": True})
+            corrected.append(site)
+    if "scaling" in cfg.model or not _rescales_folders(job):
+        return
+    if corrected:
+        log.warning(
+            "the images of %s get the scaling that the pretrained weights expect from round %d on,"
+            " which versions before 0.7 omitted; run again in a new folder to correct all rounds",
+            *(named(corrected), done + 1),
+        )
+    if 0 < len(others) < len(registry.greetings):
+        log.warning(
+            "folders of images get the scaling that the pretrained weights expect, but the scaling"
+            " at %s is unknown; see docs/site-data.md",
+            named(others),
+        )
+
+
+def _rescales_folders(job: Job) -> bool:
+    sim = job.simulation
+    model = sim.model if isinstance(sim, MethodSimulation) else sim.objective.model
+    return getattr(getattr(model, "image_input", None), "expected", None) not in (None, IMAGENET)
