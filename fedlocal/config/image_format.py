@@ -91,7 +91,9 @@ def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | Non
     loader = getattr(locate("dataset", group._target_), "__module__", "")
     fit = _FITS.get(loader.removeprefix("fedlocal.data.loaders.")) if group.get("size") else None
     background = tuple(group.background) if fit and group.get("background") else None
-    names = getattr(vocabulary_of(dataset), "classes", None) or range(dataset.num_outputs)
+    holder = dataset.preparation.target if dataset.preparation else vocabulary_of(dataset)
+    names = getattr(holder, "classes", None) or ()
+    names = names if len(names) == dataset.num_outputs else range(dataset.num_outputs)
     return ImageReading(shape, scaling, fit, background, tuple(map(str, names)))
 
 

@@ -3,13 +3,12 @@
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from torch import Tensor, nn
 
 from fedlocal.config.compose import compose, describe_run
-from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
@@ -20,7 +19,11 @@ from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION
 from fedlocal.vectors.trees import take
+
+if TYPE_CHECKING:
+    from fedlocal.flower.client.method_node import MethodNode
 
 MODELS = "models"
 # Records that make a request the closing message.
@@ -63,13 +66,13 @@ def keep_models(
         (model, trained, merged_changes(sim.objective.spec, sim.start, shared))
         for model, shared in _models(node, state, request, params)
     )
-    write_models(models, params is None, node.preparation, request, content, site, home)
+    write_models(models, params is None, node, request, content, site, home)
 
 
 def write_models(
     models: Iterable[tuple[nn.Module, Sequence[str], Mapping[str, Tensor]]],
     is_personalized: bool,
-    preparation: Preparation | None,
+    node: "Node | MethodNode",
     request: TrainRequest,
     content: RecordDict,
     site: str,
@@ -80,7 +83,7 @@ def write_models(
     Args:
         models: For each member, the arguments of `write_site_model` that describe its model.
         is_personalized: Whether these are the members' own models.
-        preparation: Preprocessing of the site's table; None for other data.
+        node: The node, which knows the preprocessing of its data.
         request: The request of the closing message.
         content: All records of that message.
         site: Name of the site.
@@ -92,6 +95,8 @@ def write_models(
     guarantee = None
     if "epsilon" in closing:
         guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
+    described = {PREPARATION: node.preparation, IMAGE_FORMAT: node.images}
+    inputs = {name: one.to_json() for name, one in described.items() if one is not None}
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1
     for client, model in zip(members, models, strict=True):
@@ -105,7 +110,7 @@ def write_models(
             config=config,
         )
         place = folder if is_shared else folder / str(client)
-        write_site_model(place, *model, preparation, about_model, guarantee)
+        write_site_model(place, *model, inputs, about_model, guarantee)
         if is_shared:
             break
     print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)

@@ -41,13 +41,13 @@ class NewInputs(NamedTuple):
 
 def read_preprocessing(folder: Path) -> Preparation | ImageReading:
     """Return how a run read its table or images; raise FileNotFoundError if it does not say."""
-    if (path := folder / PREPARATION).exists():
-        check_unchanged(path)
-        return read_preparation(path)
     if (folder / IMAGE_FORMAT).exists():
         check_unchanged(folder / IMAGE_FORMAT)
         if reading := read_image_format(folder / IMAGE_FORMAT).reading:
             return reading
+    if (path := folder / PREPARATION).exists():
+        check_unchanged(path)
+        return read_preparation(path)
     raise FileNotFoundError(
         f"there is no {path}; only runs on tabular data have this file, which describes how to"
         " preprocess new rows. Image files need a classifier that version 0.7 or later has trained"

@@ -5,6 +5,8 @@ import pytest
 from PIL import Image
 
 import fedlocal
+from tests.flower.conftest import lab  # noqa: F401 - a fixture
+from tests.flower.test_site_images import give_images, read_scores
 
 RUN = "partition=iid K=2 H=2 rounds=2 batch_size=2 lr=0.01".split()
 FOLDER = "dataset=imagefolder dataset.path=images dataset.background=[9,99,199]".split()
@@ -53,3 +55,13 @@ def test_files_of_a_run_that_does_not_resize_must_fit(summary, here):
     for message, given in (mistakes | {"data.npz": "data.npz"}).items():
         with pytest.raises(ValueError, match=message):
             fedlocal.predict("run", given)
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "fedlocal.Method"])
+def test_a_site_predicts_with_its_delivered_model(lab, strategy):  # noqa: F811
+    give_images(lab)
+    lab.run(f"strategy={strategy} rounds=1 evaluate.clients=true")
+    files = lab.home / "north/images/test"
+    answers = fedlocal.predict(lab.model_at("north"), files)
+    assert compute_loss(answers, "ab") == pytest.approx(read_scores(lab)["loss"][0], rel=1e-5)
+    assert fedlocal.predict(lab.folder, files).iloc[0, 1] == answers.iloc[0, 1]

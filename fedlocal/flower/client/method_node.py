@@ -16,6 +16,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from torch import nn
 
 from fedlocal.config.errors import own_failure
+from fedlocal.config.image_format import ImageFormat
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
@@ -54,6 +55,7 @@ class MethodNode(Responder):
     data_digest: str = ""
     preparation: Preparation | None = None
     is_masked: bool = False
+    images: ImageFormat | None = None
 
     @cached_property
     def _runner(self) -> ClientRunner:
@@ -99,7 +101,7 @@ class MethodNode(Responder):
         members = self._open(request, _read_states(records, request.run))
         models = (self._load_model(client, model, stored) for client, _, model, stored in members)
         parts = ((model, list_trained_names(model), {}) for model in models)
-        write_models(parts, self.sim.keeps_models, self.preparation, request, content, site, home)
+        write_models(parts, self.sim.keeps_models, self, request, content, site, home)
 
     def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
         """Return the global model, or the client's own if the message has none."""

@@ -147,9 +147,11 @@ def _node(
     sim = job.simulation
     clients = clients_of(len(sim.clients), partition, num_partitions)
     if isinstance(sim, MethodSimulation):
-        node = MethodNode(sim, clients, preparation=job.preparation)
+        node = MethodNode(sim, clients, preparation=job.preparation, images=job.images)
     else:
-        node = Node(sim, clients, preparation=job.preparation, is_masked=is_masked(job))
+        node = Node(
+            sim, clients, preparation=job.preparation, images=job.images, is_masked=is_masked(job)
+        )
     if data:
         tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
         rows = (sim.clients.x, sim.clients.y) if table is None else (table.x_train, table.y_train)

@@ -8,7 +8,6 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.data.tables.preparation import Preparation
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.runs.results.pretrained import has_stored_base, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
@@ -16,7 +15,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
-from fedlocal.utils.run_layout import ADAPTER, MODEL, PREPARATION, SITE_MODEL
+from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
 
 
 @dataclass(frozen=True)
@@ -47,7 +46,7 @@ def write_site_model(
     model: nn.Module,
     trained: Sequence[str],
     merged: Mapping[str, Tensor],
-    preparation: Preparation | None,
+    inputs: Mapping[str, str],
     about: SiteModel,
     guarantee: Guarantee | None = None,
 ) -> None:
@@ -58,7 +57,7 @@ def write_site_model(
         model: The model.
         trained: Names of its trained tensors.
         merged: See `Result.merged`.
-        preparation: Preprocessing of the site's table; None for other data.
+        inputs: The files that describe the preprocessing, by name.
         about: Description of the model.
         guarantee: Epsilon and delta of a private run's model.
     """
@@ -69,8 +68,8 @@ def write_site_model(
         # `get_extra_state` adds other values.
         tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}
         save_tensors(tensors, folder / MODEL, guarantee)
-    if preparation is not None:
-        write_atomically(folder / PREPARATION, preparation.to_json())
+    for name, content in inputs.items():
+        write_atomically(folder / name, content)
     text = json.dumps({"format": FORMAT} | asdict(about), indent=1) + "\n"
     write_checksums(folder, {SITE_MODEL: text.encode()})
     write_atomically(folder / SITE_MODEL, text)
