@@ -12,7 +12,12 @@ DATA = Path(__file__).parents[1] / "fedlocal/data"
 # It wraps the arrays of a user's loader, whose origin the privacy accounting treats as unknown.
 USERS_LOADER = ("loaders/custom.py", "loaders/custom_arrays.py")
 # Each of these has one call that copies all fields of another dataset.
-COPYING = ["dataset.py", "loaders/vision/scaling.py", "tables/unprepared.py"]
+COPYING = [
+    "dataset.py",
+    "loaders/nodes/site_function.py",
+    "loaders/vision/scaling.py",
+    "tables/unprepared.py",
+]
 
 
 def test_every_top_level_key_is_classified_for_stacked_sweeps():

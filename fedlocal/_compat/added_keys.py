@@ -72,7 +72,7 @@ PASSED_IF_REQUIRED = {
     "dataset/libsvm": "test",
     "dataset/mnist": "normalize merge_test size",
     "dataset/npz": "normalize merge_test",
-    "dataset/on_nodes": "size",
+    "dataset/on_nodes": "size structured",
     "dataset/svhn": "normalize merge_test",
     "dataset/tiny_imagenet": "normalize",
     "dataset/tokens": "token_dtype",

@@ -46,7 +46,13 @@ class RunData(NamedTuple):
     @property
     def is_collated(self) -> bool:
         """True if the examples of any set are not plain pairs."""
-        return any(isinstance(x, CollatedInputs) for x, _ in self.sets.values())
+        inputs = (x for x, _ in self.sets.values())
+        return self.lacks_examples or any(isinstance(x, CollatedInputs) for x in inputs)
+
+    @property
+    def lacks_examples(self) -> bool:
+        """True on a server whose placeholders do not have the form of the sites' examples."""
+        return self.origin.is_structured and self.clients.here == ()
 
 
 def open_data(

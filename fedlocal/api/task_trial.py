@@ -76,6 +76,11 @@ def try_task(
     """
     like, task = find_like(model, sets["clients"].y.device), Task(problem.forward)
     given = None if problem.loss is None else place_loss(problem.loss, like)
+    if data.lacks_examples:
+        # The sites make this trial, and only they compute the loss.
+        y = sets["clients"].y
+        default = compute_squared_error if y.is_floating_point() else cross_entropy
+        return replace(task, targets=y, has_labels=True), default if given is None else given
     # Hooks may split a batch that would not fit into memory.
     size = SMALL_BATCH if has_hooks else data.batch_size or data.evaluate.batch_size
     trial = _Trial(task, deep_copy(model).eval(), sets, size, has_hooks)

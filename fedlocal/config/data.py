@@ -170,11 +170,19 @@ def _warn_of_overlap(dataset: Dataset, key: str) -> None:
         )
 
 
+def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
+    """Return the options of `as_dataset` with which a run opens the sets of a user's function."""
+    return {
+        "is_single": cfg.batch_size == 1,
+        "has_forward": bool(find_forward(cfg)),
+        "has_loss": names_loss(cfg) and not cfg.model._target_.startswith("fedlocal."),
+    }
+
+
 def _load(cfg: DictConfig, chosen: dict[str, Any], group: DictConfig) -> Dataset:
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
     if not str(group._target_).startswith("fedlocal."):
-        options |= {"is_single": cfg.batch_size == 1, "has_forward": bool(find_forward(cfg))}
-        options["has_loss"] = names_loss(cfg) and not cfg.model._target_.startswith("fedlocal.")
+        options |= select_opening_options(cfg)
     load = partial(instantiate_group, "dataset", group)
     return load_dataset(load, group._target_, cfg.get("seed", 0), **options)
 

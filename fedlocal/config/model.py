@@ -23,6 +23,7 @@ from fedlocal.config.target_lookup import locate
 from fedlocal.config.type_checks import takes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.loaders.custom import get_origin
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.data.loaders.vision.scaling import scaling_of
@@ -272,7 +273,8 @@ def _check_positions(target: str, dataset: Dataset) -> None:
 
 def _check_kind(takes_tokens: bool, dataset: Dataset) -> None:
     """Refuse numbers for a model of tokens, and tokens for a model of numbers."""
-    if isinstance(dataset.x_train, CollatedInputs) and (takes_tokens or not dataset.input_shape):
+    is_structured = isinstance(dataset.x_train, CollatedInputs) or get_origin(dataset).is_structured
+    if is_structured and (takes_tokens or not dataset.input_shape):
         raise ValueError(
             f"the examples of dataset {dataset.name} are no plain pairs (x, y), so their shape and"
             " vocabulary are unknown; use model=own, and give it such sizes as +model.NAME=VALUE"

@@ -44,7 +44,7 @@ from fedlocal.objective.context_argument import takes_context, tell_of_own, with
 from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.layout import Layout
+from fedlocal.objective.layout import BATCH_NORMS, Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.attributes import restore_attributes
 from fedlocal.objective.network.evaluation_state import (
@@ -138,6 +138,19 @@ def objective_of(
         x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
     placed: Any = None if loss is None else place_loss(loss, like)
+    if task is not None and task.output is None:
+        # Without a trial, as on a server without examples, the sites confirm these buffers.
+        changed = () if options.buffers == "frozen" else list_running_statistics(model)
+        layout = Layout(shared, personal, BufferSpec.from_names(changed, model))
+        untried = Objective(
+            *(model, share_tensors(model).eval(), placed, x, y, layout),
+            l2=options.l2 or _own_l2(model),
+            augment=steps.augment,
+            precision=steps.precision,
+            clip_norm=steps.clip_norm,
+            task=task,
+        )
+        return BuiltObjective(untried.with_loss(placed), *_flatten_model(model, layout, like))
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
     trimming = trimming_of(model, placed, x, y) if is_plain else None
@@ -183,7 +196,6 @@ def objective_of(
     if exchanged is not None:
         in_context = with_class_means(model, placed, exchanged, *examples(few))
         shared, personal = split_parameters(model, shared.names + personal.names)
-        named = dict(model.named_parameters())
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
         model=set_train_mode(model, still),
@@ -212,13 +224,7 @@ def objective_of(
             f"l2={objective.l2:g} would include this method's base layers in the gradient that"
             " clip_norm clips; give the strategy a weight_decay instead"
         )
-    named |= dict(model.named_buffers())
-    own = LocalParts(
-        personal.flat(named, like) if personal.names else (),
-        layout.buffers.flat(named, like) if traits.changed else (),
-    )
-    initial = shared.flat(named, like)
-    alias_to_vector(model, shared, initial)
+    initial, own = _flatten_model(model, layout, like)
     rows = torch.from_numpy(few).to(x.device)
     inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
     objective = objective if task else isolate_evaluations(objective, initial, own, inputs)
@@ -235,6 +241,26 @@ def objective_of(
     if objective.in_context is None:
         return start
     return start._replace(objective=inspect_context_loss(*start, *examples(few)))
+
+
+def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
+    """Return the names of the buffers that the BatchNorm layers in train mode update."""
+    owners = {
+        name: model.get_submodule(name.rpartition(".")[0]) for name, _ in model.named_buffers()
+    }
+    return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
+
+
+def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
+    """Return the shared parameters, which the model then aliases, and its other vectors."""
+    named = dict(model.named_parameters()) | dict(model.named_buffers())
+    own = LocalParts(
+        layout.personal.flat(named, like) if layout.personal.names else (),
+        layout.buffers.flat(named, like) if layout.buffers.names else (),
+    )
+    initial = layout.shared.flat(named, like)
+    alias_to_vector(model, layout.shared, initial)
+    return initial, own
 
 
 def _prepare_model(

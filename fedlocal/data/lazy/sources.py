@@ -23,11 +23,13 @@ class DataOrigin:
         lazy: `JoinedSets.lazy` by role: "clients", "client_test", "validation" or "test".
         is_random: Whether the training examples have random transforms.
         is_redrawn: Whether loaded examples follow the seed as they do only since version 0.7.
+        is_structured: Whether only the sites of a deployment know the form of the examples.
     """
 
     lazy: Mapping[str, LazyExamples] = field(default_factory=dict)
     is_random: bool = False
     is_redrawn: bool = False
+    is_structured: bool = False
 
 
 @dataclass(frozen=True, eq=False)

@@ -19,6 +19,11 @@ def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
     _warn_of_conflict(lists, "give all of them one list of classes")
 
 
+def find_class_names(given: Any) -> Sequence[str]:
+    """Return the class names of the first dataset behind a set; none if it lists none."""
+    return _class_names(next(_unwrap("", given))[1])
+
+
 def compare_parquet_classes(files: Sequence[Path]) -> None:
     """Compare the class names that Hugging Face's `datasets` has stored in Parquet files."""
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]

@@ -27,13 +27,13 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class _OpenedDataset(Dataset):
+class OpenedDataset(Dataset):
     """The examples of a user's torch `Dataset`s or loaders."""
 
     origin: DataOrigin = field(default_factory=DataOrigin)
 
 
-class _CollatedDataset(_OpenedDataset):
+class _CollatedDataset(OpenedDataset):
     """Examples of any structure. Its targets only serve partitions, and may be zeros."""
 
     def validate(self) -> None:
@@ -56,10 +56,12 @@ class _Opener(SetOpener):
     Attributes:
         is_seeded: Whether the run's seed has been set.
         has_loss: Whether a user's model and a given loss decide which targets are valid.
+        least_classes: Lower limit of the number of classes, for a part of a larger dataset.
     """
 
     is_seeded: bool = True
     has_loss: bool = False
+    least_classes: int = 0
 
     def is_unusual(self, x: Tensor, y: Tensor) -> bool:
         """Return whether a run may take these pairs although a plain `Dataset` cannot."""
@@ -90,7 +92,7 @@ def load_dataset(load: Callable[[], Any], name: str, seed: int, **options: Any) 
 
 def get_origin(dataset: Dataset) -> DataOrigin:
     """Return what is known of the user's sets behind a dataset."""
-    return dataset.origin if isinstance(dataset, _OpenedDataset) else DataOrigin()
+    return dataset.origin if isinstance(dataset, OpenedDataset) else DataOrigin()
 
 
 def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
@@ -117,7 +119,7 @@ def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
     if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
         dataset = _open_sets(sets, short_name, opener)
     elif isinstance(made, tuple | list):
-        dataset = convert_arrays(made, short_name)
+        dataset = convert_arrays(made, short_name, opener.least_classes)
     else:
         dataset = of_fields(made, name)
     _report_unseen(dataset)
@@ -178,9 +180,10 @@ def _open_sets(sets: Sequence[Any], name: str, opener: _Opener) -> Dataset:
     are_plain = not any(isinstance(one.x, CollatedInputs) for one in opened)
     if are_plain and not opener.is_unusual(*opened[0][:2]):
         warn_of_identifiers(sets[:1], sets[1:])
-        plain = convert_arrays([part for one in opened for part in one[:2]], name)
+        parts = [part for one in opened for part in one[:2]]
+        plain = convert_arrays(parts, name, opener.least_classes)
         given = {one.name: getattr(plain, one.name) for one in fields(plain)}
-        return _OpenedDataset(**given, origin=origin)
+        return OpenedDataset(**given, origin=origin)
     collate = replace(opener, has_forward=True).open_sets
     opened = [
         one if isinstance(one.x, CollatedInputs) else collate({key: _list_sets(given, True)[0]})

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 PARTS = ("x_train", "y_train", "x_test", "y_test")
 
 
-def convert_arrays(made: Sequence[Any], name: str) -> Dataset:
+def convert_arrays(made: Sequence[Any], name: str, least_classes: int = 0) -> Dataset:
     """Return the dataset of two or four arrays; see `as_dataset` for their meaning."""
     if len(made) not in (2, 4):
         raise ValueError(
@@ -34,7 +34,7 @@ def convert_arrays(made: Sequence[Any], name: str) -> Dataset:
     if are_masks(x_train, y_train):
         found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
         count = count_classes(found[found != NO_TOKEN].numpy(force=True), f"dataset {name}")
-        return Dataset(name, x_train, y_train, x_test, y_test, count)
+        return Dataset(name, x_train, y_train, x_test, y_test, max(count, least_classes))
     targets = [_targets(name, y) for y in (y_train, y_test) if y is not None]
     if len({y.is_floating_point() for y in targets}) > 1:
         given = " and y_test ".join(str(y.dtype) for y in targets)
@@ -43,6 +43,7 @@ def convert_arrays(made: Sequence[Any], name: str) -> Dataset:
             " floats for regression"
         )
     classes = None if targets[0].is_floating_point() else _num_classes(name, targets)
+    classes = classes and max(classes, least_classes)
     are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
     size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
     return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes, num_tokens=size)

@@ -9,11 +9,14 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import compose
+from fedlocal.config.data import select_opening_options
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.on_nodes import OwnTableError, SetupError
+from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, split_function
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.data.tables.preparation import COLUMNS
+from fedlocal.flower.client.data_needs import check_data_needs
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.client.private_site import (
@@ -90,6 +93,8 @@ def _job(
             f"it was started with data={data!r}; dataset=on_nodes needs data= on every SuperNode,"
             " and any other dataset needs SuperNodes without data="
         )
+    if is_function := bool(split_function(data)[1]):
+        _check_function_run(cfg, limits)
     check_required(composed, limits)
     if limits.preparation:
         check_preparation(cfg.dataset, limits)
@@ -100,7 +105,19 @@ def _job(
     if not data:
         return build(cfg), None
     files = {"own": data, "own_classes": classes or None, "columns": columns or None}
-    return _build_at_site(cfg, own_client=partition, **files), None
+    options = {"own_options": select_opening_options(cfg)} if is_function else {}
+    return _build_at_site(cfg, own_client=partition, **files, **options), None
+
+
+def _check_function_run(cfg: DictConfig, limits: Limits) -> None:
+    """Refuse a preprocessing of tables, which a site's function would not apply."""
+    if limits.preparation:
+        raise Refused(NO_FUNCTION)
+    if cfg.dataset.get("columns") or cfg.dataset.get("preparation"):
+        raise Refused(
+            "its data come from a function, which applies neither dataset.columns nor"
+            " dataset.preparation; give dataset.input_shape and dataset.num_classes instead"
+        )
 
 
 def _build_on_placeholders(
@@ -145,6 +162,8 @@ def _node(
     # Nodes in one process share the dataset, except data of their own.
     job, table = _job(overrides, partition if data else 0, data, classes, columns, limits)
     sim = job.simulation
+    if data:
+        check_data_needs(sim, partition)
     clients = clients_of(len(sim.clients), partition, num_partitions)
     if isinstance(sim, MethodSimulation):
         node = MethodNode(sim, clients, preparation=job.preparation, images=job.images)
@@ -185,12 +204,14 @@ def restarted(node: Node, seed: int) -> Node:
 
 def _explain_without_data(error: Exception, request: NodeRequest, columns: str) -> str:
     """Print why a run cannot be built; return a reason that cannot quote the node's data."""
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, OwnTableError | SetupError):
-        cause = cause.__cause__
+    # The causes of a user's error may form a cycle.
+    causes: list[BaseException] = [error]
+    while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
+        causes.append(earlier)
+    cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
     if isinstance(cause, SetupError):
         return str(error)
-    if not (data := Path(request.data).expanduser()).exists():
+    if not (data := split_function(request.data)[0]).exists():
         return f"no local data at {data}"
     beside = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
     try:

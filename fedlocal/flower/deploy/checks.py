@@ -129,7 +129,7 @@ def check_covered(folder: Path, node: NodeSettings) -> str:
     return f"{host} is in the certificate"
 
 
-def data(config: Mapping[str, Value]) -> str:
+def data(config: Mapping[str, Value], is_pinned: bool = False) -> str:
     """Check that the machine's own data can be read."""
     if "data" not in config:
         return (
@@ -138,8 +138,8 @@ def data(config: Mapping[str, Value]) -> str:
     # This imports torch.
     from fedlocal.flower.deploy.data_trial import try_data
 
-    files = (str(config.get(key, "")) or None for key in ("classes", "columns"))
-    return try_data(str(config["data"]), *files)
+    classes, columns = (str(config.get(key, "")) or None for key in ("classes", "columns"))
+    return try_data(str(config["data"]), classes, columns, is_pinned)
 
 
 def state(config: Mapping[str, Value]) -> str:

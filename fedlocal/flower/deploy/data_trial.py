@@ -1,20 +1,46 @@
 """Read a site's data for `fedlocal-deploy doctor`, and describe them."""
 
 from functools import partial
+from traceback import print_exception
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.node_dataset import is_plain
+from fedlocal.data.loaders.nodes.site_function import (
+    NO_FUNCTION,
+    load_from_function,
+    split_function,
+)
 from fedlocal.data.loaders.vision.image_cache import UnequalSizes
 from fedlocal.data.tables.columns import listed
 
 
-def try_data(data: str, classes: str | None, columns: str | None) -> str:
-    """Return a line about the data; raise ValueError or OSError if they cannot be read."""
+def try_data(data: str, classes: str | None, columns: str | None, is_pinned: bool) -> str:
+    """Return a line about the data; raise ValueError or OSError if they cannot be used.
+
+    `is_pinned` says whether the site has the rule `allow.preparation`.
+    """
+    if split_function(data)[1]:
+        if is_pinned:
+            raise ValueError(NO_FUNCTION)
+        return _try_function(data)
     read = partial(read_local, data, classes, columns=columns, may_split=True)
     try:
         return _describe_data(read())
     except UnequalSizes:
         return _describe_data(read(size=1), "of different sizes (a run needs dataset.size)")
+
+
+def _try_function(data: str) -> str:
+    try:
+        held = load_from_function(data, stream=True, has_loss=True)
+    except Exception as error:
+        print_exception(error)
+        raise ValueError(f"{data} fails with {type(error).__name__}: {error}") from error
+    if is_plain(held):
+        return _describe_data(held)
+    sizes = f"{len(held.y_train)} examples, {0 if held.y_test is None else len(held.y_test)}"
+    return f"{sizes} test examples; a run needs dataset.structured=true"
 
 
 def _describe_data(held: Dataset, form: str = "") -> str:

@@ -95,7 +95,7 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
         _check("programs", _installed),
         *_check_constraints(folder),
         *([] if insecure else _node_files(folder)),
-        *_node_settings(settings),
+        *_node_settings(settings, bool(rules and rules.limits.preparation)),
         Check("rules", True, str(rules or NO_RULES)),
         *([] if rules is None else _check_limits(rules)),
         *_connection(settings.superlink, ca),
@@ -153,12 +153,12 @@ def _node_files(folder: Path) -> list[Check]:
     ]
 
 
-def _node_settings(settings: NodeSettings) -> list[Check]:
+def _node_settings(settings: NodeSettings, is_pinned: bool) -> list[Check]:
     config = settings.node_config
     found = [
         _check("partition", lambda: checks.partition(config)),
         _check("keys", lambda: checks.keys(config)),
-        _check("data", lambda: checks.data(config)),
+        _check("data", lambda: checks.data(config, is_pinned)),
     ]
     if "state" in config:
         found.append(_check("state", lambda: checks.state(config)))

@@ -151,7 +151,7 @@ class DryRun:
             ours = isinstance(self.loss, Criterion) or self.loss is squared_error
             if isinstance(cause, ValueError) and ours:
                 # The loss's own message is complete.
-                raise cause from error
+                raise cause from cause.__cause__
             raise
         if isinstance(value, Tensor) and value.is_complex():
             raise ValueError(

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
 from fedlocal.data.windows.scan_cache import cached
 from fedlocal.objective.checks.default_loss import compute_squared_error
@@ -244,7 +245,7 @@ def list_run_parts(sim: Simulation) -> dict[str, Any]:
         "model.buffers": sim.buffers,
         "model.personal_steps": sim.personal_steps,
         "model.l2": objective.l2,
-        "the loss": describe_loss(objective.loss),
+        "the loss": describe_shared_loss(objective.loss, sim.origin),
         _INITIAL: sim.start,
         "dtype": str(sim.start.dtype),
         "K": len(sim.clients),
@@ -258,6 +259,11 @@ def list_run_parts(sim: Simulation) -> dict[str, Any]:
         **{name: one for name, one in zip(_OWN, sim.own, strict=True) if isinstance(one, Tensor)},
         **{name: value for name, value in optional.items() if value},
     }
+
+
+def describe_shared_loss(loss: Any, origin: DataOrigin) -> str:
+    """Return `describe_loss`, or "" if only the sites have the examples that determine the loss."""
+    return "" if origin.is_structured else describe_loss(loss)
 
 
 def describe_forward(task: Task | None) -> dict[str, str]:

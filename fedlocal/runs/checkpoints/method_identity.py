@@ -14,6 +14,7 @@ from fedlocal.runs.checkpoints.fingerprint import (
     Identity,
     describe_forward,
     describe_loss,
+    describe_shared_loss,
     digest_split,
     digest_with_partition,
     examples_digest,
@@ -86,6 +87,8 @@ def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
 def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
     method, data = sim.method, sim.data
     loaders = sim.clients.options if isinstance(sim.clients, LoaderClients) else ()
+    # A site's loader has the run's batch size, and the server does not know of it.
+    loaders = loaders if sim.clients.here is None else ()
     settings = {
         "clients": len(sim.clients),
         "dtype": sim.like.dtype,
@@ -102,7 +105,7 @@ def _describe_settings(sim: MethodSimulation, model: str) -> dict[str, str]:
         "strategy": describe_loss(type(method)),
         **{f"strategy.{name}": describe_loss(value) for name, value in vars(method).items()},
         "initial model": model,
-        "loss": describe_loss(sim.loss),
+        "loss": describe_shared_loss(sim.loss, sim.origin),
         **describe_forward(data.task),
         **{name: repr(value) for name, value in settings.items()},
     }

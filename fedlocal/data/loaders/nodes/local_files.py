@@ -134,6 +134,7 @@ def read_local(
         check_unpacked(regular_file(path))
         raise ValueError(
             f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of images"
+            + f"; name a function as {path.name}:NAME" * (path.suffix == ".py")
         )
     targets, count, found = _targets(path, y, names, num_classes)
     preparation = replace(made, target=Target(made.target.name, found))

@@ -2,19 +2,26 @@
 
 import logging
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.sources import DataOrigin
+from fedlocal.data.loaders.custom import get_origin
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.loaders.nodes.local_tables import shared_columns
-from fedlocal.data.loaders.vision.scaling import ScaledImages, scaling_of
+from fedlocal.data.loaders.nodes.node_dataset import (
+    NodeDataset,
+    add_placeholders,
+    create_placeholders,
+    is_plain,
+)
+from fedlocal.data.loaders.nodes.site_function import load_from_function, split_function
+from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import BadCell
@@ -68,6 +75,8 @@ def on_nodes(
     reading: int = 2,
     size: int | None = None,
     has_images: bool = False,
+    structured: bool = False,
+    own_options: Mapping[str, bool] | None = None,
 ) -> Dataset:
     """Load the data of a deployment on the machine that holds it, and placeholders elsewhere.
 
@@ -82,7 +91,7 @@ def on_nodes(
         test: On the server, a test set as `read_local` reads it; None for no test set.
         sizes: On the server, the number of examples of each machine, [K]; None before they are
             known.
-        own: On a machine, the path of its local data.
+        own: On a machine, the path of its local data, or its function as `FILE.py:NAME`.
         own_client: On a machine, its partition id.
         own_classes: On a machine, a file with the names of all classes; see `read_local`.
         columns: File with the preprocessing of the tables of all machines; see `read_local`.
@@ -104,6 +113,9 @@ def on_nodes(
         size: Height and width to which folders of images are resized, which also defines
             `input_shape`; None keeps the size of the files.
         has_images: On the server, whether a machine has reported a folder of images.
+        structured: Whether the sites' functions may return examples of any form. The server then
+            never calls the model, and `input_shape` and `num_classes` only serve to build it.
+        own_options: On a machine, how the run opens the sets that its function returns.
 
     Raises:
         FileNotFoundError: Nothing at `own`, `test` or `columns`.
@@ -125,10 +137,18 @@ def on_nodes(
     if size is not None:
         check_whole("dataset.size", size, 1)
         input_shape = input_shape or (3, size, size)
+    if structured:
+        if test is not None:
+            raise SetupError(
+                "with dataset.structured=true the server has no examples; leave dataset.test out,"
+                " and score at the sites with evaluate.clients=true"
+            )
+        input_shape = input_shape or ()
     if input_shape is None:
         if shared is None:
             raise SetupError(
-                "give dataset.columns, or dataset.input_shape and dataset.num_classes"
+                "give dataset.columns, or dataset.input_shape and dataset.num_classes; for"
+                " examples of another form, give dataset.structured=true"
                 if own is None
                 else (
                     f"there is no {COLUMNS} next to {own}, and this run needs that file to"
@@ -140,7 +160,12 @@ def on_nodes(
     shape = tuple(input_shape)
     options = num_classes, common, num_classes is None, stream, workers, size
     try:
-        mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
+        if own is not None and split_function(own)[1]:
+            mine = load_from_function(own, stream=stream, workers=workers, **own_options or {})
+            _check_class_count(own, mine, num_classes)
+            learnt = [*learnt, *mine.learnt]
+        else:
+            mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
     except ValueError as error:
         if str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
@@ -148,31 +173,26 @@ def on_nodes(
     held_out = None if test is None else read_local(test, None, *options)
     counts = list(sizes) if sizes is not None else [1] * num_clients
     if own is not None and mine is not None:
-        _check(own, mine, shape, num_classes)
+        _check(own, mine, None if structured else shape, num_classes)
         counts[own_client] = len(mine.x_train)
     owners = np.repeat(np.arange(num_clients), counts)
-    x_train, y_train = _placeholders(len(owners), shape, num_classes)
+    x_train, y_train = create_placeholders(len(owners), shape, num_classes)
     x_test, y_test = (None, None) if held_out is None else (held_out.x_train, held_out.y_train)
     test_owners, read = None, mine or held_out
     if mine is not None:
         if mine.x_test is not None:
             x_test, y_test = mine.x_test, mine.y_test
             test_owners = np.full(len(x_test), own_client)
-        rows = torch.from_numpy(np.flatnonzero(owners == own_client))
-        if isinstance(mine.x_train, StreamedInputs):
-            # The nearest example of this machine is the placeholder.
-            places = np.arange(len(owners)) - int(rows[0])
-            x_train = mine.x_train.select_rows(places.clip(0, len(rows) - 1))
-        else:
-            x_train = x_train.index_copy(0, rows, mine.x_train)
-        y_train = y_train.index_copy(0, rows, mine.y_train)
+        x_train, y_train = add_placeholders(mine, np.flatnonzero(owners == own_client), len(owners))
         shared = mine.preparation
     elif shared is None and held_out is not None:
         shared = _as_it_stands(held_out.preparation, num_classes)
     elif shared is not None and held_out is not None and held_out.preparation is not None:
         shared = replace(shared, notation=shared.notation | held_out.preparation.notation)
     told = tuple(dict.fromkeys([*(shared.learnt if shared else ()), *learnt]))
-    return ScaledImages(
+    origin = DataOrigin() if mine is None else get_origin(mine)
+    lazy = {"client_test" if role == "test" else role: one for role, one in origin.lazy.items()}
+    return NodeDataset(
         *("on_nodes", x_train, y_train, x_test, y_test),
         num_classes=num_classes,
         client_ids=owners,
@@ -184,6 +204,8 @@ def on_nodes(
         ties=_ties(counts, own_client, mine, tested),
         overview=None if mine is None else mine.overview,
         scaling=IMAGENET if has_images and mine is None else read and scaling_of(read),
+        origin=replace(origin, lazy=lazy, is_structured=structured),
+        stated_shape=shape if structured else None,
     )
 
 
@@ -269,22 +291,30 @@ def _as_it_stands(test: Preparation | None, num_classes: int | None) -> Preparat
     return replace(test, target=replace(test.target, classes=tuple(map(str, range(num_classes)))))
 
 
-def _placeholders(
-    count: int, shape: tuple[int, ...], num_classes: int | None
-) -> tuple[Tensor, Tensor]:
-    # One example seen `count` times: no memory is taken.
-    x = torch.zeros(1, *shape).expand(count, *shape)
-    target = torch.zeros(1, 1) if num_classes is None else torch.zeros(1, dtype=torch.int64)
-    return x, target.expand(count, *target.shape[1:])
+def _check_class_count(path: str, data: Dataset, num_classes: int | None) -> None:
+    names = data.preparation and data.preparation.target.classes
+    if names and num_classes and len(names) != num_classes:
+        raise SetupError(
+            f"{path} does not number dataset.num_classes={num_classes} classes; its list of"
+            " classes, such as class_to_idx, must include those that this site lacks"
+        )
 
 
-def _check(path: str, data: Dataset, shape: tuple[int, ...], num_classes: int | None) -> None:
+def _check(
+    path: str, data: Dataset, shape: tuple[int, ...] | None, num_classes: int | None
+) -> None:
+    """Compare a machine's examples with the run's settings; a `shape` of None allows any form."""
     x, y = data.x_train, data.y_train
-    if tuple(x.shape[1:]) != shape:
+    if shape is not None and not is_plain(data):
+        raise SetupError(
+            f"{path}: the examples are not read as one tensor of floats with one class or number;"
+            " give dataset.structured=true"
+        )
+    if shape is not None and tuple(x.shape[1:]) != shape:
         raise SetupError(
             f"{path}: an input is {list(x.shape[1:])}, dataset.input_shape is {list(shape)}"
         )
-    if (num_classes is None) != y.is_floating_point():
+    if (num_classes is None) != y.is_floating_point() and not isinstance(x, CollatedInputs):
         kind = "numbers" if y.is_floating_point() else "class indices"
         raise SetupError(
             f"{path}: the targets are {kind}, dataset.num_classes is {num_classes}; set it to the"

@@ -1,0 +1,77 @@
+"""The dataset of one machine of a deployment, with placeholders for the examples of the others."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.loaders.custom import OpenedDataset
+from fedlocal.data.loaders.vision.scaling import ScaledImages
+from fedlocal.utils.arrays import IntArray
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class NodeDataset(ScaledImages, OpenedDataset):
+    """A machine's examples.
+
+    Attributes:
+        stated_shape: The model's `input_shape` for examples of any form, which only a trial of the
+            model can check; None for plain pairs.
+    """
+
+    stated_shape: tuple[int, ...] | None = None
+
+    def validate(self) -> None:
+        if self.stated_shape is None:
+            super().validate()
+
+    @property
+    def has_labels(self) -> bool:
+        return self.stated_shape is None and super().has_labels
+
+    @property
+    def input_shape(self) -> tuple[int, ...]:
+        return super().input_shape if self.stated_shape is None else self.stated_shape
+
+    @property
+    def num_outputs(self) -> int:
+        return self.num_classes or 1
+
+
+def is_plain(data: Dataset) -> bool:
+    """Return whether an example is one tensor of floats, with one class or one number."""
+    x, y = data.x_train, data.y_train
+    return x.is_floating_point() and y.numel() == len(y) and not isinstance(x, CollatedInputs)
+
+
+def create_placeholders(
+    count: int, shape: tuple[int, ...], num_classes: int | None
+) -> tuple[Tensor, Tensor]:
+    """Return inputs and targets of zeros, which take no memory."""
+    x = torch.zeros(1, *shape).expand(count, *shape)
+    target = torch.zeros(1, 1) if num_classes is None else torch.zeros(1, dtype=torch.int64)
+    return x, target.expand(count, *target.shape[1:])
+
+
+def add_placeholders(mine: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
+    """Return `count` inputs and targets, with a machine's training examples in these rows."""
+    x, y = mine.x_train, mine.y_train
+    if isinstance(x, CollatedInputs) and not x.stream.targets.is_floating_point():
+        # A machine may hold a single class, which does not count as labels elsewhere.
+        y = x.stream.targets.long().clamp(0)
+
+    def pad(values: Tensor) -> Tensor:
+        nearest = (np.arange(count) - rows[0]).clip(0, len(rows) - 1)
+        if isinstance(values, StreamedInputs):
+            return values.select_rows(nearest)
+        if not is_plain(mine):
+            # Zeros need not be valid examples.
+            return values[torch.from_numpy(nearest)]
+        zeros = values.new_zeros(count, *values.shape[1:])
+        return zeros.index_copy_(0, torch.from_numpy(rows), values)
+
+    return pad(x), pad(y)

@@ -1,0 +1,114 @@
+"""Load a node's data with the site's own function, which `data = "FILE.py:NAME"` names."""
+
+import re
+import sys
+from collections.abc import Callable
+from dataclasses import fields
+from hashlib import sha256
+from importlib import import_module, invalidate_caches
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.examples import LazyExamples, Request
+from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
+from fedlocal.data.lazy.stream import Stream
+from fedlocal.data.lazy.structures import digest_values
+from fedlocal.data.loaders.class_lists import find_class_names
+from fedlocal.data.loaders.custom import as_dataset, get_origin
+from fedlocal.data.loaders.nodes.node_dataset import NodeDataset
+from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
+from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.pixels import standardise
+from fedlocal.data.tables.preparation import Preparation
+from fedlocal.data.tables.target import Target
+from fedlocal.utils.reading import regular_file
+from fedlocal.vectors.global_rng import seed_globals
+
+NO_FUNCTION = "a budget and allow.preparation need a table, but this site's data are a function"
+# Examples in one request for digests.
+_BLOCK = 32
+
+
+def split_function(data: str) -> tuple[Path, str]:
+    """Return the path in a node's `data`, and the name of the function in it; "" for none."""
+    found = re.fullmatch(r"(.+\.py):(\w+)", data)
+    path, name = found.groups() if found else (data, "")
+    return Path(path).expanduser(), name
+
+
+def load_from_function(data: str, **options: Any) -> Dataset:
+    """Call the function without arguments, and return `as_dataset` of its result with `options`."""
+    file, name = split_function(data)
+    # With the run's seed, the coordinator could vary a split that the function draws.
+    with seed_globals(0):
+        try:
+            made = _import_function(file, name)()
+        except SystemExit as error:
+            raise ValueError(f"{data} has called sys.exit({error.code!r})") from error
+        dataset = as_dataset(made, name, least_classes=2, **options)
+    parts = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
+    for key in ("x_train", "x_test"):
+        if (x := parts[key]) is not None and (pixels := dataset.pixels) is not None:
+            parts[key] = standardise(load_inputs(x).numpy(), pixels.mean, pixels.std)
+        elif isinstance(x, StreamedInputs):
+            _digest_all_examples(x.stream)
+    # Of a table's preprocessing only the classes are kept: the handshake would send its statistics.
+    target = Target("class", _list_classes(made, dataset))
+    parts |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
+    return NodeDataset(
+        **parts,
+        scaling=scaling_of(dataset),
+        origin=get_origin(dataset),
+        stated_shape=dataset.input_shape,
+    )
+
+
+def _import_function(file: Path, name: str) -> Callable[[], Any]:
+    """Import a file anew, in a package of its folder, whose modules no app's modules can shadow."""
+    folder = str(regular_file(file).absolute().parent)
+    package = ModuleType(f"_fedlocal_site_{sha256(ascii(folder).encode()).hexdigest()[:12]}")
+    package.__path__ = [folder]
+    for stale in [one for one in [*sys.modules] if one.startswith(package.__name__)]:
+        del sys.modules[stale]
+    sys.modules[package.__name__] = package
+    invalidate_caches()
+    function = getattr(import_module(f"{package.__name__}.{file.stem}"), name, None)
+    if not callable(function):
+        raise ValueError(f"{file} defines no function {name}")
+    return function
+
+
+def _list_classes(made: Any, dataset: Dataset) -> tuple[str, ...] | None:
+    """Return the names of the classes, which all sites must number alike; None for regression."""
+    if dataset.preparation is not None:
+        return dataset.preparation.target.classes
+    vocabulary, train = vocabulary_of(dataset), made[0] if isinstance(made, tuple) else made
+    names = vocabulary.classes if vocabulary else find_class_names(train)
+    return (*map(str, names),) if names or dataset.num_classes else None
+
+
+def _digest_all_examples(stream: Stream) -> None:
+    """Extend the digest of a stream, which covers only a sample, to every example."""
+    count = len(stream.targets)
+    blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
+    stream.row_digests = np.concatenate([*stream.prefetcher.iterate([*map(_Digests, blocks)])])
+    stream.digest = digest_values((stream.digest, stream.row_digests))
+
+
+class _Digests(Request):
+    """A request for a digest of each row after its collation, in place of a batch."""
+
+    def serve(self, examples: LazyExamples) -> list[int]:
+        return [int(digest_values(_read_alone(examples, row))[:15], 16) for row in self.rows]
+
+
+def _read_alone(examples: LazyExamples, row: int) -> Any:
+    try:
+        return Request(np.array([row])).serve(examples)
+    except Exception:
+        # Some `collate_fn`s mix examples, and need two. Any other error occurs again.
+        return Request(np.array([row, row])).serve(examples)

@@ -1,0 +1,38 @@
+"""Refuse runs that the server, which has none of a site's examples, would plan wrongly."""
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.flower.refusals import Refused
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.objective.construction import list_running_statistics
+from fedlocal.rounds.simulation import Simulation
+
+
+def check_data_needs(sim: AnySimulation, client: int) -> None:
+    """Raise Refused if the changing buffers or the length of a round depend on the site's data."""
+    if isinstance(sim, Simulation):
+        _check_buffers(sim)
+        period, size = sim.strategy.period, sim.batch_size
+    else:
+        period, size = sim.period, sim.data.batch_size
+    if isinstance(clients := sim.clients, LoaderClients):
+        plain = Clients(clients.x, clients.y, clients.chunks, clients.counts)
+        own, planned = (period.steps(period.init(), 0, x.epochs(size)) for x in (clients, plain))
+        if own[client] != planned[client]:
+            raise Refused(
+                "drop_last or the sampler of its DataLoader changes the length of an epoch, which"
+                " the server computes from the row count; give H in place of epochs"
+            )
+
+
+def _check_buffers(sim: Simulation) -> None:
+    found, assumed = (
+        sim.objective.layout.buffers.names,
+        list_running_statistics(sim.objective.model),
+    )
+    if sim.origin.is_structured and {*found} != {*assumed}:
+        raise Refused(
+            "with dataset.structured=true, training must change the running statistics of all"
+            " BatchNorm layers and no other buffer; give model.buffers=frozen, or use a"
+            " fedlocal.Method"
+        )

@@ -1,0 +1,199 @@
+"""Sites whose data come from functions of their own."""
+
+import sys
+from types import ModuleType
+
+import numpy as np
+import pytest
+from flwr.app import RecordDict
+
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose, describe_run
+from fedlocal.config.errors import ConfigError
+from fedlocal.data import on_nodes
+from fedlocal.flower.client.node_build import forget_nodes, node_of
+from fedlocal.flower.client.node_request import NodeRequest
+from fedlocal.flower.deploy import checks
+from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.handshake import write_handshake
+from fedlocal.flower.records import RunSpec
+from fedlocal.flower.transport import NodesMissing
+from fedlocal.jobs.run import run_job
+from tests.flower.limits.ruled_lab import RuledLab, write_budget
+from tests.flower.test_site_images import read_scores, write_images
+
+MODULE = "tests.flower.site_examples"
+PLAIN = "dataset.input_shape=[3] dataset.num_classes=2"
+STRUCTURED = "dataset.structured=true dataset.num_classes=2"
+METHOD = "strategy=fedlocal.Method"
+
+
+def write_function(folder, body):
+    (folder / "loader.py").write_text(f"from {MODULE} import *\ndef load():\n    {body}\n")
+    return f"{folder}/loader.py:load"
+
+
+def give_functions(lab, form, settings=PLAIN):
+    for site, name in enumerate(lab.names):
+        data = write_function(lab.home / name, f"return create_sets({form!r}, [{site}])")
+        lab.configs[name] |= {"data": data, "columns": ""}
+    lab.data, lab.model = (
+        f"dataset=on_nodes K=3 {settings}",
+        f"model=own model._target_={MODULE}.Net",
+    )
+
+
+@pytest.mark.parametrize(
+    ("form", "stated", "settings"),
+    [
+        ("arrays", PLAIN, ""),
+        ("loader", PLAIN, "strategy=vrl_sgd"),
+        ("loader", PLAIN, METHOD),
+        ("vectors", "dataset.structured=true", "model.buffers=frozen"),
+        ("triples", STRUCTURED, "strategy=fedbn loss=fedlc"),
+        (
+            "padded",
+            STRUCTURED,
+            f"strategy=vrl_sgd model.forward={MODULE}.classify metrics=macro_f1",
+        ),
+        ("padded", STRUCTURED, f"model.forward={MODULE}.compute_loss"),
+        ("padded", STRUCTURED, f"{METHOD} model.forward={MODULE}.classify"),
+    ],
+)
+def test_a_study_equals_its_simulation(lab, form, stated, settings):
+    give_functions(lab, form, stated)
+    settings += " rounds=2 evaluate.clients=true"
+    lab.run(settings)
+    pooled = f"dataset=own dataset._target_={MODULE}.pool +dataset.form={form} partition=natural"
+    common = f"K=3 H=2 batch_size=8 dtype=float64 strategy=fedavg runtime=loop {lab.model}"
+    composed = compose(f"{pooled} {common} {settings}")
+    found = lab.weights(), read_scores(lab)
+    lab.folder = lab.home / "simulated"
+    lab.folder.mkdir()
+    run_job(build(composed.cfg), lab.folder, describe_run(composed), None)
+    assert found == (lab.weights(), read_scores(lab))
+
+
+@pytest.mark.parametrize(
+    ("form", "settings", "reason"),
+    [
+        ("triples", PLAIN, "give dataset.structured=true"),
+        ("triples", f"{STRUCTURED} +model.spectral=true", "and no other buffer"),
+        ("loader", f"{PLAIN} period=epochs period.epochs=4", "changes the length of an epoch"),
+        ("arrays", f"{PLAIN} dataset.columns=HOME/columns.json", "applies neither dataset.columns"),
+    ],
+)
+def test_a_run_that_the_server_cannot_plan_is_refused(lab, form, settings, reason):
+    give_functions(lab, form, settings.replace("HOME", str(lab.home)))
+    with pytest.raises(NodesMissing, match=reason):
+        lab.run()
+
+
+@pytest.mark.parametrize("error", ["ValueError", "SystemExit"])
+def test_errors_stay_at_the_site(lab, capsys, error):
+    give_functions(lab, "arrays")
+    data = write_function(lab.home / "west", f"raise {error}('Jane Doe')")
+    with pytest.raises(NodesMissing, match="own log gives the reason"):
+        lab.run()
+    assert "Jane" in capsys.readouterr().err
+    assert not any("Jane" in str(one.content) for one in lab.messages)
+    with pytest.raises(ValueError, match=r"load fails with .*Jane Doe"):
+        checks.data({"data": data})
+
+
+@pytest.mark.parametrize("rules", ['preparation = "public.json"', write_budget(8)])
+def test_a_pinned_preparation_refuses_a_function(tmp_path, rules):
+    lab = RuledLab(tmp_path)
+    lab.set_rules(rules)
+    lab.configs["west"]["data"] = write_function(tmp_path, "raise NotImplementedError")
+    with pytest.raises(NodesMissing, match=r"site west: .* need a table"):
+        lab.run()
+    with pytest.raises(ValueError, match="need a table"):
+        checks.data(lab.configs["west"], is_pinned=True)
+
+
+def test_only_the_site_chooses_the_code(lab, monkeypatch):
+    give_functions(lab, "arrays")
+    for name in ("loader", "helper"):
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))
+    (lab.home / "west/helper.py").write_text("SITES = [1, 2]")
+    write_function(
+        lab.home / "west", "from .helper import SITES; return create_sets('arrays', SITES)"
+    )
+    other = write_function(lab.home, "raise NotImplementedError")
+    line = f"{lab.data} {lab.model} dataset.own={other} dataset.test={other}"
+    content = write_handshake(RunSpec(line, ""), "0" * 32)
+    node, *_ = node_of(
+        NodeRequest("query", content, RecordDict(), 2, 3, lab.configs["west"]["data"])
+    )
+    assert node.sim.clients.sizes[2] == 19 and node.sim.test is None
+
+
+def test_a_changed_example_stops_a_method_with_state(lab):
+    give_functions(lab, "triples", STRUCTURED)
+    np.save(file := lab.home / "x.npy", x := np.ones((200, 3)))
+    write_function(lab.home / "west", f"return Rows([(x, x, 0) for x in np.load({str(file)!r})])")
+
+    def change():
+        x[101] = 2
+        np.save(file, x)
+        forget_nodes()
+
+    lab.events[1] = change
+    with pytest.raises(ConfigError, match="the data of site west have changed"):
+        lab.run("strategy=vrl_sgd batch_size=0")
+
+
+@pytest.mark.parametrize(("held", "reason"), [("bc", "site west has b, c"), ("1", "class_to_idx")])
+def test_sites_must_number_their_classes_alike(lab, held, reason):
+    give_functions(lab, "arrays")
+    for name, classes in (("north", "ab"), ("west", held)):
+        folder = write_images(lab.home / name / "images", classes)
+        made = f"torchvision.datasets.ImageFolder({folder!r}, lambda image: torch.ones(3))"
+        write_function(lab.home / name, f"import torchvision; return {made}")
+    with pytest.raises(NodesMissing, match=reason):
+        lab.run()
+
+
+def test_a_loss_that_rejects_the_targets_refuses_the_run(lab):
+    give_functions(lab, "vectors", "dataset.structured=true dataset.input_shape=[3]")
+    lab.model = "model=mlp"
+    with pytest.raises(NodesMissing, match="own log gives the reason"):
+        lab.run()
+
+
+def test_a_run_resumes_after_a_damaged_file_is_restored(lab):
+    give_functions(lab, "arrays", f"{PLAIN} dataset.stream=true")
+    for number in range(6):
+        (file := lab.home / f"scans/{number % 2}/{number}.npy").parent.mkdir(0o700, True, True)
+        np.save(file, np.full(3, number / 2))
+    made = f"torchvision.datasets.DatasetFolder({str(file.parents[1])!r}, np.load, ('.npy',))"
+    write_function(lab.home / "west", f"import torchvision; return {made}")
+    lab.run(settings := "strategy=vrl_sgd rounds=2")
+    expected, content, lab.folder = lab.weights(), file.read_bytes(), lab.home / "second"
+    lab.events[1] = lambda: file.write_bytes(content[:20])
+    with pytest.raises((ConfigError, NodesMissing), match="west") as error:
+        lab.run(settings)
+    assert file.name not in str(error.value) and lab.rounds_done() == 1
+    file.write_bytes(content)
+    lab.run(settings)
+    assert lab.weights() == expected
+
+
+def test_a_random_split_is_the_same_in_every_run(tmp_path):
+    own = write_function(tmp_path, "return torch.randn(4, 3), torch.arange(4) % 2")
+    first, second = (on_nodes(1, [3], 2, own=own).x_train for _ in range(2))
+    assert first.equal(second)
+
+
+@pytest.mark.parametrize(
+    ("form", "line"),
+    [
+        ("loader", "12 examples [3], classes [0, 1]; 3 test examples"),
+        ("padded", "12 examples, 3 test examples; a run needs dataset.structured=true"),
+    ],
+)
+def test_doctor_tries_the_function(tmp_path, form, line):
+    write_function(tmp_path, f"return create_sets({form!r}, [0])")
+    (tmp_path / "node.toml").write_text('superlink = ""\n[node-config]\ndata = "loader.py:load"')
+    assert checks.data(load_node(tmp_path).node_config) == line
