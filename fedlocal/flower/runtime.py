@@ -32,7 +32,7 @@ from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.run_layout import CHECKPOINT, NODE_STATES
 
 # First line of an EngineError whose ServerApp has explained its failure.
-_ONE_LINE = re.compile(r"the Flower run has failed: ConfigError: (.*)")
+_ONE_LINE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
 
 
 @dataclass(frozen=True)
