@@ -1,6 +1,7 @@
 """A lasting fault at a site stops the run, which resumes after the repair."""
 
 import pickle
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -133,3 +134,20 @@ def test_another_error_is_lasting_in_its_third_consecutive_round(lab, monkeypatc
     assert lab.answered() == [2, 2, 3, 2, 2]
     lab.run("rounds=8 runtime.min_nodes=2")
     assert lab.rounds_done() == 8
+
+
+@pytest.mark.parametrize("method", ["strategy=vrl_sgd", METHOD])
+def test_a_test_image_of_another_size_stops_the_scoring_until_it_is_replaced(study, method):
+    for name in NAMES:
+        for part in ("train", "test"):
+            shutil.copytree(study.home / name / "images", study.home / name / "split" / part)
+        study.configs[name]["data"] = str(study.home / name / "split")
+    file = study.home / "north/split/test/b/patient333.png"
+    settings = f"{method} rounds=2 evaluate.every=2 evaluate.clients=true dataset.workers=1"
+    Image.new("RGB", (30, 30)).save(file)
+    with pytest.raises(NodesMissing, match=FAULT):
+        study.run(settings)
+    assert study.rounds_done() and str(file) in (study.home / "north/events.log").read_text()
+    Image.new("RGB", (2, 2)).save(file)
+    study.run(settings)
+    assert study.answered() == [3, 3] and "north" in (study.folder / "clients.csv").read_text()
