@@ -6,7 +6,7 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from fedlocal.flower.limits.budget import ORDERS, BudgetLeft
+from fedlocal.flower.limits.budget import ORDERS, RemainingBudget
 from fedlocal.rounds.privacy.sites import SiteNoise
 
 NOISE, BUDGET = "noise", "budget_left"
@@ -14,12 +14,12 @@ NOISE, BUDGET = "noise", "budget_left"
 MOST_RAISE = 2
 
 
-def add_noise_report(outline: str, site: SiteNoise, left: BudgetLeft | None) -> str:
+def add_noise_report(outline: str, site: SiteNoise, left: RemainingBudget | None) -> str:
     """Return an outline with the site's noise, and with what its budget allows."""
     return json.dumps(json.loads(outline or "{}") | {NOISE: site, BUDGET: left})
 
 
-def read_noise_report(outline: str) -> tuple[SiteNoise | None, BudgetLeft | None]:
+def read_noise_report(outline: str) -> tuple[SiteNoise | None, RemainingBudget | None]:
     """Return the values of `add_noise_report`; None for one that an outline lacks.
 
     Raises:
@@ -29,7 +29,7 @@ def read_noise_report(outline: str) -> tuple[SiteNoise | None, BudgetLeft | None
     site = SiteNoise(*map(float, report[NOISE])) if NOISE in report else None
     if site is not None and not (0 <= site.noise < inf and 0 < site.rate <= 1):
         raise ValueError(f"noise {site.noise} at sampling rate {site.rate} is invalid")
-    left = BudgetLeft(*report[BUDGET]) if report.get(BUDGET) else None
+    left = RemainingBudget(*report[BUDGET]) if report.get(BUDGET) else None
     if left is not None and not (left.order in ORDERS and abs(left.divergence) < 1e300):
         raise ValueError(f"the budget {left} is invalid")
     return site, left

@@ -35,7 +35,7 @@ _RESTORE = "restore its latest copy; a new record would forget what the site has
 Record = dict[str, Any]
 
 
-class BudgetLeft(NamedTuple):
+class RemainingBudget(NamedTuple):
     """The order of a site's filter, and the Rényi divergence that it still allows."""
 
     order: int
@@ -77,11 +77,11 @@ def charge_budget(limits: Limits, run: str, noise: float, rate: float, steps: in
             os.fsync(descriptor)
 
 
-def read_budget(limits: Limits) -> BudgetLeft:
+def read_budget(limits: Limits) -> RemainingBudget:
     """Return what the budget still allows; raise Declined if the record is unusable."""
     with _refuse_on_failure(), _lock(Path(limits.folder)):
         record = _load_record(limits)
-    return BudgetLeft(record["order"], _compute_remainder(record, limits))
+    return RemainingBudget(record["order"], _compute_remainder(record, limits))
 
 
 def describe_budget(limits: Limits) -> str:
