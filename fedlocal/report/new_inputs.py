@@ -72,10 +72,8 @@ def _list_images(given: Any) -> list[Path]:
     from torchvision.datasets.folder import IMG_EXTENSIONS
 
     is_listed = isinstance(given, Iterable) and not isinstance(given, str | Mapping)
-    paths, files = (
-        [*given] if is_listed and not hasattr(given, "columns") else [given],
-        list[Path](),
-    )
+    paths: Any = [*given] if is_listed and not hasattr(given, "columns") else [given]
+    files = list[Path]()
     if not paths or not all(isinstance(one, str | Path) for one in paths):
         raise ValueError(
             "this run trained on images; give an image file, a folder or a list of them"
