@@ -95,9 +95,10 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
     progress = saved.progress if best else saved.progress._replace(best=None)
     result = create_trainer(sim).build_result(with_whole_stacks(progress))
     result.save_files(into)
-    for name, content in ((PREPARATION, job.preparation), (IMAGE_FORMAT, job.images)):
-        if content is not None:
-            (into / name).write_text(content.to_json(), encoding="utf-8")
+    if job.preparation is not None:
+        (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
+    if (folder / IMAGE_FORMAT).exists():
+        (into / IMAGE_FORMAT).write_bytes((folder / IMAGE_FORMAT).read_bytes())
     rounds = len((result.best or result).history)
     which = "model" if result.best is None else "best model so far,"
     log.warning("%s is unfinished: this is its %s after round %d", folder, which, rounds)

@@ -23,7 +23,7 @@ from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import located
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION
+from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
 
 # Rows and images in one batch.
 _ROWS, _IMAGES = 10_000, 32
@@ -47,7 +47,12 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
             return reading
     if (path := folder / PREPARATION).exists():
         check_unchanged(path)
-        return read_preparation(path)
+        if (preparation := read_preparation(path)).columns:
+            return preparation
+        raise ValueError(
+            f"{folder} does not record how its data were read, as for a site's own function; load"
+            f" {MODEL} into your model, and prepare the inputs as for training"
+        )
     raise FileNotFoundError(
         f"there is no {path}; only runs on tabular data have this file, which describes how to"
         " preprocess new rows. Image files need a classifier that version 0.7 or later has trained"

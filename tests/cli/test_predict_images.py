@@ -64,4 +64,4 @@ def test_a_site_predicts_with_its_delivered_model(lab, strategy):  # noqa: F811
     files = lab.home / "north/images/test"
     answers = fedlocal.predict(lab.model_at("north"), files)
     assert compute_loss(answers, "ab") == pytest.approx(read_scores(lab)["loss"][0], rel=1e-5)
-    assert fedlocal.predict(lab.folder, files).iloc[0, 1] == answers.iloc[0, 1]
+    assert fedlocal.predict(lab.folder, files).equals(answers)

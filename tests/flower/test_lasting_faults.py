@@ -151,3 +151,19 @@ def test_a_test_image_of_another_size_stops_the_scoring_until_it_is_replaced(stu
     Image.new("RGB", (2, 2)).save(file)
     study.run(settings)
     assert study.answered() == [3, 3] and "north" in (study.folder / "clients.csv").read_text()
+
+
+@pytest.mark.parametrize(
+    ("method", "kind"), [("strategy=fedavg", TimeoutError), (METHOD, MemoryError)]
+)
+def test_a_transient_error_in_reading_costs_one_round(study, method, kind, monkeypatch):
+    read = ImageFiles.__getitem__
+
+    def fail(self, row):
+        if len(self) > 10 and study.messages[-1].metadata.group_id == "1":
+            raise kind
+        return read(self, row)
+
+    monkeypatch.setattr(ImageFiles, "__getitem__", fail)
+    study.run(f"{method} rounds=3")
+    assert study.answered() == [3, 2, 3]

@@ -120,3 +120,19 @@ def test_a_pretrained_network_gets_its_scaling(lab, caplog):
     file.write_text(file.read_text().replace(', \\"has_images\\": true', ""))
     lab.run(f"rounds=2 {settings}")
     assert "weights expect from round 2 on" in caplog.text and "unknown" not in caplog.text
+
+
+@pytest.mark.parametrize("has_images", [False, True])
+def test_the_server_converts_its_test_images_only_if_the_sites_do(tmp_path, has_images):
+    options = {"test": write_images(tmp_path), "size": 4, "sizes": [5], "has_images": has_images}
+    assert (on_nodes(1, num_classes=2, **options).scaling is not None) == has_images
+
+
+def test_the_sets_of_a_function_must_number_their_classes_alike(tmp_path):
+    folders = write_images(tmp_path / "train", "abc", 1), write_images(tmp_path / "test", "bc", 1)
+    (tmp_path / "own.py").write_text(
+        "from torchvision import datasets, transforms\n"
+        f"load = lambda: tuple(datasets.ImageFolder(f, transforms.ToTensor()) for f in {folders})"
+    )
+    with pytest.raises(ValueError, match="class 0 is 'a' in the training set, but 'b' in the test"):
+        on_nodes(1, [3, 5, 7], 3, own=f"{tmp_path}/own.py:load")

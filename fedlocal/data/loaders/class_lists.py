@@ -12,16 +12,24 @@ from fedlocal.data.hf_columns import find_target, is_hugging_face
 
 log = logging.getLogger(__name__)
 
+_ONE_LIST = "give all of them one list of classes"
+
 
 def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
     """Compare the class names of Hugging Face and torchvision datasets, given by their roles."""
-    lists = {name: _class_names(part) for named in sets.items() for name, part in _unwrap(*named)}
-    _warn_of_conflict(lists, "give all of them one list of classes")
+    _warn_of_conflict(_list_class_names(sets), _ONE_LIST)
 
 
-def find_class_names(given: Any) -> Sequence[str]:
-    """Return the class names of the first dataset behind a set; none if it lists none."""
-    return _class_names(next(_unwrap("", given))[1])
+def find_class_names(sets: Mapping[str, Any]) -> Sequence[str]:
+    """Return the class names behind some sets, if any; raise ValueError if they conflict."""
+    lists = _list_class_names(sets)
+    if conflict := _find_conflict(lists):
+        raise ValueError(f"{conflict} {_ONE_LIST}")
+    return max(lists.values(), key=len)
+
+
+def _list_class_names(sets: Mapping[str, Any]) -> dict[str, Sequence[str]]:
+    return {name: _class_names(part) for named in sets.items() for name, part in _unwrap(*named)}
 
 
 def compare_parquet_classes(files: Sequence[Path]) -> None:
@@ -34,16 +42,21 @@ def compare_parquet_classes(files: Sequence[Path]) -> None:
 
 
 def _warn_of_conflict(lists: Mapping[str, Sequence[str]], advice: str) -> None:
+    if conflict := _find_conflict(lists):
+        log.warning("%s %s", conflict, advice)
+
+
+def _find_conflict(lists: Mapping[str, Sequence[str]]) -> str:
     first = dict[int, tuple[str, str]]()
     for source, names in lists.items():
         for number, name in enumerate(names):
             other_source, other = first.setdefault(number, (source, name))
             if other != name:
-                log.warning(
-                    "class %d is %r in %s, but %r in %s; labels are joined by number, so %s",
-                    *(number, other, other_source, name, source, advice),
+                return (
+                    f"class {number} is {other!r} in {other_source}, but {name!r} in {source};"
+                    " labels are joined by number, so"
                 )
-                return
+    return ""
 
 
 def _unwrap(name: str, given: Any) -> Iterator[tuple[str, Any]]:

@@ -1,11 +1,13 @@
 """Compute a node's replies, in the short-lived ClientApp process or in the node's worker."""
 
 from collections.abc import Sequence
+from errno import ESTALE
 from functools import partial
 from pathlib import Path
 from traceback import print_exception
 
 from flwr.app import RecordDict
+from torch import OutOfMemoryError
 
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.flower.client.masked_replies import (
@@ -52,6 +54,8 @@ from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import describe_device
 
+_TRANSIENT = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
+
 
 def answer(
     node_request: NodeRequest, site: OwnSite, limits: Limits = NO_LIMITS
@@ -70,7 +74,7 @@ def answer(
         # A refusal by a rule has no cause.
         if node_request.data and error.__cause__ is not None:
             append_error(site.folder, error.__cause__)
-            mark_data_fault(refusal)
+            _mark_if_lasting(refusal, error)
         return refusal, node_request.kept
     with cudnn_mode(deterministic):
         return answer_as(node, digest, node_request, site, limits)
@@ -108,8 +112,17 @@ def answer_as(
         append_error(site.folder, error)
         reply = write_refusal(BROKEN, _failure(node, error))
         if is_read_error(error):
-            mark_data_fault(reply)
+            _mark_if_lasting(reply, error)
     return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
+
+
+def _mark_if_lasting(refusal: RecordDict, error: BaseException | None) -> None:
+    """Mark a data fault, unless a lack of memory or an outage of the storage has caused it."""
+    while error is not None:
+        if isinstance(error, _TRANSIENT) or getattr(error, "errno", None) == ESTALE:
+            return
+        error = error.__cause__
+    mark_data_fault(refusal)
 
 
 def _failure(node: Node | MethodNode, error: Exception) -> str:

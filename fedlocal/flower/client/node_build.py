@@ -14,6 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.on_nodes import OwnTableError, SetupError
 from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, split_function
+from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.data.tables.preparation import COLUMNS
 from fedlocal.flower.client.data_needs import check_data_needs
@@ -193,7 +194,9 @@ def _outline_data(job: Job, client: int, data: str) -> str:
     clients, tests = job.simulation.clients, job.simulation.client_test
     is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
     tested = None if tests is None or is_random_share else len(tests.rows[client])
-    return outline(job.preparation, tested, has_images=Path(data).expanduser().is_dir())
+    reading = job.images and job.images.reading
+    has_images = Path(data).expanduser().is_dir() or bool(reading and reading.scaling == IMAGENET)
+    return outline(job.preparation, tested, has_images=has_images)
 
 
 @lru_cache(maxsize=64)

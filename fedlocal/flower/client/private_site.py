@@ -98,7 +98,7 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
 def raise_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:
     """Return the node with the larger noise that a request asks for, to fit the site's budget."""
     private = get_site_gradients(node)
-    if private is None or private.allowance is None or NOISE not in content:
+    if private is None or NOISE not in content:
         return node
     noise, sim = read_expected_noise(content).noise, node.sim
     is_calibrated = isinstance(sim.account, SiteAccount) and sim.account.calibration is not None

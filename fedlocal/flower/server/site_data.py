@@ -110,13 +110,22 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
     """
     if any(site.examples for site in sites):
         cfg = _with_counts(cfg, sites)
-        job = build(cfg)
+        job = _name_image_classes(build(cfg), sites)
         if isinstance(job.simulation.account, SiteAccount):
             job = replace(job, simulation=adopt_site_noise(job.slots, cfg, sites))
     clients, names = job.simulation.clients, tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
         job = replace(job, simulation=_with_clients(job.simulation, replace(clients, names=names)))
     return job, cfg
+
+
+def _name_image_classes(job: Job, sites: Sequence[Site]) -> Job:
+    """Return the job whose predictions have the class names on which the sites agree."""
+    if job.images is None or (reading := job.images.reading) is None:
+        return job
+    lists = (tuple(read_outline(site.outline).get("classes", ())) for site in sites)
+    names = next((one for one in lists if len(one) == len(reading.classes)), reading.classes)
+    return replace(job, images=replace(job.images, reading=replace(reading, classes=names)))
 
 
 def _with_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:

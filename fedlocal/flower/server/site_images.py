@@ -26,15 +26,16 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
         site = registry.sites[partition]
         if not read_outline(greeting.machine.outline).get("has_images"):
             others.append(site)
-        elif is_resumed and not (stored := read_outline(site.outline)).get("has_images"):
-            site.outline = json.dumps(stored | {"has_images": True})
+        elif done and not (stored := read_outline(site.outline)).get("has_images"):
+            site.outline = json.dumps(stored | {"has_images": True}) if is_resumed else site.outline
             corrected.append(site)
     if "scaling" in cfg.model or not _rescales_folders(job):
         return
     if corrected:
         log.warning(
             "the images of %s get the scaling that the pretrained weights expect from round %d on,"
-            " which versions before 0.7 omitted; run again in a new folder to correct all rounds",
+            " and in predictions, which versions before 0.7 omitted; run again in a new folder to"
+            " correct all rounds",
             *(named(corrected), done + 1),
         )
     if 0 < len(others) < len(registry.greetings):

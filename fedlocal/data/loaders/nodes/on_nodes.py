@@ -178,7 +178,8 @@ def on_nodes(
     owners = np.repeat(np.arange(num_clients), counts)
     x_train, y_train = create_placeholders(len(owners), shape, num_classes)
     x_test, y_test = (None, None) if held_out is None else (held_out.x_train, held_out.y_train)
-    test_owners, read = None, mine or held_out
+    # Once the sites are known, the server's model converts images only if theirs do.
+    test_owners, read = None, mine or (held_out if sizes is None else None)
     if mine is not None:
         if mine.x_test is not None:
             x_test, y_test = mine.x_test, mine.y_test

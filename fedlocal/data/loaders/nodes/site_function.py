@@ -86,8 +86,9 @@ def _list_classes(made: Any, dataset: Dataset) -> tuple[str, ...] | None:
     """Return the names of the classes, which all sites must number alike; None for regression."""
     if dataset.preparation is not None:
         return dataset.preparation.target.classes
-    vocabulary, train = vocabulary_of(dataset), made[0] if isinstance(made, tuple) else made
-    names = vocabulary.classes if vocabulary else find_class_names(train)
+    vocabulary, sets = vocabulary_of(dataset), made if isinstance(made, tuple) else (made,)
+    named = dict(zip(("the training set", "the test set"), sets, strict=False))
+    names = vocabulary.classes if vocabulary else find_class_names(named)
     return (*map(str, names),) if names or dataset.num_classes else None
 
 
