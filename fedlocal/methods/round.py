@@ -7,6 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import nn
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.methods.evaluation import average_client_models, score_global, summarize_client_tests
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
@@ -147,7 +148,7 @@ def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int
         *(available, len(sim.clients), sim.participation, sim.seed, round_index),
         *(sim.clients.counts, lambda ids: sim.weights[ids] / sim.weights[ids].sum()),
     )
-    return sim.protocol.sampling.choose((), candidates).tolist() if len(available) else []
+    return ours(sim.protocol.sampling).choose((), candidates).tolist() if len(available) else []
 
 
 def _exchange(

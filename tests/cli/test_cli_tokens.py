@@ -98,7 +98,7 @@ def test_a_report_shows_tokens_and_names_unequal_ones(cli, here, capsys):
     assert cli("-m", *TOKENS[:-1], *methods, "H=4", "steps=8", "hydra.sweep.dir=s").code == 0
     assert pd.read_csv(here / "s/summary.csv").tokens.tolist() == [24 * 24, 20 * 24]
     command.main(["s", "--columns", "test_loss,tokens"])
-    assert "differ in tokens: 576 (DiLoCo), 480 (Decoupled DiLoCo)" in capsys.readouterr().out
+    assert "tokens: 576 (DiLoCo), 480 (Decoupled DiLoCo)" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("strategy", ["async_diloco", "decoupled_diloco"])

@@ -97,7 +97,7 @@ class Ranks:
     def add_up(self, part: Tensor) -> Tensor:
         """Return the sum of a tensor over the ranks, with equal bits on all; `part` may change."""
         total = part.to(self.via).contiguous()
-        dist.all_reduce(total, group=self.group)
+        dist.all_reduce(total, dist.ReduceOp.SUM, self.group)
         return total.to(part.device)
 
     @explain_lost_ranks()
