@@ -52,6 +52,9 @@ def test_dataset_keys_are_the_arguments(composed, name):
     # A run that goes on hands it in.
     arguments.pop("stored", None)
     arguments.pop("test_rows", None)
+    # The server and the nodes pass these to `on_nodes`; they are no settings of a run.
+    arguments.pop("has_images", None)
+    arguments.pop("own_options", None)
     # These are optional keys of every dataset.
     arguments = {key: one for key, one in arguments.items() if key not in ("stream", "workers")}
     assert set(node) - {"_target_"} == set(arguments)

@@ -5,6 +5,7 @@ Reports compare these entries. A value that only the user's code knows is left o
 
 from typing import Any
 
+from fedlocal._compat.member_clashes import ours
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.results.result import Result
@@ -66,6 +67,6 @@ def _describe_weights(mixing: Mixing) -> dict[str, str]:
         return {}
     if getattr(mixing, "weights", None) == "examples":
         return {"weights": "examples"}
-    has_own = mixing.reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
+    has_own = ours(mixing).reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
     is_plain = hasattr(mixing, "weights") or type(mixing).weigh is Mixing.weigh
     return {"weights": "uniform"} if is_plain and not has_own else {}
