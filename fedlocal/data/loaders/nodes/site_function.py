@@ -87,7 +87,7 @@ def _list_classes(made: Any, dataset: Dataset) -> tuple[str, ...] | None:
     if dataset.preparation is not None:
         return dataset.preparation.target.classes
     vocabulary, sets = vocabulary_of(dataset), made if isinstance(made, tuple) else (made,)
-    named = dict(zip(("the training set", "the test set"), sets, strict=False))
+    named = dict[str, Any](zip(("the training set", "the test set"), sets, strict=False))
     names = vocabulary.classes if vocabulary else find_class_names(named)
     return (*map(str, names),) if names or dataset.num_classes else None
 
