@@ -30,8 +30,11 @@ def append_event(folder: Path | str | None, text: str) -> None:
 
 
 def append_error(folder: Path | str | None, error: BaseException) -> None:
-    """Add an error with its notes to the log of a folder."""
-    notes = getattr(error, "__notes__", ())
+    """Add an error to the log of a folder, with the notes of its causes, which name files."""
+    notes, cause = list[str](), error
+    while cause is not None:
+        notes += getattr(cause, "__notes__", ())
+        cause = cause.__cause__
     append_event(folder, "; ".join([f"error: {type(error).__name__}: {error}", *notes]))
 
 

@@ -51,6 +51,7 @@ from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
 from fedlocal.flower.transport import Machine
 from fedlocal.flower.used_files import track_files
 from fedlocal.methods.simulation import AnySimulation, get_device
+from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import describe_device
 
@@ -167,7 +168,7 @@ def _reply(
     if is_closing and site.folder:
         responder.keep_models(task)
         return write_answer([b"\1"] * len(request.delivery.plan.members))
-    reply, after, losses = responder.respond(task)
+    reply, after, losses, scores = responder.respond(task)
     if history is not None:
         history.record_reply(version)
     if after is not None and file is not None:
@@ -176,7 +177,16 @@ def _reply(
         kept.update(after)
     if after is not None and len(request.delivery.plan.members) and (site.folder or rows):
         _log(site, _describe_round(request, node.sim.rounds, losses))
+    for score in scores if rows else ():
+        append_event(site.folder, _describe_score(request, score))
     return reply
+
+
+def _describe_score(request: TrainRequest, score: ClientScore) -> str:
+    values = ", ".join(f"{name} {one:.4g}" for name, one in score.values.items() if one is not None)
+    return (
+        f"run {request.run[:8]}  test set after round {request.delivery.plan.round_index}: {values}"
+    )
 
 
 def _describe_round(request: TrainRequest, rounds: int, losses: Sequence[float]) -> str:

@@ -63,7 +63,7 @@ class MethodNode(Responder):
 
     def respond(self, task: SiteTask) -> Response:
         if task.request.delivery.plan.scores:
-            return Response(self._score(task.request, task.records))
+            return self._score(task.request, task.records)
         check_requested(self.sim, task.request.delivery.plan, task.limits)
         return self._train(task.request, task.records)
 
@@ -84,16 +84,17 @@ class MethodNode(Responder):
         kept = RecordDict({STATES: ArrayRecord(arrays), RUN: ConfigRecord({RUN: request.run})})
         return Response(write_answer(payloads), kept, losses)
 
-    def _score(self, request: TrainRequest, records: RecordDict) -> RecordDict:
+    def _score(self, request: TrainRequest, records: RecordDict) -> Response:
         """Evaluate the model in the request on the members, or else their own models."""
-        number, payloads = request.delivery.plan.round_index, []
+        number, payloads, own = request.delivery.plan.round_index, [], []
         for client, _, model, stored in self._open(request, _read_states(records, request.run)):
             with self._report_errors():
                 scores = self._runner.score(
                     client, number, None if model == NOTHING else model, stored
                 )
             payloads.append(write_set_scores(scores))
-        return write_answer(payloads)
+            own += [scores["client"]] if "client" in scores else []
+        return Response(write_answer(payloads), scores=own)
 
     def keep_models(self, task: SiteTask) -> None:
         request, records, content = task.request, task.records, task.message.content

@@ -9,6 +9,7 @@ from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.secure.masks import Masker
+from fedlocal.rounds.evaluations.scoring import ClientScore
 
 
 class SiteTask(NamedTuple):
@@ -23,11 +24,15 @@ class SiteTask(NamedTuple):
 
 
 class Response(NamedTuple):
-    """A reply. After training, also the records to store and the members' losses, if known."""
+    """A reply. After training, also the records to store and the members' losses, if known.
+
+    scores: After an evaluation, those of the members on their own test examples.
+    """
 
     reply: RecordDict
     records: RecordDict | None = None
     losses: Sequence[float] = ()
+    scores: Sequence[ClientScore] = ()
 
 
 class Responder(Protocol):

@@ -73,7 +73,8 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     node = raise_site_noise(node, node_request.content, limits)
     check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
-        return Response(write_answer([*map(write_score, node.scores(state, delivery))]))
+        scores = [*node.scores(state, delivery)]
+        return Response(write_answer([*map(write_score, scores)]), scores=scores)
     agreed = masker and agree(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return Response(_vectors(node, request, node.models(state, delivery)))

@@ -15,7 +15,7 @@ import numpy as np
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
-from fedlocal.data.lazy.stream import Stream
+from fedlocal.data.lazy.stream import Pairs, Stream, stack_pairs
 from fedlocal.data.lazy.structures import digest_values
 from fedlocal.data.loaders.class_lists import find_class_names
 from fedlocal.data.loaders.custom import as_dataset, get_origin
@@ -104,7 +104,11 @@ class _Digests(Request):
     """A request for a digest of each row after its collation, in place of a batch."""
 
     def serve(self, examples: LazyExamples) -> list[int]:
-        return [int(digest_values(_read_alone(examples, row))[:15], 16) for row in self.rows]
+        batches = [_read_alone(examples, row) for row in self.rows]
+        if isinstance(batches[0], Pairs):
+            # This refuses an example of another shape.
+            stack_pairs([_read_alone(examples, 0), *batches])
+        return [int(digest_values(batch)[:15], 16) for batch in batches]
 
 
 def _read_alone(examples: LazyExamples, row: int) -> Any:
