@@ -33,7 +33,7 @@ class ClientOptimizer(torch.optim.Optimizer):
         grads = [p.grad for one in self.param_groups for p in one["params"] if p.grad is not None]
         if grads:
             norm = torch.stack([*map(_compute_norm, grads)]).norm()
-            # As in `clip_to_norm`, an overflow must not look like a gradient of zero.
+            # An overflow must not look like a gradient of zero; see `clip_to_norm`.
             factor = torch.where(norm.isinf(), torch.nan, (limit / norm).clamp(max=1.0))
             for grad in grads:
                 grad.mul_(factor)
@@ -103,9 +103,8 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     `method_lr` is the rate of a copy of the method, with which a hook may call the default `train`.
     """
     schedule = get_schedule()
-    inner, lr = schedule.protocol.inner, schedule.get_rate(0)
-    if method_lr is not None and method_lr != schedule.method_lr:
-        lr = method_lr
+    inner, first = schedule.protocol.inner, schedule.get_rate(0)
+    lr = first if method_lr is None or method_lr == schedule.method_lr else method_lr
     if isinstance(inner, AdamW):
         kind = ClientAdam if isinstance(inner, Adam) else ClientAdamW
         betas: Any = tuple(map(float, inner.betas))
@@ -114,7 +113,6 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
         optimizer = ClientSGD(params, lr, inner.momentum, 0, inner.weight_decay, inner.nesterov)
     else:
         optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
-    first = schedule.get_rate(0)
     for group in optimizer.param_groups:
         if isinstance(schedule.lr, Rate) and group["lr"] == first:
             group["run_lr"] = first

@@ -18,7 +18,7 @@ OPTIMIZERS = SGD, Momentum, Adam, AdamW
 
 @dataclass(frozen=True)
 class RunProtocol:
-    """How clients are selected, take steps and send their updates; by default as in FedAvg.
+    """The settings of client selection, local steps and uploads; the defaults are FedAvg's.
 
     Attributes:
         inner: The client optimizer. Its own learning rate is not read.

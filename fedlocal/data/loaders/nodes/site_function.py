@@ -56,7 +56,7 @@ def load_from_function(data: str, **options: Any) -> Dataset:
             parts[key] = standardise(load_inputs(x).numpy(), pixels.mean, pixels.std)
         elif isinstance(x, StreamedInputs):
             _digest_all_examples(x.stream)
-    # Of a table's preprocessing only the classes are kept: the handshake would send its statistics.
+    # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
     target = Target("class", _list_classes(made, dataset))
     parts |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
     return NodeDataset(
