@@ -51,6 +51,8 @@ def test_the_core_reads_later_members_from_its_hooks():
     outside = {path.name: n for path, n in calls.items() if n and "slots" not in path.parts}
     assert {name: n for name, n in outside.items() if name != "member_clashes.py"} == {
         "components.py": 1,
+        # The sampling of a `Method`, which has no strategy.
+        "round.py": 1,
         "run_checks.py": 1,
     }
     assert sum(n for path, n in calls.items() if "slots" in path.parts) <= 19

@@ -5,7 +5,6 @@ Reports compare these entries. A value that only the user's code knows is left o
 
 from typing import Any
 
-from fedlocal._compat.member_clashes import ours
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.results.result import Result
@@ -31,7 +30,7 @@ def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
         if is_builtin(type(part)) and (decay := decay_of(part)):
             protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
     clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
-    return protocol | clipping | _describe_weights(sim.strategy.mixing)
+    return protocol | clipping | _describe_weights(sim.strategy.mixing, sim.hooks.reads_losses)
 
 
 def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
@@ -62,11 +61,11 @@ def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
     }
 
 
-def _describe_weights(mixing: Mixing) -> dict[str, str]:
+def _describe_weights(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
     if not is_builtin(type(mixing)):
         return {}
     if getattr(mixing, "weights", None) == "examples":
         return {"weights": "examples"}
-    has_own = ours(mixing).reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
+    has_own = reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
     is_plain = hasattr(mixing, "weights") or type(mixing).weigh is Mixing.weigh
     return {"weights": "uniform"} if is_plain and not has_own else {}
