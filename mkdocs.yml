@@ -63,6 +63,7 @@ validation:
 not_in_nav: |
   /decisions/
   /benchmarks/
+  /contributing/
   /contributing*.md
   /security.md
 
@@ -114,6 +115,7 @@ nav:
       - limits.md
       - conventions.md
       - differences.md
+      - architecture.md
       - changelog.md
       - Findings of the papers: []
       - Python reference:

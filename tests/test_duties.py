@@ -1,4 +1,4 @@
-"""Duties of CONTRIBUTING.md whose neglect would give wrong results without any error."""
+"""Steps of docs/contributing/checklists.md whose neglect would silently give wrong results."""
 
 import ast
 from pathlib import Path
@@ -62,7 +62,7 @@ def test_every_builtin_loader_states_what_it_sets_aside_and_learns():
         del sources[file]
     incomplete = [(file, omitted) for file, omitted in list_constructions(sources) if omitted]
     for file, omitted in incomplete:
-        assert file in COPYING, f"{file} must give {omitted}; see CONTRIBUTING.md"
+        assert file in COPYING, f"{file} must give {omitted}; see docs/contributing/checklists.md"
     assert len(incomplete) == len(COPYING)
 
 

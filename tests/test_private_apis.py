@@ -26,9 +26,8 @@ def files():
 
 
 def rows():
-    """API, files and range of each row of the first table."""
-    table = DECISION.read_text().split("**Replaced")[0]
-    for line in table.splitlines():
+    """API, files and range of each row of the table."""
+    for line in DECISION.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split(" | ")]
         if len(cells) == 5 and "`" in cells[1]:
             yield cells[0], cells[1].strip("`"), cells[4].strip(" |")

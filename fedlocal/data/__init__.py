@@ -1,6 +1,6 @@
 """Dataset loaders; each is named after its value of `dataset=` and returns a `Dataset`.
 
-CONTRIBUTING.md lists the steps to add a loader.
+docs/contributing/checklists.md lists the steps to add a loader.
 
 `extract_features` is not a loader: it writes the features of a dataset to a file for `npz`.
 
