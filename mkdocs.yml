@@ -83,6 +83,7 @@ nav:
       - study.md
       - results.md
       - troubleshooting.md
+      - upgrading.md
   - Methods:
       - methods.md
       - personal.md
@@ -102,6 +103,7 @@ nav:
       - distributed.md
       - flower.md
       - deployment.md
+      - deployment/services.md
       - site-data.md
       - site-keys.md
       - site-rules.md
@@ -115,6 +117,18 @@ nav:
       - limits.md
       - conventions.md
       - differences.md
+      - Rules and special cases:
+          - reference/tables.md
+          - reference/datasets.md
+          - reference/language-data.md
+          - reference/model-checks.md
+          - reference/components.md
+          - reference/execution.md
+          - reference/report-rules.md
+          - reference/recipes.md
+          - reference/privacy-accounting.md
+          - reference/deployment-details.md
+          - reference/deployment-failures.md
       - architecture.md
       - changelog.md
       - Findings of the papers: []

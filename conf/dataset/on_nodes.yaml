@@ -19,7 +19,7 @@ missing: []
 units: []
 positive: null
 indicators: false
-reading: 2          # loader version; runs of earlier versions keep 1 (docs/formats.md)
+reading: 2          # loader version; runs of earlier versions keep 1 (docs/upgrading.md)
 # Internal keys. The server sets them once the SuperNodes are connected, as does each SuperNode.
 sizes: null
 tested: null

@@ -134,7 +134,7 @@ class _CallRules(ResumeRules):
     def explain_difference(self, difference: str, saved: Identity) -> ValueError:
         hint = ""
         if saved.version != identify_code():
-            hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/formats.md"
+            hint = "; loaders of fedlocal.data may need an earlier reading=, see docs/upgrading.md"
         elif self.sim.account is not None:
             hint = (
                 "; with a target epsilon the noise depends on the number of rounds: set"

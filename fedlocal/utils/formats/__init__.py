@@ -1,7 +1,7 @@
 """The version of the stored format, and the migrations from earlier formats.
 
 Run folders, sweeps, checkpoints, ledgers, partitions and the states of nodes carry this number. The
-formats and their steps are listed in `docs/formats.md`.
+formats and their steps are listed in `docs/upgrading.md`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -15,7 +15,7 @@ from fedlocal.utils.reading import FileRefused
 
 # A change of anything stored gets the next number, and a step from this one.
 FORMAT = 6
-# Key of the loader version, for files that releases of fedlocal read differently; docs/formats.md
+# Key of the loader version, for files that releases of fedlocal read differently; docs/upgrading.md
 # lists the differences.
 READING = "dataset.reading"
 # Settings by the version that brought them and the `_target_` that takes them, each with the value

@@ -65,7 +65,7 @@ def instructions(
         fields: The file's own keys for messages, role, content, system, instruction, input and
             output, such as {"instruction": "question"}; the others keep their usual keys.
         reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
-            docs/formats.md.
+            docs/upgrading.md.
 
     Returns:
         Inputs and targets, int64 [n, context], padded on the right. A target is the next token if

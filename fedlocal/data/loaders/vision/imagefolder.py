@@ -57,7 +57,7 @@ def imagefolder(
             every example a client id. None acts like False, but warns if the folders could be
             either clients or classes.
         reading: Loader version. 1 and 2 read as earlier releases did, to resume their runs; see
-            docs/formats.md.
+            docs/upgrading.md.
         normalize: Scaling of images: "unit" (0 to 1), "symmetric" (-1 to 1), "standard" (by the
             training images' mean and std), "imagenet", or `{"mean": [...], "std": [...]}`. None is
             "imagenet".
