@@ -167,6 +167,12 @@ def test_recipes(recipe):
     )
 
 
+@pytest.mark.parametrize("uplink", ["topk", "qtopk uplink.compressor.sparsifier.ratio=0.1"])
+def test_top_k_with_ties(uplink):
+    """The digits have constant pixels, whose weights get equal updates."""
+    compare_commands(f"K=10 rounds=12 uplink={uplink}")
+
+
 def compare_commands(line):
     def train(strategy):
         job = build(compose(f"{line} strategy={strategy} dtype=float64 device=cpu").cfg)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field, Identity
-from fedlocal.slots.compress.sparse import Sparse, TopK
+from fedlocal.slots.compress.sparse import Sparse, TopK, break_ties
 from fedlocal.slots.compress.wrappers import CompressorWrapper, QuantisedTopK, has_error_feedback
 from fedlocal.utils.checks import check_whole
 from fedlocal.vectors.trees import ParamSpec, Tree
@@ -81,7 +81,7 @@ class _TopKOfEach(TopK):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
         chunks = self.tiling.cut(v).flatten(1)
-        indices = torch.topk(chunks.abs(), self.k, sorted=False).indices
+        indices = torch.topk(break_ties(chunks, self.k).abs(), self.k, sorted=False).indices
         return Sparse(chunks.gather(1, indices).flatten(), indices.flatten()), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:

@@ -23,6 +23,8 @@ Key = Callable[[Tensor], Tensor]
 
 # Largest length at which sorting everything is faster. Many short rows are sorted at once.
 SHORT = 1024
+# Relative difference below which two float64 magnitudes count as equal.
+_TIE = 1e-10
 
 
 @dataclass(frozen=True)
@@ -79,7 +81,8 @@ class TopK(Sparsifier):
         # For few of many, torch returns descending order; `largest` does too, and is much faster.
         # They differ only in the order of ties, which torch does not specify.
         few = is_long(v) and 64 * k <= v.shape[0]
-        indices = largest(torch.abs, v, k) if few else torch.topk(v.abs(), k, sorted=False).indices
+        ranked = break_ties(v, k)
+        indices = largest(torch.abs, ranked, k) if few else ranked.abs().topk(k, sorted=False)[1]
         return Sparse(v.gather(0, indices), indices), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
@@ -140,6 +143,29 @@ class RandomK(Sparsifier):
         if noise.device.type == "cpu":
             return largest(torch.neg, noise, self.kept(size))
         return torch.argsort(noise, stable=True)[: self.kept(size)]
+
+
+def break_ties(v: Tensor, k: int) -> Tensor:
+    """Return a tensor whose k largest magnitudes along the last axis do not depend on rounding.
+
+    Weights of equal inputs get updates that differ only by rounding, and runtimes round
+    differently. In float64, entries that tie with one of the k largest are ranked by position.
+    Other dtypes cannot tell a tie from a small difference, and are returned unchanged.
+
+    >>> v = torch.tensor([0.3, 5.0, -0.1 - 0.2], dtype=torch.float64)
+    >>> v.abs().topk(2).indices.tolist(), break_ties(v, 2).abs().topk(2).indices.tolist()
+    ([1, 2], [1, 0])
+    """
+    if v.dtype != torch.float64:
+        return v
+    # The order of `topk` assigns a quantizer's noise, and depends on all entries unless k is small.
+    k = k if 64 * k <= v.shape[-1] else v.shape[-1]
+    top = v.abs().topk(k).values.flip(-1)
+    nearest = torch.searchsorted(top, (v.abs() * (1 - _TIE)).contiguous()).clamp_max(k - 1)
+    bound = top.gather(-1, nearest)
+    is_tied = (v.abs() - bound).abs() < _TIE * bound
+    places = is_tied.cumsum(-1, dtype=v.dtype)
+    return torch.where(is_tied, bound * (1 - _TIE * places / (places[..., -1:] + 1)), v)
 
 
 def largest(key: Key, v: Tensor, k: int) -> Tensor:
