@@ -20,17 +20,19 @@ _SMALLER = (
 _LARGER = (
     "(?!inacc)[a-z]*(accuracy|auroc)[a-z]*|top_k|speed_up"
     "|([mw]|m[ai]cro|mean|avg|max|best|weighted|binary|multiclass|multilabel|adj|adjusted|pseudo"
-    "|val|test|train)?(f1|r2)(?![0-9])[a-z]*"
+    "|val|test|train|span|token|bert|entity|cv)?(f1|r2)(?![0-9])[a-z]*"
 )
 # These words decide only in a name without the words above: `loss_dice` is a loss.
 _OFTEN_SMALLER = "err|errors?|hausdorff|hd95|nll|ece|wer|cer|fpr|fnr|latency"
 _OFTEN_LARGER = "acc|auc|m?dice|m?iou|jaccard|precision|recall|sensitivity|specificity|psnr|ssim"
-_COSTS = "[a-z]*(bytes|seconds|steps)|(n|num|comm)?rounds|round(_time|_duration|$)|roundtrips?"
+_COSTS = "[a-z]*(bytes|seconds|steps)|(n|num|comm)?rounds|round(_time|_duration|_cost|_?trips?|$)"
 # Phrases that may reverse the direction of a metric.
 _REVERSED = (
-    f"minus|error_free|neg(ative)?_((log_)?loss|brier|r?mse|mae|[a-z_]*error)"
+    f"(?<!loss_)minus|error_(free|detection|correction)|neg(ative)?_((log_)?loss|brier|r?mse|mae|[a-z_]*error)"
     f"|neg(ative)?_({_OFTEN_SMALLER}|{_OFTEN_LARGER})"
     f"|({_LARGER}|{_OFTEN_LARGER})_(drop|gap|decrease|degradation|var|variance|distance)"
+    f"|({_OFTEN_LARGER})_(diff|difference|disparity|dist|std|range|forgetting|ce)"
+    f"|(time|epochs|cost)_(to|per|until)_({_LARGER}|{_OFTEN_LARGER})"
     f"|({_SMALLER}|{_OFTEN_SMALLER}|{_COSTS})_(drop|reduction|decrease|improvement|saved)"
     "|(steps|rounds)_per_seconds?"
 )
@@ -66,7 +68,11 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     if _find_last(_REVERSED, words):
         return None
     # `rounds_to_accuracy` counts rounds, and `accuracy_per_round` is an accuracy.
-    for part in (re.split("_(?:to|per|at|after|until)_", words)[0], words):
+    head, *rest = re.split("_(?:to|per|at|after|until)_", words)
+    if rest and not _find_last(f"{_LARGER}|(?!err)(?:{_SMALLER})|{_COSTS}", words):
+        # `tpr_at_1_fpr` is no false positive rate.
+        words = head
+    for part in (head, words):
         # A tie is one word, such as `f1loss`.
         larger, smaller = _find_last(_LARGER, part), _find_last(_SMALLER, part)
         if larger or smaller:

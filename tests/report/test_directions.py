@@ -61,13 +61,16 @@ def test_goals_and_reports_read_a_name_alike(column, sign):
 NAMES = {
     True: "foreground_dice background_iou ground_truth_recall top5accuracy f1score macroF1 r2_score"
     " accuracy_per_round loss_weighted_accuracy client_foreground_dice_p10 client_loss_n auc"
-    " top_k last_round_dice accuracy_gain client_accuracy_worst10 mIoU dice_after_5_steps",
+    " top_k last_round_dice accuracy_gain client_accuracy_worst10 mIoU dice_after_5_steps"
+    " spanf1 cvr2",
     False: "rmse nrmse logloss losses loss2 lossG dice_loss loss_dice f1loss loss_layer2 round"
     " rounds best_round rounds_to_accuracy megabytes sim_seconds local_steps background_error"
-    " foreground_hausdorff top_k_error client_accuracy_std loss_gap bytes_per_round",
+    " foreground_hausdorff top_k_error client_accuracy_std loss_gap bytes_per_round"
+    " loss_minus_optimum round_trip_time round_cost",
     None: "background surround glossary lossless_share layer2 conf1 f10 maestro inaccuracy neg_mse"
     " accuracy_drop loss_reduction one_minus_f1 steps_per_second lr neg_dice dice_5_steps"
-    " neg_loss",
+    " neg_loss tpr_at_1_fpr coverage_at_5_error error_detection_rate time_to_accuracy cost_per_acc"
+    " recall_disparity jaccard_dist dice_ce acc_std",
 }
 
 

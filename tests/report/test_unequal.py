@@ -27,6 +27,7 @@ ATTACK = {"config": {"attack": {"share": 0.2}}, "choices": {"attack": "sign_flip
 def write_sweep(folder, config=None, choices=None, typed=(), named=False):
     """Two methods, of which only FedAvg has these settings."""
     usual = {"participation": 1.0, "faults": {"probability": 0.0}, "dataset": {"root": "a"}}
+    usual |= {"sampling": {"bound": None}}
     for seed in (0, 1):
         base = usual | {"partition": {"seed": seed}}
         own = OmegaConf.merge(base, {"strategy": {"_target_": "strategies.fedavg"}}, config or {})
@@ -54,6 +55,7 @@ def build_tables(folder, *compared):
         ("attack", ATTACK | {"typed": ["attack=sign_flip"], "named": True}),
         ("privacy", {"choices": {"privacy": "client"}}),
         ("participation", {"config": {"participation": 0.5}}),
+        ("sampling.bound", {"config": {"sampling": {"bound": 1}}}),
         ("faults.probability", {"config": {"faults": {"probability": 0.1}}}),
         ("partition.alpha", {"config": {"partition": {"alpha": 9}}}),
         ("partition.seed", {"config": {"partition": {"seed": 0}}}),
@@ -95,11 +97,23 @@ def test_every_form_of_table_has_the_note(tmp_path, capsys, monkeypatch):
     note = (
         "The methods also differ in client optimizer: SGD with momentum 0.9 (FedAvg), SGD"
         " (FedProx); schedule: exponential factor=0.5 (FedAvg), constant (FedProx); clipping: 2"
-        " (FedAvg), none (FedProx); local steps: 3 (FedAvg), 10 (FedProx)."
+        " (FedAvg), none (FedProx); H: 3 (FedAvg), 10 (FedProx); local steps: 3 (FedAvg), 10"
+        " (FedProx)."
     )
     files = [*tmp_path.glob("*.md"), *tmp_path.glob("*.tex"), tmp_path / "report.html"]
     assert len(files) == 10 and note in capsys.readouterr().out
     assert [one.name for one in files if note not in one.read_text(encoding="utf-8")] == []
+
+
+def test_the_note_names_the_keys_of_a_shared_option(tmp_path):
+    for method, l2, downlink in (("fedavg", 1.0, "qsgd"), ("fedprox", 0.0, "topk")):
+        config = {"model": {"l2": l2, "bias": True}, "downlink": {"error_feedback": l2 > 0}}
+        choices = {"strategy": method, "model": "logistic", "downlink": downlink}
+        amended(method_folder(tmp_path, method, config=config), choices=choices)
+    assert build_tables(tmp_path).results.notes[-1] == (
+        "The methods also differ in downlink: qsgd (FedAvg), topk (FedProx); model.l2 of logistic:"
+        " 1 (FedAvg), 0 (FedProx)."
+    )
 
 
 def test_a_difference_with_a_column_needs_no_note(tmp_path):

@@ -113,7 +113,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             return True
         if {"strategy", NAME} & {*compared} and _is_per_strategy(rows, key):
             return True
-        if _root(key) in CONDITIONS:
+        if _root(key) in CONDITIONS or is_fixed_condition(key):
             return False
         sources = compared
         if is_schedule(rows, key):
@@ -206,8 +206,8 @@ def is_data_key(key: str) -> bool:
 
 
 def is_fixed_condition(key: str) -> bool:
-    """Return whether a key belongs to one of the `FIXED` conditions."""
-    return _root(key) in FIXED
+    """Return whether a key belongs to one of the `FIXED` conditions, or limits participation."""
+    return _root(key) in FIXED or key in ("sampling.bound", "sampling.clients")
 
 
 def repeat_shared_groups(groups: list[Group]) -> list[Group]:

@@ -7,6 +7,8 @@ from fedlocal.report.printing import spellings
 from fedlocal.report.runs import FinishedRun
 
 UNKNOWN = "unknown"
+# Groups whose options and keys are compared as they are.
+_GROUPS = ("model", "loss", "augment", "sampling", "deadline", "clock", "uplink", "downlink")
 # Each aspect of a protocol, with the keys and groups whose columns show it.
 ASPECTS = {
     "client optimizer": ("inner", "strategy.momentum", "strategy.nesterov"),
@@ -17,8 +19,8 @@ ASPECTS = {
     "schedule": ("rate",),
     "clipping": ("clip_norm",),
     "client weights": ("strategy.weights", "mixing.weights"),
-    **{key: (key,) for key in ("batch_size", "model", "augment", "sampling", "deadline", "clock")},
-    "uplink": ("uplink",),
+    **{key: (key,) for key in ("batch_size", *_GROUPS)},
+    "H": ("H", "period", "strategy.period"),
     "local steps": (),
     "tokens": (),
 }
@@ -31,7 +33,10 @@ _UNIFORM = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_sgd".split()
 
 
 def read_protocol(run: FinishedRun) -> dict[str, str]:
-    """Return a text for each of the `ASPECTS`; "" if it does not apply or was not recorded."""
+    """Return a text for each of the `ASPECTS`; "" if it does not apply or was not recorded.
+
+    Further aspects are the keys of the chosen options, such as `model.hidden of mlp`.
+    """
     inferred = _infer_protocol(run)
     known = inferred | run.summary.get("protocol", {})
     # A method may apply these settings outside its client optimizer.
@@ -46,7 +51,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
     has_weights &= run.summary.get("own_models") != "instead"
     is_recorded = "protocol" in run.summary or not inferred
-    groups = "model", "augment", "deadline", "clock", "uplink"
+    choices = run.summary.get("choices", {})
     return {
         "client optimizer": optimizer,
         "Adam's betas": as_text(known.get("betas") or None),
@@ -56,11 +61,23 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         "clipping": as_text(known.get("clip_norm", UNKNOWN) or "none"),
         "client weights": as_text(known.get("weights", UNKNOWN * is_recorded)) * has_weights,
         "batch_size": resolved_value(run, "batch_size"),
-        **{group: as_text(run.summary.get("choices", {}).get(group)) for group in groups},
-        "sampling": resolved_value(run, "sampling") or "default" * ("choices" in run.summary),
+        **{group: as_text(choices.get(group)) for group in _GROUPS},
+        **{k: resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")},
+        "H": resolved_value(run, "H") * ("H" not in run.summary.get("used", ())),
         "local steps": as_text(run.summary.get("local_steps")),
         "tokens": as_text(run.summary.get("tokens")),
+        **{
+            f"{group}.{key} of {choices[group]}": value or "none"
+            for group in filter(choices.get, _GROUPS)
+            for key, value in flat_text(_get_group(run, group)).items()
+            if not key.endswith(("_", "seed"))
+        },
     }
+
+
+def list_columns(aspect: str) -> tuple[str, ...]:
+    """Return the keys and groups whose columns show an aspect."""
+    return ASPECTS.get(aspect, (aspect.split()[0],))
 
 
 def _describe_rates(run: FinishedRun) -> dict[str, str]:

@@ -7,7 +7,7 @@ from fedlocal.report.analysis.comparison_keys import (
     is_crossed,
     is_fixed_condition,
 )
-from fedlocal.report.analysis.protocols import ASPECTS, UNKNOWN, read_protocol
+from fedlocal.report.analysis.protocols import UNKNOWN, list_columns, read_protocol
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 from fedlocal.utils.escaping import is_number
@@ -39,16 +39,16 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
     protocols = {at: _merge_protocols(groups[at]) for block in blocks for at in block}
     methods = {at: names.title(rows[at], contest.contenders, "") for at in protocols}
     parts = list[str]()
-    for aspect, keys in ASPECTS.items():
+    for aspect in _list_aspects(protocols.values()):
+        keys = list_columns(aspect)
+        values = {at: protocol.get(aspect, "") for at, protocol in protocols.items()}
         shown = [key for key in contest.contenders if {key, key.split(".")[0]} & {*keys}]
         # The first condition with each difference; "" stands for no difference.
         found = dict[str, str]()
         for block in blocks:
             alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
-            differs = any(_differ({protocols[block[i]][aspect] for i in some}) for some in alike)
-            text = _list_values(
-                [methods[at] for at in block], (protocols[at][aspect] for at in block)
-            )
+            differs = any(_differ({values[block[i]] for i in some}) for some in alike)
+            text = _list_values([methods[at] for at in block], (values[at] for at in block))
             found.setdefault(text * differs, names.title(rows[block[0]], contest.conditions))
         if text := next(filter(None, found), ""):
             parts.append(f"{aspect}{f', for example at {found[text]}' * (len(found) > 1)}: {text}")
@@ -68,7 +68,14 @@ def _merge_protocols(group: Group) -> dict[str, str]:
         read_protocol(run) | dict.fromkeys(["local steps", "tokens"] * run.diverged, "")
         for run in group.runs
     ]
-    return {aspect: _format_range({one[aspect] for one in protocols}) for aspect in ASPECTS}
+    return {
+        aspect: _format_range({one.get(aspect, "") for one in protocols})
+        for aspect in _list_aspects(protocols)
+    }
+
+
+def _list_aspects(protocols: Iterable[dict[str, str]]) -> list[str]:
+    return [*dict.fromkeys(aspect for protocol in protocols for aspect in protocol)]
 
 
 def _format_range(values: set[str]) -> str:

@@ -11,6 +11,7 @@ from fedlocal.runs.results.result import Result
 from fedlocal.slots import Guarantee, InnerOptimiser, Mixing
 from fedlocal.slots.correction import Chain, decay_of
 from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.inner.around import OptimizerWrapper
 
@@ -30,7 +31,11 @@ def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
         if is_builtin(type(part)) and (decay := decay_of(part)):
             protocol["weight_decay"] = protocol.get("weight_decay", 0) + decay
     clipping = {"clip_norm": float(sim.objective.clip_norm or 0)}
-    return protocol | clipping | _describe_weights(sim.strategy.mixing, sim.hooks.reads_losses)
+    return (
+        protocol
+        | clipping
+        | _describe_weights(sim.strategy.mixing, Hooks(sim.strategy).reads_losses)
+    )
 
 
 def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
