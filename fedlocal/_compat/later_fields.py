@@ -168,13 +168,13 @@ def _names(kind: type, name: str) -> bool:
 
 
 def _reads(kind: type, name: str) -> bool:
-    """Return whether a class mentions an attribute anywhere, or a helper in its module does."""
+    """Return whether a class mentions an attribute anywhere, or a function that it calls does."""
     members = (one for key, one in vars(kind).items() if key not in _GENERATED)
     functions = (unwrap(getattr(one, "fget", getattr(one, "func", one))) for one in members)
     for method in filter(isfunction, functions):
         words = {*_list_words(method.__code__)}
         called = filter(isfunction, map(method.__globals__.get, words))
-        own = (one for one in called if one.__module__ == method.__module__)
+        own = (one for one in called if not str(one.__module__).startswith("fedlocal."))
         if name in words or any(name in _list_words(one.__code__) for one in own):
             return True
     return False

@@ -88,6 +88,11 @@ class _Matcher:
         if method is None or (found := self._describe((*overrides,))) is None:
             return overrides
         self._note_differences(method, is_tuned)
+        if kept := [key for key in _list_conditions(found.cfg) if key not in own]:
+            self.lines[
+                f"the baseline {name} also runs with the {', '.join(kept)} that a config file sets;"
+                " settings on the command line apply only to the methods"
+            ] = None
         optimizer = match_optimizer(method, found)
         if is_tuned and optimizer:
             self.lines[
@@ -142,6 +147,14 @@ def _list_shared_overrides(job: Job, method: Training | None) -> list[str]:
         return method is not None and key in values and values[key] == _select(method.cfg, key)
 
     return [one for one in job if is_shared(override_key(one))]
+
+
+def _list_conditions(cfg: DictConfig) -> list[str]:
+    """Return the conditions of a job that a baseline is expected to run without."""
+    choices = cfg.hydra.runtime.choices
+    groups = "attack", "faults", "privacy", "availability", "deadline", "uplink", "downlink"
+    chosen = [group for group in groups if choices.get(group) not in (None, "none", "identity")]
+    return chosen + ["participation"] * (cfg.participation != 1)
 
 
 def _select(cfg: DictConfig, key: str) -> Any:

@@ -120,8 +120,9 @@ def _recorded(path: Path) -> tuple[list[str], list[str]]:
             os.chdir(place)
         folders = users_folders(record["hydra"]["runtime"]["config_sources"])
     kept = [one for one in own if not one.startswith(PLACES)]
-    if path.name != SWEEP and any(one.startswith(USE_STORED) for one in own):
-        # A job is resumed alone, and its sweep may have moved.
-        copies = (folder / STORED_CONF for folder in path.parents)
+    if any(one.startswith(USE_STORED) for one in own):
+        # The sweep may have moved.
+        parents = [path.parent] if path.name == SWEEP else path.parents
+        copies = (folder / STORED_CONF for folder in parents)
         kept += [USE_STORED + quoted(copy) for copy in copies if copy.is_file()][:1]
     return task, [*kept, *folders]

@@ -27,7 +27,9 @@ class SweepConf(Callback):
             if not path.exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 save_conf(path, record_first_version(path.parent) or __version__)
-            config.hydra.overrides.hydra.append(USE_STORED + quoted(path))
+            given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
+            if not any(one.startswith(USE_STORED) for one in given):
+                config.hydra.overrides.hydra.append(USE_STORED + quoted(path))
             _restore_grid(config)
         except Exception as error:
             # Hydra would only warn, and start the jobs.

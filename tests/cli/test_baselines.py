@@ -167,3 +167,10 @@ def test_a_sweep_of_version_05_keeps_plain_sgd(cli, here, monkeypatch):
         assert "use plain SGD" in cli("resume=s").out
         assert [one["params_sha256"] for one in summaries(here / "s")] == began
         save_origin(here / "s/0", origin)
+
+
+def test_a_condition_that_a_file_gives_the_baselines_is_named(baselines):
+    configs, lines = baselines("experiment=reddi_emnist strategy=fedavg")
+    assert configs[0].participation < 1
+    assert "baseline pooled also runs with the participation that" in " ".join(lines)
+    assert not baselines("strategy=fedavg attack=sign_flip participation=0.5")[1]

@@ -90,6 +90,18 @@ def test_a_moved_sweep_and_one_of_its_jobs_resume(earlier, cli):
     check_earlier(read_config(f"{moved}/1"))
 
 
+def test_a_sweep_resumes_when_its_recipe_is_no_longer_installed(earlier, cli):
+    assert cli(*SMALL, "experiment=gossip").code == 0
+    for name in ("0", "1"):
+        shutil.rmtree(f"s/{name}")
+    for path in (COPY, Path("s/multirun.yaml")):
+        text = path.read_text().replace("experiment/gossip", "experiment/gone")
+        path.write_text(text.replace("experiment=gossip", "experiment=gone"))
+    done = cli("resume=s")
+    assert done.code == 0, done
+    check_earlier(read_config("s/1"))
+
+
 def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypatch):
     configs, names = [], []
 
