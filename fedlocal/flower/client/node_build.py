@@ -12,7 +12,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.data import select_opening_options
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.nodes.on_nodes import OwnTableError, SetupError
+from fedlocal.data.loaders.nodes.setup_checks import OwnTableError, SetupError
 from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, split_function
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import outline

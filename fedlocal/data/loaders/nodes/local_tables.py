@@ -10,12 +10,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.nodes.setup_checks import SetupError
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
 from fedlocal.data.tables.files.cells import MISSING, is_number
 from fedlocal.data.tables.files.frames import say_odd
 from fedlocal.data.tables.identifiers import NAMELESS, record_names, say_groups
-from fedlocal.data.tables.inputs import Number
+from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.machines.first_line import read_named
 from fedlocal.data.tables.missing import say_codes
 from fedlocal.data.tables.notation import Notation, with_names
@@ -49,6 +50,73 @@ def shared_columns(
         beside = None if data is None else Path(data).expanduser().parent / COLUMNS
         return read_preparation(beside) if beside and beside.is_file() else None
     return read_preparation(Path(columns).expanduser())
+
+
+def apply_table_settings(
+    common: Preparation | Public | None,
+    group: str | None,
+    notation: Notation,
+    positive: object,
+    indicators: bool,
+    reading: int,
+) -> Preparation | Public:
+    """Return the shared preprocessing of the tables, extended by the run's settings."""
+    if common is None:
+        raise ValueError(
+            "dataset.group, missing, units, positive and indicators are for tables with"
+            " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
+            " for dataset.columns"
+        )
+    target = common.target_for() if isinstance(common, Public) else common.target
+    names = [column.name for column in common.columns]
+    numbers = [column.name for column in common.columns if not isinstance(column, Category)]
+    if not any("*" in name for name in names):
+        notation = notation.for_columns([*names, target.name])
+    if isinstance(common, Preparation) and common.learnt:
+        _check_statistics(common, notation, group, reading)
+        if reading > 1:
+            numbers = [
+                one.name for one in common.columns if isinstance(one, Number) and one.missing
+            ]
+    return replace(
+        common,
+        target=target.with_positive(positive),
+        notation=common.notation | notation,
+        marked=(*numbers,) if indicators else common.marked,
+        group=common.group if group is None else str(group),
+    )
+
+
+def _check_statistics(
+    described: Preparation, notation: Notation, group: str | None, reading: int
+) -> None:
+    """Refuse settings with which `describe` could have computed other statistics.
+
+    Checking whether they change a cell would let the server query the site's rows.
+    """
+    inputs = {column.name.casefold() for column in described.columns}
+    is_new = {
+        "missing": {*notation.missing} - {*described.notation.missing},
+        "units": {*notation.conversions} - {*described.notation.conversions},
+        "group": group is not None and str(group).casefold() in inputs,
+    }
+    for key in filter(is_new.get, is_new):
+        reason = (
+            f"the statistics in {COLUMNS} were computed without this dataset.{key}; describe the"
+            f" tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
+        )
+        if reading > 1:
+            raise SetupError(reason)
+        log.warning("%s", reason)
+
+
+def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Preparation | None:
+    """Return the stored record that tables are read without preprocessing; None for other data."""
+    if test is None or not test.columns:
+        return None
+    if num_classes is None or test.target.classes:
+        return test
+    return replace(test, target=replace(test.target, classes=tuple(map(str, range(num_classes)))))
 
 
 def prepared(path: Path, given: Preparation | Public) -> Dataset:

@@ -1,7 +1,5 @@
 """Data that stay on the nodes: each client is a machine with a local file or folder."""
 
-import logging
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -9,47 +7,35 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.custom import get_origin
 from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.data.loaders.nodes.local_tables import shared_columns
+from fedlocal.data.loaders.nodes.local_tables import (
+    apply_table_settings,
+    describe_raw_tables,
+    shared_columns,
+)
 from fedlocal.data.loaders.nodes.node_dataset import (
     NodeDataset,
     add_placeholders,
     create_placeholders,
-    is_plain,
+)
+from fedlocal.data.loaders.nodes.setup_checks import (
+    OwnTableError,
+    SetupError,
+    check_class_count,
+    check_examples,
 )
 from fedlocal.data.loaders.nodes.site_function import load_from_function, split_function
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.split_constraints import Ties
-from fedlocal.data.tables.columns import BadCell
-from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import COLUMNS, Preparation
+from fedlocal.data.tables.preparation import COLUMNS
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.utils.checks import check_whole
-
-log = logging.getLogger(__name__)
-
-
-class SetupError(ValueError):
-    """A machine does not fit a run. The message says nothing about single examples."""
-
-
-class OwnTableError(ValueError):
-    """A machine's table cannot be used. The message may quote its cells, and `where` does not."""
-
-    @property
-    def where(self) -> str:
-        """Line and column of the error, as far as they are known."""
-        line, cell = re.search(r", line \d+", str(self)), self.__cause__
-        while cell is not None and not isinstance(cell, BadCell):
-            cell = cell.__cause__
-        return (line[0] if line else "") + ("" if cell is None else f", column {cell.column}")
 
 
 def on_nodes(
@@ -130,7 +116,7 @@ def on_nodes(
     common = columns if preparation is None else read_public(preparation)
     common = shared_columns(own or test, common)
     if (group, positive, indicators) != (None, None, False) or missing or units:
-        common = _with_settings(
+        common = apply_table_settings(
             common, group, Notation.of(missing, units), positive, indicators, reading
         )
     shared = common.alone() if isinstance(common, Public) else common
@@ -162,7 +148,7 @@ def on_nodes(
     try:
         if own is not None and split_function(own)[1]:
             mine = load_from_function(own, stream=stream, workers=workers, **own_options or {})
-            _check_class_count(own, mine, num_classes)
+            check_class_count(own, mine, num_classes)
             learnt = [*learnt, *mine.learnt]
         else:
             mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
@@ -173,7 +159,7 @@ def on_nodes(
     held_out = None if test is None else read_local(test, None, *options)
     counts = list(sizes) if sizes is not None else [1] * num_clients
     if own is not None and mine is not None:
-        _check(own, mine, None if structured else shape, num_classes)
+        check_examples(own, mine, None if structured else shape, num_classes)
         counts[own_client] = len(mine.x_train)
     owners = np.repeat(np.arange(num_clients), counts)
     x_train, y_train = create_placeholders(len(owners), shape, num_classes)
@@ -187,7 +173,7 @@ def on_nodes(
         x_train, y_train = add_placeholders(mine, np.flatnonzero(owners == own_client), len(owners))
         shared = mine.preparation
     elif shared is None and held_out is not None:
-        shared = _as_it_stands(held_out.preparation, num_classes)
+        shared = describe_raw_tables(held_out.preparation, num_classes)
     elif shared is not None and held_out is not None and held_out.preparation is not None:
         shared = replace(shared, notation=shared.notation | held_out.preparation.notation)
     told = tuple(dict.fromkeys([*(shared.learnt if shared else ()), *learnt]))
@@ -202,7 +188,7 @@ def on_nodes(
         preparation=None if shared is None else replace(shared, learnt=told),
         learnt=told,
         set_aside=(),
-        ties=_ties(counts, own_client, mine, tested),
+        ties=_build_ties(counts, own_client, mine, tested),
         overview=None if mine is None else mine.overview,
         scaling=IMAGENET if has_images and mine is None else read and scaling_of(read),
         origin=replace(origin, lazy=lazy, is_structured=structured),
@@ -210,65 +196,7 @@ def on_nodes(
     )
 
 
-def _with_settings(
-    common: Preparation | Public | None,
-    group: str | None,
-    notation: Notation,
-    positive: object,
-    indicators: bool,
-    reading: int,
-) -> Preparation | Public:
-    """Return the shared preprocessing of the tables, extended by the run's settings."""
-    if common is None:
-        raise ValueError(
-            "dataset.group, missing, units, positive and indicators are for tables with"
-            " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
-            " for dataset.columns"
-        )
-    target = common.target_for() if isinstance(common, Public) else common.target
-    names = [column.name for column in common.columns]
-    numbers = [column.name for column in common.columns if not isinstance(column, Category)]
-    if not any("*" in name for name in names):
-        notation = notation.for_columns([*names, target.name])
-    if isinstance(common, Preparation) and common.learnt:
-        _check_statistics(common, notation, group, reading)
-        if reading > 1:
-            numbers = [
-                one.name for one in common.columns if isinstance(one, Number) and one.missing
-            ]
-    return replace(
-        common,
-        target=target.with_positive(positive),
-        notation=common.notation | notation,
-        marked=(*numbers,) if indicators else common.marked,
-        group=common.group if group is None else str(group),
-    )
-
-
-def _check_statistics(
-    described: Preparation, notation: Notation, group: str | None, reading: int
-) -> None:
-    """Refuse settings with which `describe` could have computed other statistics.
-
-    Checking whether they change a cell would let the server query the site's rows.
-    """
-    inputs = {column.name.casefold() for column in described.columns}
-    is_new = {
-        "missing": {*notation.missing} - {*described.notation.missing},
-        "units": {*notation.conversions} - {*described.notation.conversions},
-        "group": group is not None and str(group).casefold() in inputs,
-    }
-    for key in filter(is_new.get, is_new):
-        reason = (
-            f"the statistics in {COLUMNS} were computed without this dataset.{key}; describe the"
-            f" tables again with `fedlocal-deploy describe --{key}`, and merge the descriptions"
-        )
-        if reading > 1:
-            raise SetupError(reason)
-        log.warning("%s", reason)
-
-
-def _ties(
+def _build_ties(
     counts: Sequence[int], own: int, mine: Dataset | None, tested: Sequence[int] | None
 ) -> Ties | None:
     """Return a machine's groups among placeholders; on the server, two groups per machine."""
@@ -281,43 +209,3 @@ def _ties(
     sizes = np.column_stack([np.subtract(counts, tested), tested]).ravel()
     groups = np.repeat(np.arange(len(sizes)), sizes)
     return Ties(groups, (groups % 2).astype(np.float64)).take(np.arange(len(groups)))
-
-
-def _as_it_stands(test: Preparation | None, num_classes: int | None) -> Preparation | None:
-    """Return the stored record that tables are read without preprocessing; None for other data."""
-    if test is None or not test.columns:
-        return None
-    if num_classes is None or test.target.classes:
-        return test
-    return replace(test, target=replace(test.target, classes=tuple(map(str, range(num_classes)))))
-
-
-def _check_class_count(path: str, data: Dataset, num_classes: int | None) -> None:
-    names = data.preparation and data.preparation.target.classes
-    if names and num_classes and len(names) != num_classes:
-        raise SetupError(
-            f"{path} does not number dataset.num_classes={num_classes} classes; its list of"
-            " classes, such as class_to_idx, must include those that this site lacks"
-        )
-
-
-def _check(
-    path: str, data: Dataset, shape: tuple[int, ...] | None, num_classes: int | None
-) -> None:
-    """Compare a machine's examples with the run's settings; a `shape` of None allows any form."""
-    x, y = data.x_train, data.y_train
-    if shape is not None and not is_plain(data):
-        raise SetupError(
-            f"{path}: the examples are not read as one tensor of floats with one class or number;"
-            " give dataset.structured=true"
-        )
-    if shape is not None and tuple(x.shape[1:]) != shape:
-        raise SetupError(
-            f"{path}: an input is {list(x.shape[1:])}, dataset.input_shape is {list(shape)}"
-        )
-    if (num_classes is None) != y.is_floating_point() and not isinstance(x, CollatedInputs):
-        kind = "numbers" if y.is_floating_point() else "class indices"
-        raise SetupError(
-            f"{path}: the targets are {kind}, dataset.num_classes is {num_classes}; set it to the"
-            " number of classes, or null for regression"
-        )

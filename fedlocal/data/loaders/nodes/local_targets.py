@@ -1,0 +1,116 @@
+"""Encode a node's targets, so that all nodes number their classes alike."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+from unicodedata import normalize
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.data.arrays import as_targets
+from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.vision.imagefolder import (
+    check_case,
+)
+from fedlocal.utils.reading import read_text
+
+log = logging.getLogger(__name__)
+
+# How a missing value is spelled, in lower case.
+_MISSING = {"", "?", "n/a", "na", "nan", "none", "null"}
+_CLASSES = "classes.txt"
+
+
+def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> list[str] | None:
+    """Return the listed classes, by default those of the folder's `classes.txt`, if any."""
+    if classes is None:
+        beside = (path if path.is_dir() else path.parent) / _CLASSES
+        if not beside.is_file():
+            return None
+        classes = beside
+    if isinstance(classes, str | Path):
+        file = Path(classes).expanduser()
+        if not file.is_file():
+            raise FileNotFoundError(f"no file {file}; it should name the classes, one per line")
+        classes = [line.strip() for line in read_text(file).splitlines() if line.strip()]
+    names = [normalize("NFC", name) for name in classes]
+    if len(names) < 2 or len(set(names)) < len(names):
+        raise ValueError(f"classes must be two or more different names, got {names}")
+    return names
+
+
+def encode_targets(
+    path: Path, y: NDArray[Any], names: list[str] | None, num_classes: int | None
+) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
+    """Return class indices, class count and names (or ()); for regression targets, None, None."""
+    if y.dtype.kind == "f":
+        return _encode_numbers(path, y, names), None, None
+    found = [normalize("NFC", str(name)) for name in np.unique(y)]
+    # Whether 3 is an index or a name must not depend on what else this machine holds.
+    if y.dtype.kind in "iub" and not (names and all(name.isdigit() for name in names)):
+        indices = as_targets(y, f"{path}: y")
+        count = len(names) if names else max(2, int(y.max(initial=0)) + 1)
+        return indices, count, tuple(names or ())
+    # Spellings stay apart only where the list or the number of classes says so.
+    if len({*found}) != num_classes if names is None else not {*found} <= {*names}:
+        one = unified_names([*(names or ()), *found], f"{path}: classes")
+        stated = {one[name]: name for name in names or ()}
+        found = [stated.get(one[name], one[name]) for name in found]
+    if names is None:
+        _check_found(path, y, sorted(set(found)), num_classes)
+    names = sorted(set(found)) if names is None else names
+    unknown = [name for name in found if name not in names]
+    if unknown:
+        raise ValueError(f"{path}: there is no class {unknown[0]!r}; the classes are {names}")
+    index = np.array([names.index(name) for name in found], dtype=np.int64)
+    indices = torch.from_numpy(index[np.unique(y, return_inverse=True)[1]])
+    return indices, max(2, len(names)), tuple(names)
+
+
+def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Tensor:
+    if names is not None:
+        raise ValueError(f"{path}: targets are fractions, but there are classes {names}")
+    if (y == np.round(y)).all():
+        log.warning(
+            "%s: the targets are %s and are read for regression, though all are whole numbers;"
+            " class indices have no decimal point",
+            *(path, y.dtype),
+        )
+    return torch.from_numpy(y.astype(np.float32))[:, None].flatten(1)
+
+
+def _check_found(path: Path, y: NDArray[Any], found: list[str], num_classes: int | None) -> None:
+    missing = [name for name in found if name.strip().lower() in _MISSING]
+    if missing:
+        row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
+        given = f", but {missing[0]!r}" if missing[0] else ""
+        raise ValueError(f"{path}: the example in row {row} has no target{given}; delete the row")
+    check_case(found, str(path))
+    if num_classes is not None and len(found) != num_classes:
+        raise ValueError(
+            f"{path}: has {len(found)} class names, but dataset.num_classes is {num_classes}; list"
+            f" all of them in {_CLASSES} next to the data, the same on every machine"
+        )
+
+
+def number_folders(
+    folder: Path, labels: NDArray[np.str_], names: list[str] | None, num_classes: int | None
+) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
+    """Encode the labels, with the list next to the folder if its subfolders do not suffice."""
+    try:
+        return encode_targets(folder, labels, names, num_classes)
+    except ValueError:
+        if names or not (names := read_class_names(folder.absolute().parent, None)):
+            raise
+    # A machine that holds all classes does not read this file, and sorts their names.
+    if names != sorted(names):
+        log.warning(
+            "%s: the classes are numbered in sorted order; for the order of %s, move that file"
+            " into the folder on every machine",
+            *(folder, _CLASSES),
+        )
+    return encode_targets(folder, labels, sorted(names), num_classes)
