@@ -29,13 +29,23 @@ def append_event(folder: Path | str | None, text: str) -> None:
             file.write(f"{add_time(text)}\n")
 
 
+def list_causes(error: BaseException) -> list[BaseException]:
+    """Return an error and its chain of causes, which may form a cycle in a user's code."""
+    causes = [error]
+    while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
+        causes.append(earlier)
+    return causes
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an error's type and text, with the notes of its causes, which name files."""
+    notes = (note for one in list_causes(error) for note in getattr(one, "__notes__", ()))
+    return "; ".join([f"{type(error).__name__}: {error}", *notes])
+
+
 def append_error(folder: Path | str | None, error: BaseException) -> None:
-    """Add an error to the log of a folder, with the notes of its causes, which name files."""
-    notes, cause = list[str](), error
-    while cause is not None:
-        notes += getattr(cause, "__notes__", ())
-        cause = cause.__cause__
-    append_event(folder, "; ".join([f"error: {type(error).__name__}: {error}", *notes]))
+    """Add an error to the log of a folder."""
+    append_event(folder, f"error: {describe_error(error)}")
 
 
 class _WarningHandler(logging.Handler):

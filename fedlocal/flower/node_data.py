@@ -26,6 +26,13 @@ def expected_data(examples: int, version: int) -> ConfigRecord:
     return ConfigRecord({"examples": examples, "version": version})
 
 
+def describe_change(rows_before: int, rows: int) -> str:
+    """Describe changed data by their row counts, which include a site's test set."""
+    if rows == rows_before:
+        return f"it still has {rows} rows, but their content or order differs"
+    return f"it had {rows_before} rows, and now has {rows}"
+
+
 class DataHistory:
     """The data that a node has used in a run."""
 
@@ -57,11 +64,11 @@ class DataHistory:
             if digests and digest not in digests and self._is_repair():
                 digests = [digest, *digests[1:]]
                 report("files that the run has not used were replaced; the run continues")
+            elif digest in digests[:1]:
+                report("this site's data are restored to those that the run began with")
             elif digests:
-                report(
-                    f"this site's data have changed during the run: it had {data['rows']} rows,"
-                    f" and now has {rows}"
-                )
+                change = describe_change(data["rows"], rows)
+                report(f"this site's data have changed during the run: {change}")
             data.update(digests=[*dict.fromkeys([*digests, digest])], last=digest, rows=rows)
             self._save()
         elif self._file is not None:

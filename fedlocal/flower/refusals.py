@@ -15,6 +15,9 @@ DECLINED, SPENT = "declined", "budget spent"
 NOT_COMPUTED = (STALE, LOST, DIFFERENT, OTHER_DATA, DECLINED, SPENT)
 # Causes after which a new handshake tells what has changed at the site.
 CHANGES = (DIFFERENT, OTHER_DATA)
+# Beginnings of the reasons for which a node cannot join a run.
+CANNOT_BUILD = "this machine cannot build the run: "
+CANNOT_READ = "this machine cannot read its data: "
 # Characters of a refusal that are shown.
 LONGEST_REASON = 500
 

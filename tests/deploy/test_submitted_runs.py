@@ -260,6 +260,7 @@ def test_a_server_app_that_never_starts_is_reported_and_given_up(link, capsys, m
     assert "has failed: 5 attempts completed no round; the last ended with: the ServerApp" in output
     assert [one.end for one in link.runs()] == ["stopped"] * MOST_STARTS
     assert (link.folder / "events.log").read_text().count("is queued: the ServerApp") == MOST_STARTS
+    assert "the run has failed: 5 attempts" in (link.folder / "events.log").read_text()
 
 
 def test_only_the_start_of_an_attempt_has_a_time_limit(link, monkeypatch):

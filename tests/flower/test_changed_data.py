@@ -8,14 +8,14 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.node_file import load_records
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.runs import read_rows
-from tests.flower.lab import NAMES
+from tests.flower.lab import NAMES, write_table
 
 
 @pytest.mark.parametrize("rows", [12, 30], ids=["fewer", "as many"])
 def test_both_ends_report_the_change_and_the_weights_follow(lab, caplog, capsys, rows):
     lab.events[2] = lambda: lab.replace_data("south", rows)
     lab.run()
-    counts = f"it had 30 rows, and now has {rows}"
+    counts = f"it had 30 rows, and now has {rows}" if rows != 30 else "it still has 30 rows, but"
     assert f"the data of site south have changed: {counts}" in caplog.text
     assert capsys.readouterr().out.count(f"have changed during the run: {counts}") == 1
     summary = lab.summary()
@@ -56,16 +56,20 @@ def test_a_change_while_the_server_is_down_is_noticed(lab):
 
 
 @pytest.mark.parametrize("strategy", ["vrl_sgd", "scaffold", "ef21", "fedvarp"])
-def test_a_method_with_state_stops_until_the_data_are_restored(lab, strategy):
+def test_a_method_with_state_stops_until_the_data_are_restored(lab, strategy, capsys):
     lab.events[2] = lambda: lab.replace_data("south", 12)
     for _ in range(2):
         with pytest.raises(
-            ConfigError, match=r"site south .* 30 rows, and now has 12\. The method"
+            ConfigError,
+            match=r"site south .* 30 rows, and now has 12\. The method.* data and repeat",
         ):
             lab.run(f"strategy={strategy}")
     assert len(read_rows(lab.folder)) == 2
-    lab.replace_data("south", 30, seed=1)
+    # The node is not restarted.
+    write_table(lab.table("south"), 30, seed=1)
     lab.run(f"strategy={strategy}")
+    output = capsys.readouterr().out
+    assert output.count("changed during the run") == output.count("data are restored") == 1
     assert lab.weights() == lab.undisturbed(f"strategy={strategy}")
 
 

@@ -81,8 +81,9 @@ def test_a_file_that_is_damaged_at_the_start_is_named_at_the_site(tmp_path, cont
     )
     lab.share_data("dataset=on_nodes dataset.input_shape=[2] dataset.num_classes=2 K=1")
     lab.configs["north"]["data"] = f"{tmp_path}/own.py:load"
-    with pytest.raises(NodesMissing):
+    with pytest.raises(NodesMissing, match=r"cannot read its data: .*own log") as stop:
         lab.run("dataset.stream=true")
+    assert "006" not in str(stop.value) and "ConfigError" not in str(stop.value)
     assert "006.json" in read_events(tmp_path / "north")[-1]
-    with pytest.raises(ValueError, match=r"006\.json|JSONDecodeError"):
+    with pytest.raises(ValueError, match=r"006\.json"):
         checks.data(lab.configs["north"])

@@ -58,8 +58,9 @@ def test_a_damaged_file_stops_the_run_until_it_is_replaced(study, method, monkey
     expected, used, damaged = rehearse(study, settings, monkeypatch)
     intact = {file: file.read_bytes() for file in (used, damaged)}
     damaged.write_bytes(intact[damaged][:40])
-    with pytest.raises(NodesMissing, match=FAULT):
+    with pytest.raises(NodesMissing, match=FAULT) as stop:
         study.run(settings)
+    assert ("min_nodes" in str(stop.value)) == (method == METHOD)
     assert study.answered() == [3]
     assert str(damaged) in (study.home / "north/events.log").read_text()
     assert b"patient" not in pickle.dumps([message.content for message in study.messages])
@@ -103,8 +104,9 @@ def test_masked_and_private_runs_refuse_a_replaced_file(study, protection, monke
     damaged = rehearse(study, settings := f"{protection} rounds=2", monkeypatch)[2]
     intact = damaged.read_bytes()
     damaged.write_bytes(intact[:40])
-    with pytest.raises(NodesMissing, match=FAULT):
+    with pytest.raises(NodesMissing, match=FAULT) as stop:
         study.run(settings)
+    assert ("min_nodes" in str(stop.value)) == ("privacy" in protection)
     damaged.write_bytes(intact)
     with pytest.raises(ConfigError, match="the data of site north have changed"):
         study.run(settings)
@@ -113,8 +115,9 @@ def test_masked_and_private_runs_refuse_a_replaced_file(study, protection, monke
 def test_a_table_that_is_damaged_at_a_restart_stops_the_run(lab):
     lab.events[1] = lambda: (lab.table("north").write_text("age\n"), forget_nodes())
     for _ in range(2):
-        with pytest.raises(NodesMissing, match=FAULT):
+        with pytest.raises(NodesMissing, match=FAULT) as stop:
             lab.run("rounds=2")
+        assert "this machine cannot" not in str(stop.value)
     lab.replace_data("north", 40, seed=0)
     lab.run("rounds=2")
     assert lab.answered() == [3, 3]
@@ -167,3 +170,12 @@ def test_a_transient_error_in_reading_costs_one_round(study, method, kind, monke
     monkeypatch.setattr(ImageFiles, "__getitem__", fail)
     study.run(f"{method} rounds=3")
     assert study.answered() == [3, 2, 3]
+
+
+@pytest.mark.parametrize("stream", [True, False])
+def test_an_image_that_is_damaged_at_the_start_is_reported_without_its_name(study, stream):
+    (file := study.home / "west/images/a/patient4.png").write_bytes(b"damaged")
+    with pytest.raises(NodesMissing, match=r"site west.* cannot read its data: .*own log"):
+        study.run(f"dataset.stream={stream}")
+    assert file.name in (study.home / "west/events.log").read_text()
+    assert b"patient" not in pickle.dumps([message.content for message in study.messages])

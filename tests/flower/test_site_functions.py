@@ -13,13 +13,16 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data import on_nodes
 from fedlocal.flower.client.node_build import forget_nodes, node_of
 from fedlocal.flower.client.node_request import NodeRequest
-from fedlocal.flower.deploy import checks
+from fedlocal.flower.deploy import checks, doctor
 from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.membership import create_site
 from fedlocal.flower.handshake import write_handshake
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.run import run_job
+from tests.docs.test_code_blocks import BLOCK, ROOT
 from tests.flower.limits.ruled_lab import RuledLab, write_budget
+from tests.flower.site_examples import create_sets
 from tests.flower.test_site_images import read_scores, write_images
 
 MODULE = "tests.flower.site_examples"
@@ -93,7 +96,7 @@ def test_a_run_that_the_server_cannot_plan_is_refused(lab, form, settings, reaso
 def test_errors_stay_at_the_site(lab, capsys, error):
     give_functions(lab, "arrays")
     data = write_function(lab.home / "west", f"raise {error}('Jane Doe')")
-    with pytest.raises(NodesMissing, match="own log gives the reason"):
+    with pytest.raises(NodesMissing, match=r"cannot read its data: .*own log gives the reason"):
         lab.run()
     assert "Jane" in capsys.readouterr().err
     assert not any("Jane" in str(one.content) for one in lab.messages)
@@ -158,7 +161,7 @@ def test_sites_must_number_their_classes_alike(lab, held, reason):
 def test_a_loss_that_rejects_the_targets_refuses_the_run(lab):
     give_functions(lab, "vectors", "dataset.structured=true dataset.input_shape=[3]")
     lab.model = "model=mlp"
-    with pytest.raises(NodesMissing, match="own log gives the reason"):
+    with pytest.raises(NodesMissing, match=r"cannot build the run: .*own log gives the reason"):
         lab.run()
 
 
@@ -197,3 +200,45 @@ def test_doctor_tries_the_function(tmp_path, form, line):
     write_function(tmp_path, f"return create_sets({form!r}, [0])")
     (tmp_path / "node.toml").write_text('superlink = ""\n[node-config]\ndata = "loader.py:load"')
     assert checks.data(load_node(tmp_path).node_config) == line
+
+
+@pytest.mark.parametrize("data", ["loader.py:load", "images", "train.csv"])
+def test_doctor_advises_a_budget_only_for_a_table(tmp_path, data, monkeypatch):
+    monkeypatch.setattr(doctor, "_connection", lambda *_: [])
+    settings = f'superlink = ""\n[node-config]\ndata = "{data}"\n[allow]\napps = []'
+    (tmp_path / "node.toml").write_text(settings)
+    names = {one.name for one in doctor.examine(tmp_path, insecure=True)}
+    for_tables = {"allow.epsilon", "allow.preparation"}
+    assert names & {*for_tables, "privacy"} == (for_tables if data == "train.csv" else {"privacy"})
+
+
+def test_the_template_of_a_node_names_functions(tmp_path):
+    create_site(tmp_path / "north", "north")
+    assert "FILE.py:NAME" in (tmp_path / "north/node.toml").read_text()
+
+
+def test_a_changed_test_set_is_named_as_a_possible_cause(lab):
+    give_functions(lab, "arrays")
+    body = "train, (x, y) = create_sets('arrays', [2]); return train, (-x, y)"
+    lab.events[1] = lambda: (write_function(lab.home / "west", body), forget_nodes())
+    with pytest.raises(ConfigError, match=r"still has 14 rows.* may be in the test set"):
+        lab.run("strategy=vrl_sgd evaluate.clients=true")
+
+
+def test_an_error_that_is_its_own_cause_is_reported(lab):
+    give_functions(lab, "arrays")
+    write_function(lab.home / "west", "error = ValueError('Jane Doe'); raise error from error")
+    with pytest.raises(NodesMissing, match="cannot read its data: it failed with ValueError"):
+        lab.run()
+    assert "Jane" in (lab.home / "west/events.log").read_text()
+
+
+def test_the_manual_rebuilds_the_delivered_model(lab):
+    give_functions(lab, "arrays")
+    lab.model = "model=mlp model.hidden=[32]"
+    lab.run("rounds=1 evaluate.clients=true")
+    blocks, names = BLOCK.findall((ROOT / "docs/site-data.md").read_text()), {}
+    exec(next(one for one in blocks if "def classify" in one), names)
+    x, y = create_sets("arrays", [0])[1]
+    loss = -names["classify"](lab.model_at("north"), x)[range(len(y)), y].log().mean()
+    assert f"after round 1: loss {loss:.4g}" in (lab.home / "north/events.log").read_text()

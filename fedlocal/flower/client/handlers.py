@@ -19,7 +19,7 @@ from fedlocal.flower.client.node_build import node_of
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.client.responder import SiteTask
 from fedlocal.flower.client.slot_responder import SlotResponder
-from fedlocal.flower.event_log import add_time, append_error, append_event
+from fedlocal.flower.event_log import add_time, append_error, append_event, list_causes
 from fedlocal.flower.handshake import read_token, write_greeting
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
@@ -117,12 +117,11 @@ def answer_as(
     return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
 
 
-def _mark_if_lasting(refusal: RecordDict, error: BaseException | None) -> None:
+def _mark_if_lasting(refusal: RecordDict, error: Exception) -> None:
     """Mark a data fault, unless a lack of memory or an outage of the storage has caused it."""
-    while error is not None:
-        if isinstance(error, _TRANSIENT) or getattr(error, "errno", None) == ESTALE:
+    for cause in list_causes(error):
+        if isinstance(cause, _TRANSIENT) or getattr(cause, "errno", None) == ESTALE:
             return
-        error = error.__cause__
     mark_data_fault(refusal)
 
 

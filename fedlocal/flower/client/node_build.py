@@ -12,7 +12,8 @@ from fedlocal.config.compose import compose
 from fedlocal.config.data import select_opening_options
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.nodes.setup_checks import OwnTableError, SetupError
+from fedlocal.data.lazy.examples import is_read_error
+from fedlocal.data.loaders.nodes.setup_checks import LOADING_NOTE, OwnTableError, SetupError
 from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, split_function
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import outline
@@ -26,6 +27,7 @@ from fedlocal.flower.client.private_site import (
     get_site_gradients,
     read_budget_table,
 )
+from fedlocal.flower.event_log import list_causes
 from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows
 from fedlocal.flower.limits.required_settings import (
     NOISE,
@@ -36,7 +38,7 @@ from fedlocal.flower.limits.required_settings import (
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_run_spec
-from fedlocal.flower.refusals import Refused, kept_at_site
+from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, kept_at_site
 from fedlocal.flower.runtime import is_masked
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.privacy.sites import SiteAccount
@@ -66,10 +68,10 @@ def node_of(
         if request.data:
             reason = _explain_without_data(error, request, own[2])
         elif isinstance(error, KeyError | ValueError | ConfigError):
-            reason = str(error)
+            reason = f"{CANNOT_BUILD}{error}"
         else:
             raise
-        raise Refused(f"this machine cannot build the run: {reason}") from error
+        raise Refused(reason) from error
     if reads_data and (overview := _job(overrides, request.partition, *own)[0].overview):
         for line in overview.lines():
             print(visible(line), flush=True)
@@ -207,24 +209,25 @@ def restarted(node: Node, seed: int) -> Node:
 
 def _explain_without_data(error: Exception, request: NodeRequest, columns: str) -> str:
     """Print why a run cannot be built; return a reason that cannot quote the node's data."""
-    # The causes of a user's error may form a cycle.
-    causes: list[BaseException] = [error]
-    while (earlier := causes[-1].__cause__) is not None and earlier not in causes:
-        causes.append(earlier)
+    causes = [one for one in list_causes(error) if isinstance(one, Exception)]
     cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
     if isinstance(cause, SetupError):
-        return str(error)
+        return f"{CANNOT_BUILD}{error}"
     if not (data := split_function(request.data)[0]).exists():
-        return f"no local data at {data}"
+        return f"{CANNOT_READ}no local data at {data}"
     beside = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
     try:
         cfg = compose(read_run_spec(request.content).overrides).cfg
         if cause is not None and not cfg.runtime.get("secure_aggregation"):
             print(visible(str(cause)), flush=True)
-            return f"{data}{cause.where} cannot be used; this machine's own log gives the reason"
+            place = f"{data}{cause.where}"
+            return f"{CANNOT_READ}{place} cannot be used; this machine's own log gives the reason"
         _build_at_site(cfg, own=None, columns=columns or beside)
     except Exception as other:
         # An error that also occurs without the data says nothing about them.
         if str(other) == str(error):
-            return str(error)
-    return kept_at_site(error)
+            return f"{CANNOT_BUILD}{error}"
+    for one in causes:
+        if is_read_error(one) or LOADING_NOTE in getattr(one, "__notes__", ()):
+            return CANNOT_READ + kept_at_site(one)
+    return CANNOT_BUILD + kept_at_site(error)

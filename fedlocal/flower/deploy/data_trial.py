@@ -13,6 +13,7 @@ from fedlocal.data.loaders.nodes.site_function import (
 )
 from fedlocal.data.loaders.vision.image_cache import UnequalSizes
 from fedlocal.data.tables.columns import listed
+from fedlocal.flower.event_log import describe_error
 
 
 def try_data(data: str, classes: str | None, columns: str | None, is_pinned: bool) -> str:
@@ -22,7 +23,7 @@ def try_data(data: str, classes: str | None, columns: str | None, is_pinned: boo
     """
     if split_function(data)[1]:
         if is_pinned:
-            raise ValueError(NO_FUNCTION)
+            raise ValueError(f"{data}: {NO_FUNCTION}")
         return _try_function(data)
     read = partial(read_local, data, classes, columns=columns, may_split=True)
     try:
@@ -36,7 +37,7 @@ def _try_function(data: str) -> str:
         held = load_from_function(data, stream=True, has_loss=True)
     except Exception as error:
         print_exception(error)
-        raise ValueError(f"{data} fails with {type(error).__name__}: {error}") from error
+        raise ValueError(f"{data} fails with {describe_error(error)}") from error
     if is_plain(held):
         return _describe_data(held)
     sizes = f"{len(held.y_train)} examples, {0 if held.y_test is None else len(held.y_test)}"

@@ -97,7 +97,7 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
         *([] if insecure else _node_files(folder)),
         *_node_settings(settings, bool(rules and rules.limits.preparation)),
         Check("rules", True, str(rules or NO_RULES)),
-        *([] if rules is None else _check_limits(rules)),
+        *([] if rules is None else _check_limits(rules, settings)),
         *_connection(settings.superlink, ca),
     ]
 
@@ -109,7 +109,7 @@ def _check_constraints(folder: Path) -> list[Check]:
     return [found if found.ok else Caution(found.name, True, found.text)]
 
 
-def _check_limits(rules: Rules) -> list[Check]:
+def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
     limits = rules.limits
     found = [_check("preparation", lambda: _describe_pinned(limits))] if limits.preparation else []
     if limits.epsilon:
@@ -120,10 +120,23 @@ def _check_limits(rules: Rules) -> list[Check]:
         "require": "the coordinator chooses the batch size and the steps",
         "preparation": "two runs with different preprocessing can reveal a row",
     }
+    if (data := settings.node_config.get("data")) and not _is_table(str(data)):
+        # Both rules need a table, but the risk remains.
+        del risks["preparation"]
+        found.append(
+            Caution("privacy", True, f"only tables can have a budget, so {risks.pop('epsilon')}")
+        )
     if rules.secure_aggregation:
         risks["fixed_weights"] = "two runs with different weights can reveal this site's update"
     lacking = (key for key in risks if key not in limits.list_keys())
     return found + [Caution(f"allow.{key}", True, f"not set, so {risks[key]}") for key in lacking]
+
+
+def _is_table(data: str) -> bool:
+    # This imports torch.
+    from fedlocal.data.tables.sheets import SUFFIXES
+
+    return data.lower().endswith(SUFFIXES)
 
 
 def _describe_pinned(limits: Limits) -> str:

@@ -37,8 +37,8 @@ GITIGNORE = ".gitignore"
 
 NODE_COMMENT = (
     "# Every key of node-config reaches the app. Add `data` here for the local data (a\n"
-    "# table, a .npz file or a folder of images), and `state` for the folder in which the machine\n"
-    "# keeps the client state that must survive a restart.\n"
+    "# table, a .npz file, a folder of images, or a function as FILE.py:NAME), and `state` for\n"
+    "# the folder in which the machine keeps the client state that must survive a restart.\n"
 )
 
 

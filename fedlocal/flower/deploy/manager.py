@@ -206,5 +206,6 @@ class Manager:
         if not submission.is_active:
             Path(submission.folder, STOP).unlink(missing_ok=True)
         reason = f": {message}" if message and state != "running" else ""
-        append_event(submission.folder, f"the run is {state}{reason}")
-        print(visible(f"run {submission.folder} is {state}{reason}"), flush=True)
+        verb = "is" if submission.is_active else "has"
+        append_event(submission.folder, f"the run {verb} {state}{reason}")
+        print(visible(f"run {submission.folder} {verb} {state}{reason}"), flush=True)

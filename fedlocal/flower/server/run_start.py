@@ -108,6 +108,7 @@ def meet_sites(
         return 0 if is_finished else count if needs_all else min_nodes or 1
 
     registry.meet(needed, None if sim.clients.here is None else len(sim.clients))
+    registry.faults.needs_all_sites = needs_all or len(registry.sites) == 1
     if is_new:
         adopt_data(registry, 0)
     late = [site for site in registry.sites if not site.examples]

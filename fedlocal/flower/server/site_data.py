@@ -14,6 +14,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.clients import Clients
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.handshake import Greeting
+from fedlocal.flower.node_data import describe_change
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.server.site_noise import adopt_site_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
@@ -46,7 +47,7 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
 
     `done` is the number of completed rounds.
     """
-    changed = [_change(site, now) for site, now in unadopted(registry) if site.examples]
+    changed = [(site, now) for site, now in unadopted(registry) if site.examples]
     if not changed:
         return
     if is_masked(job):
@@ -57,11 +58,17 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
         reason = (
             "The method keeps a state for each client, which was computed from the earlier data"
         )
+        if all(read_outline(site.outline).get("tested") for site, _ in changed):
+            reason = (
+                "The change may be in the test set or in the training set. The server cannot tell"
+                " which, and this method cannot continue with another training set"
+            )
     else:
         return
+    changes = "; ".join(_change(site, now) for site, now in changed)
     raise ConfigError(
-        f"{'; '.join(changed)}. {reason}, so the run stops. Restore the data, restart the SuperNode"
-        " and repeat the command to resume, or start a new run in another folder with another seed"
+        f"{changes}. {reason}, so the run stops. Restore the data and repeat the command to"
+        " resume, or start a new run in another folder with another seed"
     )
 
 
@@ -175,7 +182,5 @@ def _has_state_from_data(sim: AnySimulation) -> bool:
 
 
 def _change(site: Site, greeting: Greeting) -> str:
-    return (
-        f"the data of site {site.name} have changed: it had {site.examples} rows, and now has"
-        f" {greeting.machine.examples}"
-    )
+    change = describe_change(site.examples, greeting.machine.examples)
+    return f"the data of site {site.name} have changed: {change}"

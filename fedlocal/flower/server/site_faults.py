@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 
 from flwr.app import RecordDict
 
-from fedlocal.flower.refusals import BROKEN, cause_of, read_refusal
+from fedlocal.flower.refusals import BROKEN, CANNOT_READ, cause_of, read_refusal
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.escaping import visible
 
@@ -18,16 +18,18 @@ class SiteFaults:
 
     Attributes:
         are_tolerated: True if the run continues while enough other sites answer.
+        needs_all_sites: True if no `runtime.min_nodes` lets the run continue without a site.
     """
 
     def __init__(self) -> None:
         self.are_tolerated = True
+        self.needs_all_sites = False
         self._failed_rounds = Counter[tuple[str, bool]]()
 
     def check_data(self, refusals: Mapping[str, RecordDict], spare: int = 0) -> None:
         """Raise NodesMissing for these data faults, unless the run can spare as many sites."""
         if len(refusals) > (spare if self.are_tolerated else 0):
-            raise _build_error(refusals, "cannot read its data")
+            raise self._build_error(refusals, "cannot read its data")
 
     def count_round(
         self, answered: Collection[str], refusals: Mapping[str, RecordDict], gradients_only: bool
@@ -40,16 +42,15 @@ class SiteFaults:
                 self._failed_rounds[name, gradients_only] += 1
                 if self._failed_rounds[name, gradients_only] >= MOST_FAILED_ROUNDS:
                     problem = f"has failed in {MOST_FAILED_ROUNDS} consecutive rounds"
-                    raise _build_error({name: refusal}, problem)
+                    raise self._build_error({name: refusal}, problem)
 
-
-def _build_error(refusals: Mapping[str, RecordDict], problem: str) -> NodesMissing:
-    reasons = ". ".join(
-        f"site {name} {problem}: {refused[1]}"
-        for name, content in sorted(refusals.items())
-        if (refused := read_refusal(content))
-    )
-    return NodesMissing(
-        f"{visible(reasons)}. The run stops; repair the site and repeat the command to resume, or"
-        " see runtime.min_nodes in docs/deployment.md"
-    )
+    def _build_error(self, refusals: Mapping[str, RecordDict], problem: str) -> NodesMissing:
+        reasons = ". ".join(
+            f"site {name} {problem}: {refused[1].removeprefix(CANNOT_READ)}"
+            for name, content in sorted(refusals.items())
+            if (refused := read_refusal(content))
+        )
+        return NodesMissing(
+            f"{visible(reasons)}. The run stops; repair the site and repeat the command to resume"
+            + ("" if self.needs_all_sites else ", or see runtime.min_nodes in docs/deployment.md")
+        )

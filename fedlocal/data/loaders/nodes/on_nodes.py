@@ -21,6 +21,7 @@ from fedlocal.data.loaders.nodes.node_dataset import (
     create_placeholders,
 )
 from fedlocal.data.loaders.nodes.setup_checks import (
+    LOADING_NOTE,
     OwnTableError,
     SetupError,
     check_class_count,
@@ -152,8 +153,9 @@ def on_nodes(
             learnt = [*learnt, *mine.learnt]
         else:
             mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
-    except ValueError as error:
-        if str(own).lower().endswith(SUFFIXES):
+    except Exception as error:
+        error.add_note(LOADING_NOTE)
+        if isinstance(error, ValueError) and str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
         raise
     held_out = None if test is None else read_local(test, None, *options)

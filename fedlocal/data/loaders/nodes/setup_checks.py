@@ -9,6 +9,9 @@ from fedlocal.data.loaders.nodes.node_dataset import (
 )
 from fedlocal.data.tables.columns import BadCell
 
+# Note on every error in loading a machine's own data.
+LOADING_NOTE = "while loading this site's data"
+
 
 class SetupError(ValueError):
     """A machine does not fit a run. The message says nothing about single examples."""
