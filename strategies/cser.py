@@ -17,6 +17,10 @@ Differences from the paper:
 - Momentum is applied on the clients. By default it is Nesterov momentum, as in the paper's M-CSER.
 - An unbiased compressor is scaled by 1 / (1 + omega), where omega is its relative variance, to make
   it contractive.
+- This is a variant with a dense broadcast, so its bytes are not those of the paper, whose workers
+  all-reduce compressed vectors.
+- Between resets, a client compresses only its new update. The authors' code averages a block of the
+  models, which includes the accumulated error.
 """
 
 from dataclasses import dataclass

@@ -18,7 +18,8 @@ Differences from the paper:
 - The default momentum is PyTorch's Nesterov momentum, g + lambda m. The paper steps along g + m.
 - The residual and the momentum are in model units, so lowering `lr` does not rescale them.
 - With period > 1, the update from all local steps of the round is compressed.
-- The server broadcasts the uncompressed model, unless the run's `downlink` compresses it.
+- This is a variant with a dense broadcast, unless the run's `downlink` compresses it. Its bytes are
+  not those of the paper, whose workers all-reduce the factors and so compress the mean.
 """
 
 from fedlocal.slots import Compressor, Period, Rate

@@ -14,6 +14,7 @@ from fedlocal.report.analysis.comparison_keys import (
     schedule_notes,
     split_comparison_keys,
 )
+from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
 from fedlocal.report.analysis.final_metrics import Finals
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
@@ -122,13 +123,15 @@ class Report:
 
     @cached_property
     def unequal(self) -> list[str]:
-        """Notes under every table, on the methods' unequal conditions and protocols."""
+        """Notes under every table, on the methods' unequal conditions, protocols and bytes."""
         rows, names = [group.settings for group in self.shown], self.design.names
         contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
         finished = select_finished(self.shown)
-        return note_conditions(self.shown, contest, names) + note_protocols(
-            finished, contest, names
-        )
+        return [
+            *note_conditions(self.shown, contest, names),
+            *note_protocols(finished, contest, names),
+            *note_dense_broadcast(self.runs, names),
+        ]
 
     @property
     def below(self) -> list[str]:
