@@ -12,6 +12,9 @@ Paper symbol -> name here: v_i -> own, alpha_i -> share, eta -> view.lr.
 The global model and the local model take their steps on the same mini-batch. With `learns`, alpha
 takes one gradient step in the first local step of each round. That step follows the training loss,
 which the local model fits best, so alpha may end near 1, where the client effectively trains alone.
+
+The weights are interpolated before the global model's step. The authors' code, FedTorch,
+interpolates the outputs of the two models after that step.
 """
 
 from dataclasses import dataclass, replace

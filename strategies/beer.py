@@ -12,8 +12,8 @@ G -> trackers, V -> gradients + correction.
 
 Differences from the paper:
 
-- The first V is sent like every later V, as in the authors' PyTorch code. The paper leaves G at 0
-  for one more round.
+- The first V is sent like every later V, as in the authors' PyTorch code. Their NumPy code leaves
+  G at 0 for one more round.
 - An unbiased compressor is scaled by 1 / (1 + omega), where omega is its relative variance, to make
   it contractive.
 - With momentum, the clients track the momentum direction instead of the gradient.

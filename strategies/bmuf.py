@@ -16,6 +16,8 @@ Unlike SlowMo, BMUF does not divide the update by the learning rate: when `lr` d
 keeps the scale of the old learning rate. Evaluation uses the broadcast model W_g. `nesterov`
 applies to the block momentum. The clients' momentum is `local_momentum`, and by default its buffer
 starts every round at zero.
+
+The Nesterov variant undoes its look-ahead before the next block step, whereas fairseq retains it.
 """
 
 from dataclasses import dataclass

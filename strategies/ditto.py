@@ -9,7 +9,7 @@ takes a step: along its own gradient, and toward the global model that the clien
 Paper symbol -> name here: v_k -> state, w^t -> view.start, lambda -> pull, eta -> own_lr.
 
 The global model and the personalized model use the same kind of optimizer. The paper uses plain
-SGD.
+SGD. The authors' code weights all clients equally, as `weights="uniform"` does.
 """
 
 from dataclasses import dataclass, replace

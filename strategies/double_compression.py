@@ -11,10 +11,10 @@ Paper symbol -> name here: e_i -> the uplink's residual, E -> the downlink's res
 and downlink, mu -> momentum. The residuals have the units of the model's parameters, not of
 gradients.
 
-Differences from the paper:
+Possible differences from the paper, of which only the abstract was available:
 
-- The paper does not specify what happens to the clients' momentum at a synchronization. Here the
-  clients keep their momentum, unless `buffers` selects another treatment.
+- The clients keep their momentum at a synchronization, unless `buffers` selects another treatment.
+  The paper's momentum rule is unconfirmed.
 - A client that missed a round receives the full model, and the ledger counts these bytes.
 """
 

@@ -13,6 +13,9 @@ tau_i -> `Round.staleness`, M (the number of clients that train concurrently) ->
 
 If `buffer_size` equals the number of clients and the clients are equally fast, the method is FedAvg
 with uniform weights.
+
+The server averages the buffer, whereas FLSim sums it by default. Multiply a server learning rate
+from FLSim by `buffer_size`; docs/differences.md gives the further factor for its staleness weights.
 """
 
 from dataclasses import dataclass

@@ -9,7 +9,7 @@ local steps per round.
 Paper symbol -> name here: alpha -> slow_lr, beta -> slow_momentum, u_t -> slow, gamma_t -> lr.
 
 By default the clients' momentum buffers are reset in every round, as the paper does when its base
-optimizer uses Nesterov momentum.
+optimizer uses Nesterov momentum. FairScale keeps the buffers, as `buffers="keep"` does.
 """
 
 from fedlocal.slots import Period, Rate

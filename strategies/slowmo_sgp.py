@@ -14,6 +14,7 @@ Differences from the paper:
 - Gossip does not change that mean, so the last step of a period skips gossip. That round counts one
   upload and one broadcast for each client.
 - If the learning rate changes within a period, gamma_t is its mean over the period.
+- The peers change at every step. In FairScale, they change only at steps with gossip.
 """
 
 from dataclasses import dataclass, replace

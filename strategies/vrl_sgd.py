@@ -25,6 +25,9 @@ difference from the mean. buffers="reset" sets the buffers to zero, and buffers=
 averages them with the models, as the authors' code does. buffers="keep" is rejected, because the
 drifts and the buffers would amplify each other.
 
+The drift is subtracted before the momentum update. The authors' code subtracts it afterward, so the
+two are equal only without momentum.
+
 Weight decay is part of the gradient, so the fixed point is the optimum of the regularized mean
 loss.
 """

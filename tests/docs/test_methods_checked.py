@@ -1,20 +1,54 @@
-"""The tables of methods say how each one was checked, and the README counts them."""
+"""The grades of the methods agree with their evidence, and the README counts them."""
 
 import re
 from collections import Counter
-from pathlib import Path
 
-from tests.strategies_in_conf import NAMES
+from tests.source_results import (
+    CASES,
+    GAPS,
+    ROOT,
+    STORED,
+    get_method,
+    needs_results,
+    read_evidence,
+    read_table,
+)
+from tests.strategies_in_conf import NAMES, OF_FEDOPT
 
-ROOT = Path(__file__).parents[2]
 TABLES = "".join((ROOT / "docs" / page).read_text() for page in ("methods.md", "personal.md"))
 ROWS = re.findall(r"^\| `(\w+)` \|.*\| (\S*) \|$", TABLES, re.M)
+# A method has the first grade for which there is evidence.
+GRADES = ["differs", "code", "independent", "composed", "transcribed", "paper", "reading"]
+# Comparisons that left no stored weights.
+UNSTORED = {
+    "differs": "fedams",
+    "code": (
+        "async_diloco beer choco_sgd demo ditto ef21 ef21_bc ef_sign_sgd fedacg fedala feddecorr"
+        " feddyn fedexp fedlesam fednova fedntd fedproto fedprox fedrs fedsmoo fedspeed flex_lora"
+        " flora halos hierarchical_fedavg mifa moon muloco noloco pfedme qffl qg_dsgdm relay_sgd"
+        " scaffnew sign_sgd sparse_loco sparta"
+    ),
+    "paper": "decoupled_diloco des_loc local_adam scaffold",
+}
 
 
 def test_every_method_says_once_how_it_was_checked():
     names = [name for name, _ in ROWS]
     assert len(names) == len({*names}) and not {*NAMES} - {*names}
-    assert {checked for _, checked in ROWS} == {"code", "paper", "reading"}
+    assert {checked for _, checked in ROWS} == {*GRADES}
+    assert re.findall(r"^- `(\w+)`: ", TABLES, re.M) == GRADES
+
+
+def test_every_grade_follows_from_the_evidence():
+    found = {name: ["reading"] for name, _ in ROWS}
+    for one in read_evidence():
+        found["fedopt" if one.method in OF_FEDOPT else one.method].append(one.grade)
+    for grade, names in UNSTORED.items():
+        for name in names.split():
+            found[name].append(grade)
+    assert dict(ROWS) == {name: min(grades, key=GRADES.index) for name, grades in found.items()}, (
+        "add a comparison without stored weights to UNSTORED in this file"
+    )
 
 
 def test_the_readme_has_the_counts_of_the_tables():
@@ -22,7 +56,36 @@ def test_the_readme_has_the_counts_of_the_tables():
     readme = (ROOT / "README.md").read_text()
     assert f"It implements [{len(ROWS)} methods]" in readme
     assert (
-        f"Of these methods, {counts['code']} were checked against the"
-        f" authors' code, {counts['paper']} against the paper, and {counts['reading']} only against"
-        " our own reading."
-    ) in readme
+        "Of these methods, {code} were checked against the authors' code, {differs} more differ"
+        " measurably from it, {independent} equal independent code, {composed} equal a reference"
+        " that we composed from outside code, {transcribed} equals our transcription of its paper,"
+        " {paper} were checked against the paper, and {reading} only against our own reading."
+    ).format_map(counts) in readme
+
+
+def test_the_manual_gives_every_gap_its_size():
+    stated = [(method.strip("`"), float(gap)) for method, _, gap, _ in read_table("Recorded gaps")]
+    recorded = [(get_method(name), float(f"{gap:.2g}")) for name, gap in GAPS.items()]
+    assert sorted(stated) == sorted(recorded)
+
+
+@needs_results
+def test_the_manual_lists_the_sources_of_the_stored_results():
+    evidence = read_evidence()
+    stored = {(get_method(name), case["repository"]) for name, case in CASES.items()}
+    assert sorted(one[:2] for one in evidence) == sorted(stored)
+    assert len({"fedopt" if one.method in OF_FEDOPT else one.method for one in evidence}) == 52
+    for one in evidence:
+        source = STORED["sources"][one.repository]
+        assert source["commit"].removeprefix("release ").startswith(one.version), one
+        assert (one.grade == "transcribed") == ("transcribed" in source["ran"]), one
+
+
+@needs_results
+def test_a_grade_has_a_stored_equality_or_says_that_the_method_differs():
+    outcomes = {
+        (get_method(name), case["repository"], name in GAPS) for name, case in CASES.items()
+    }
+    for method, repository, _, grade in read_evidence():
+        if dict(ROWS).get(method, grade) == grade:
+            assert (method, repository, grade == "differs") in outcomes
