@@ -107,7 +107,6 @@ nav:
       - site-data.md
       - site-keys.md
       - site-rules.md
-      - site-privacy.md
       - secure-aggregation.md
   - Reference:
       - settings.md
@@ -124,11 +123,13 @@ nav:
           - reference/model-checks.md
           - reference/components.md
           - reference/execution.md
+          - reference/round-times.md
           - reference/report-rules.md
           - reference/recipes.md
           - reference/privacy-accounting.md
           - reference/deployment-details.md
           - reference/deployment-failures.md
+          - reference/allow.md
       - architecture.md
       - changelog.md
       - Findings of the papers: []

@@ -17,7 +17,7 @@ REQUIREMENT = re.compile(rf"(\w+(?:\.\w+)*) *([<>]=(?= *{_NUMBER}$)|=(?![=<>])) 
 
 @dataclass(frozen=True)
 class Limits:
-    """A site's limits; `docs/site-privacy.md` describes them.
+    """A site's limits; `docs/site-rules.md` describes them.
 
     Attributes:
         folder: The node's folder, which holds its records; "" if there are no limits.

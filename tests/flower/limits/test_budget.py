@@ -292,7 +292,7 @@ def test_doctor_warns_of_absent_limits(lab, monkeypatch):
 
 
 def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path):
-    page = (Path(__file__).parents[3] / "docs/site-privacy.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/site-rules.md").read_text()
     sections, rows = re.findall(r"```toml(.*?)```", page, re.S), re.findall(r"\n\| (\d.*) \|", page)
     assert (len(sections), len(rows)) == (3, 6)
     for section in sections:
