@@ -15,8 +15,8 @@ Many strategies share these arguments:
   that is added to every gradient. With AdamW, it is decoupled from the gradient.
 - `buffers`: What happens to the clients' momentum buffers after each round: "keep", "reset" or
   "average".
-- `weights`: Aggregation weights of the clients: "uniform", or "examples" to weight the clients by
-  their numbers of training examples.
+- `weights`: Aggregation weights of the clients: "uniform", "examples" for their numbers of training
+  examples, or "batch_size" for the examples in their mini-batches.
 - `uplink`, `downlink`: Compressors of the clients' uploads and of the server's broadcast.
 - `graph`: Communication graph, a name or an object (see `fedlocal.slots.mixing.as_graph`).
 """

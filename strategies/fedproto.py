@@ -31,7 +31,6 @@ from torch import Tensor
 from fedlocal.slots import Guarantee, Mixing, Period, Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import ClassMeans, WeightedMean, Weights
-from fedlocal.slots.mixing.base import check_weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -57,7 +56,10 @@ class MeanOfClasses(Mixing):
     def __post_init__(self) -> None:
         """Raise ValueError for a negative ld or unknown weights."""
         check_number("ld", self.ld, "; 0 is local training", least=0)
-        check_weights(self.weights)
+        if self.weights not in ("uniform", "examples"):
+            raise ValueError(
+                f"FedProto's weights must be uniform or examples, got {self.weights!r}"
+            )
 
     @property
     def requires(self) -> frozenset[Guarantee]:

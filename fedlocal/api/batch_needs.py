@@ -2,6 +2,7 @@
 
 from fedlocal.api.definition import Algorithm, Environment, Problem
 from fedlocal.api.run_data import RunData
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
@@ -10,6 +11,7 @@ from fedlocal.objective.context_argument import name_of, takes_context
 from fedlocal.objective.network.forward import Task
 from fedlocal.rounds.attacks import DataAttack
 from fedlocal.rounds.privacy.example import ExamplePrivacy
+from fedlocal.slots import Timing
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
 
@@ -19,8 +21,10 @@ def check_batch_needs(
 ) -> None:
     """Raise ValueError, with the setting's name, if a setting needs other examples or draws."""
     is_built_in = isinstance(method.strategy, Strategy)
+    if is_built_in and isinstance(data.batch_sizes, tuple):
+        _check_unequal_sizes(method)
     if is_built_in and isinstance(data.clients, LoaderClients):
-        _check_draws(method, data.clients, data.batch_size)
+        _check_draws(method, data.clients, data.batch_sizes)
     if problem.forward is None and not data.is_collated:
         return
     attack = environment.attack
@@ -56,7 +60,20 @@ def _list_needs(method: Algorithm, data: RunData) -> dict[str, bool]:
     }
 
 
-def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: int | None) -> None:
+def _check_unequal_sizes(method: Algorithm) -> None:
+    strategy, mixing = method.complete, type(method.complete.mixing).__name__
+    needs = {
+        "privacy": method.privacy is not None,
+        "an asynchronous method": strategy.timing is Timing.ASYNCHRONOUS,
+        f"training on the server ({mixing})": Hooks(strategy).learns_from is not None,
+    }
+    for setting in filter(needs.get, needs):
+        raise ValueError(
+            f"{setting} needs one batch size, got batch_size={method.batch_size}; give one number"
+        )
+
+
+def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: BatchSize) -> None:
     strategy = method.complete
     name = type(strategy.correction if strategy.companion is None else strategy.companion).__name__
     is_private = isinstance(method.privacy, ExamplePrivacy)
@@ -71,7 +88,7 @@ def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: int | No
             )
         if (
             options is not None
-            and options.batch_size != (batch_size or len(clients.x))
+            and options.batch_size != (get_client_size(batch_size, client) or len(clients.x))
             and draws_itself
         ):
             raise ValueError(

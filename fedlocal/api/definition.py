@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import check_batch_size
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.methods.method import Method as OwnMethod  # `Method` forwards to `Algorithm`
 from fedlocal.methods.protocol import RunProtocol
@@ -79,7 +80,7 @@ class Algorithm:
 
     strategy: Strategy | OwnMethod
     rounds: int = 50
-    batch_size: int | None = 32
+    batch_size: int | Sequence[int] | None = 32
     participation: float = 1.0
     seed: int = 0
     steps: StepOptions = StepOptions()
@@ -109,8 +110,7 @@ class Algorithm:
         check_whole("rounds", self.rounds, 1)
         if self.max_steps is not None:
             check_whole("max_steps", self.max_steps, 1)
-        if self.batch_size is not None:
-            check_whole("batch_size", self.batch_size, 0, "; 0 takes the full batch")
+        check_batch_size(self.batch_size)
         check_seed(self.seed)
         check_participation(self.participation)
         if isinstance(self.strategy, Strategy):

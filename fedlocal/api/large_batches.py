@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.accumulation_check import why_not_accumulated
@@ -29,9 +30,7 @@ _TRIAL_WINDOWS = 4
 _LARGE_INPUTS = 1 << 20
 
 
-def fit_to_batches(
-    runtime: Any, objective: Objective, pool: Clients, batch_size: int | None
-) -> Any:
+def fit_to_batches(runtime: Any, objective: Objective, pool: Clients, batch_size: BatchSize) -> Any:
     """Return the runtime with groups that fit into memory, if the images of a step are large.
 
     Otherwise a short run of a small model would take many clients' images at once. On a CPU, such

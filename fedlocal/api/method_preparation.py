@@ -101,7 +101,7 @@ def prepare_method(
         data=TrainingData(
             clients=clients,
             source=source,
-            batch_size=data.batch_size,
+            batch_size=data.batch_sizes,
             task=task,
             period=protocol.period or period_of(method.period, method.epochs),
             augment=augment,

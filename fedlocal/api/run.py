@@ -49,7 +49,7 @@ def simulate(
     clients: Iterable[Any] | Clients,
     strategy: Strategy | Method,
     rounds: int = 50,
-    batch_size: int | None = 32,
+    batch_size: int | Sequence[int] | None = 32,
     loss: Loss | None = None,
     test: Any = None,
     participation: float = 1.0,
@@ -117,6 +117,7 @@ def simulate(
             (`one_shot`) ends earlier.
         batch_size: Number of examples in a local step; None or 0 uses the full batch. A client with
             fewer examples uses all of its examples. A `DataLoader` keeps its own batch size.
+            A list gives each client its size, also if it has a `DataLoader`; a short list repeats.
         loss: Any function (output, target) -> scalar of a whole batch. A loss module, for example
             from `torch.nn`, is copied to the run's device and dtype. None uses cross-entropy for
             class labels and half the squared error for numeric targets.

@@ -8,6 +8,7 @@ import numpy as np
 
 from fedlocal.api.definition import Algorithm, Observation, Problem
 from fedlocal.data.clients import Clients, PreparedClients
+from fedlocal.data.clients.batch_sizes import BatchSize, assign_sizes, is_per_client, list_sizes
 from fedlocal.data.clients.loaders import follow_loaders
 from fedlocal.data.examples import check_single, one_each
 from fedlocal.data.held_out import HeldOut, hold_out, list_tested_clients
@@ -25,7 +26,7 @@ class RunData(NamedTuple):
     """The examples of a run, not yet on its device; None for a set that it lacks.
 
     Attributes:
-        batch_size: The run's batch size, or the largest one if all clients have loaders.
+        batch_sizes: The run's batch size, or the largest one if all clients have loaders.
         evaluate: The settings of evaluations, which now say whether clients are evaluated.
     """
 
@@ -33,9 +34,14 @@ class RunData(NamedTuple):
     client_test: HeldOut | None
     validation: Examples | None
     test: Examples | None
-    batch_size: int | None
+    batch_sizes: BatchSize
     evaluate: Evaluate
     origin: DataOrigin
+
+    @property
+    def batch_size(self) -> int:
+        """The largest batch size; 0 for full batches."""
+        return max(list_sizes(self.batch_sizes))
 
     @property
     def sets(self) -> dict[str, Examples]:
@@ -93,7 +99,9 @@ def open_data(
             warn_of_random_evaluation("evaluate.clients")
     if held_out is None:
         _check_evaluations(problem, observation)
-    pool, batch_size = follow_loaders(pool, algorithm.batch_size or None, keeps_size=is_split)
+    batch_size = assign_sizes(algorithm.batch_size, len(pool))
+    keeps_size = is_split or is_per_client(algorithm.batch_size)
+    pool, batch_size = follow_loaders(pool, batch_size, keeps_size)
     loaded = (one for name, one in opened.items() if name not in (*kept, *lazy))
     is_redrawn = problem.origin.is_redrawn or opener.has_drawn or any(s.is_random for s in loaded)
     origin = replace(problem.origin, lazy={**problem.origin.lazy, **lazy}, is_redrawn=is_redrawn)
@@ -112,7 +120,7 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) ->
         pixels=problem.clients.pixels if isinstance(problem.clients, Clients) else None,
         has_forward=problem.forward is not None,
         has_hooks=isinstance(method, Method) and overrides(method, "train", "evaluate"),
-        is_single=algorithm.batch_size == 1,
+        is_single=max(list_sizes(algorithm.batch_size)) == 1,
         is_eager=isinstance(method, Method),
     )
 

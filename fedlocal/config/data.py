@@ -24,6 +24,7 @@ from fedlocal.config.named_clients import assume_count, fill_open_settings
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import list_sizes
 from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
@@ -173,7 +174,7 @@ def _warn_of_overlap(dataset: Dataset, key: str) -> None:
 def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
     """Return the options of `as_dataset` with which a run opens the sets of a user's function."""
     return {
-        "is_single": cfg.batch_size == 1,
+        "is_single": max(list_sizes(cfg.batch_size)) == 1,
         "has_forward": bool(find_forward(cfg)),
         "has_loss": names_loss(cfg) and not cfg.model._target_.startswith("fedlocal."),
     }

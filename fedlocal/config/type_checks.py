@@ -16,6 +16,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL
 from fedlocal.config.errors import suggestion
 from fedlocal.config.target_lookup import locate
+from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.checks import check_seed
@@ -58,7 +59,9 @@ def check_settings(cfg: DictConfig) -> None:
         if key == "K" and value is None:
             # The data decide.
             continue
-        if not _suits(value, int) or value < least:
+        if key == "batch_size" and is_per_client(value):
+            check_batch_size(value)
+        elif not _suits(value, int) or value < least:
             raise ValueError(
                 f"{key} must be a whole number >= {least}, got {value!r}; for example"
                 f" {key}={example}"

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.clients.loaders import draw_client_batches
 from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import Request, draw_transform_seeds
@@ -55,7 +56,7 @@ class TrainingData:
 
     clients: Clients
     source: Source
-    batch_size: int | None
+    batch_size: BatchSize
     task: Task
     period: Period
     augment: Augment

@@ -51,7 +51,7 @@ def warn_of_own_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
                 f"{name} is a setting of this class, so the local steps of client.optimizer() and"
                 f" of the default train do not get its value; if they should, {remedy}",
             )
-    if AVERAGED in facts and protocol.taken.get("weights") == "uniform":
+    if AVERAGED in facts and protocol.taken.get("weights") in ("uniform", "batch_size"):
         sim.hooks.warn_once(
             "weights",
             "weights is a setting of this class, so the default aggregate does not get its value,"

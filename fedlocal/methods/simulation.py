@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import find_base_size
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
@@ -181,6 +182,8 @@ class MethodSimulation:
     @property
     def weights(self) -> FloatArray:
         """FedAvg's weight of each client, [K]; an example that several hold counts once."""
+        if self.protocol.weights == "batch_size":
+            return self.data.widths.astype(np.float64)
         counts = self.clients.counts
         return counts if self.protocol.weights == "examples" else np.ones(len(counts))
 
@@ -227,7 +230,7 @@ class MethodSimulation:
     @cached_property
     def timer(self) -> Clock:
         """The clock, which knows the batches of the clients."""
-        return self.clock.on_batches(self.data.widths, self.data.batch_size)
+        return self.clock.on_batches(self.data.widths, find_base_size(self.data.batch_size))
 
 
 # A run of either kind of method.

@@ -78,7 +78,7 @@ class Ledger:
         records: One record per round.
         examples: Number of examples in a mini-batch of each client, [K]; None in ledgers written
             before version 0.4.
-        batch_size: The run's batch size; 0 for full batches.
+        batch_size: The run's batch size, or the smallest one of a list; 0 for full batches.
     """
 
     records: tuple[RoundRecord, ...] = ()

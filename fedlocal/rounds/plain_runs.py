@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import find_base_size
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.run_state import NO_CLIENTS
 from fedlocal.slots.correction import NoCorrection, decay_of, with_decay
@@ -62,5 +63,6 @@ def derive_single_client(sim: "Simulation", examples: Examples, period: Period) 
         derive_plain_run(sim, period),
         objective=replace(sim.objective, x=examples.x, y=examples.y, private=None),
         clients=Clients(*examples, (whole,), np.ones(1), sim.clients.pixels),
+        batch_size=find_base_size(sim.batch_size) or None,
         dishonest=NO_CLIENTS,
     )

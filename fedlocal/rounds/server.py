@@ -84,7 +84,7 @@ def round_info(
     effective = compute_step_lengths(
         sim.strategy.inner, sim.strategy.correction, torch.tensor(rates)
     )
-    counts = torch.as_tensor(sim.clients.counts[members])
+    counts = torch.as_tensor(sim.weight_counts[members])
     weights, scale = sim.strategy.mixing.weigh(counts, steps), 1.0
     if len(plan.factors):
         factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
@@ -114,7 +114,7 @@ def round_info(
 def _fraction(sim: Simulation, members: IntArray) -> float:
     """Return `Round.fraction` of a cohort."""
     if weighs_examples(sim.strategy.correction):
-        return float(sim.clients.counts[members].sum() / sim.clients.counts.sum())
+        return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
     return len(members) / len(sim.clients)
 
 

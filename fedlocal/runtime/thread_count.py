@@ -5,6 +5,7 @@ from math import ceil
 
 import torch
 
+from fedlocal.data.clients.batch_sizes import list_sizes
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 
@@ -44,5 +45,5 @@ def _is_small(sim: AnySimulation) -> bool:
         # A batch of runs, or a model that uses its parameters several times per example.
         return False
     members = ceil(sim.participation * len(sim.clients))
-    batch = sim.batch_size or int(sim.clients.sizes.max())
+    batch = max(list_sizes(sim.batch_size)) or int(sim.clients.sizes.max())
     return members * batch * len(sim.start) < SMALL

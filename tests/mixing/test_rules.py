@@ -303,7 +303,7 @@ def test_the_unit_of_clipping_is_that_of_a_gradient():
         (Krum, {"f": -1}, "f must be a whole number >= 0, got -1"),
         (Krum, {"power": 3}, "power must be 2, as in the paper, or 4, got 3"),
         (Bulyan, {"weights": "examples"}, "Bulyan does not support weights, got weights=examples"),
-        (Median, {"weights": "size"}, "weights must be uniform or examples, got 'size'"),
+        (Median, {"weights": "size"}, "must be uniform, examples or batch_size, got 'size'"),
         (Median, {"before": ["bucketting"]}, r"got 'bucketting' \(did you mean bucketing\?\)"),
         (Median, {"before": ["bucketing:0"]}, "the size of bucketing must be a whole number"),
         (NormBound, {"norm": 0}, "norm must be"),

@@ -140,5 +140,5 @@ def test_a_rate_that_falls_within_a_round_with_momentum(nesterov):
 
 
 def test_unknown_weights_are_refused():
-    with pytest.raises(ValueError, match="weights must be uniform or examples"):
+    with pytest.raises(ValueError, match="must be uniform, examples or batch_size"):
         fednova(0.1, 5, weights="size")  # type: ignore[arg-type]

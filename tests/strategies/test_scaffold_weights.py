@@ -95,7 +95,7 @@ def test_other_weights_are_refused(slot, part):
 
 
 def test_unknown_weights_and_a_users_own_flower_app_are_refused():
-    with pytest.raises(ValueError, match="weights must be uniform or examples, got 'size'"):
+    with pytest.raises(ValueError, match="must be uniform, examples or batch_size, got 'size'"):
         scaffold(weights="size")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="needs the numbers of examples of all clients"):
         check_method(scaffold(weights="examples"))

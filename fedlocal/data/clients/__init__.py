@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import check_finite
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
 from fedlocal.data.clients.batches import batch_quotas, draw_batches, draw_pairs
 from fedlocal.data.clients.chunks import check_chunks, iterate_indices
 from fedlocal.data.clients.poisson import draw_poisson
@@ -133,7 +134,7 @@ class Clients:
         """Ids of the clients whose examples are in this process."""
         return np.arange(len(self)) if self.here is None else np.array(self.here, dtype=np.int64)
 
-    def widths(self, batch_size: int | None) -> IntArray:
+    def widths(self, batch_size: BatchSize) -> IntArray:
         """Return the number of examples in a mini-batch of each client, [K]."""
         if batch_size is None:
             return self.sizes
@@ -142,20 +143,20 @@ class Clients:
             widths[client] = sum(self.batch_quotas(client, batch_size))
         return widths
 
-    def batch_widths(self, batch_size: int | None) -> dict[int, int]:
+    def batch_widths(self, batch_size: BatchSize) -> dict[int, int]:
         """Return the mini-batch size of each client that is in this process, by client id."""
         widths = self.widths(batch_size)[self.present]
         return dict(zip(self.present.tolist(), widths.tolist(), strict=True))
 
-    def batch_quotas(self, client: int, batch_size: int | None) -> list[int]:
+    def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         """Return the examples that each chunk gives to a mini-batch; small chunks are merged."""
-        return batch_quotas(self.chunks[client], batch_size)
+        return batch_quotas(self.chunks[client], get_client_size(batch_size, client))
 
-    def epochs(self, batch_size: int | None) -> FloatArray:
+    def epochs(self, batch_size: BatchSize) -> FloatArray:
         """Return the local steps per epoch of each client, [K]: examples / mini-batch size."""
         return self.sizes / self.widths(batch_size)
 
-    def epoch(self, client: int, batch_size: int | None) -> float:
+    def epoch(self, client: int, batch_size: BatchSize) -> float:
         """Return the number of local steps in one epoch of a client."""
         return float(self.sizes[client] / sum(self.batch_quotas(client, batch_size)))
 
@@ -164,7 +165,7 @@ class Clients:
         return np.concatenate(self.chunks[client])
 
     def batches(
-        self, client: int, steps: int, batch_size: int | None, seed: int, round_index: int
+        self, client: int, steps: int, batch_size: BatchSize, seed: int, round_index: int
     ) -> IntArray:
         """Return the pool indices of the mini-batches of one client's round, [steps, b]."""
         members = np.array([client]), np.array([steps])
@@ -174,13 +175,13 @@ class Clients:
         self,
         members: IntArray,
         steps: IntArray,
-        batch_size: int | None,
+        batch_size: BatchSize,
         seed: int,
         round_index: int,
     ) -> list[IntArray]:
         """Return the `batches` of each client in `members`, for its number of `steps`, [S]."""
         return [
-            draw_batches(self.chunks[client], count, batch_size, rng)
+            draw_batches(self.chunks[client], count, get_client_size(batch_size, client), rng)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
         ]
 
@@ -188,14 +189,14 @@ class Clients:
         self,
         members: IntArray,
         steps: IntArray,
-        batch_size: int | None,
+        batch_size: BatchSize,
         seed: int,
         round_index: int,
         least: int = 1,
     ) -> list[IntArray]:
         """Return two disjoint mini-batches for each step; see `draw_pairs`."""
         return [
-            draw_pairs(self.chunks[client], count, batch_size, rng, least)
+            draw_pairs(self.chunks[client], count, get_client_size(batch_size, client), rng, least)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
         ]
 
@@ -203,13 +204,13 @@ class Clients:
         self,
         members: IntArray,
         steps: IntArray,
-        batch_size: int | None,
+        batch_size: BatchSize,
         seed: int,
         round_index: int,
     ) -> list[tuple[IntArray, IntArray]]:
         """Return mini-batches drawn by Poisson sampling; see `draw_poisson`."""
         return [
-            draw_poisson(self.examples(client), count, batch_size, rng)
+            draw_poisson(self.examples(client), count, get_client_size(batch_size, client), rng)
             for client, count, rng in _zip_with_generators(members, steps, seed, round_index)
         ]
 

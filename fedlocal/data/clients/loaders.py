@@ -7,6 +7,7 @@ from typing import cast
 import numpy as np
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
 from fedlocal.data.clients.batches import draw_batches
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.loader_options import LoaderOptions
@@ -26,19 +27,19 @@ class LoaderClients(Clients):
 
     options: tuple[LoaderOptions | None, ...] = ()
 
-    def widths(self, batch_size: int | None) -> IntArray:
+    def widths(self, batch_size: BatchSize) -> IntArray:
         return np.array([sum(self.batch_quotas(k, batch_size)) for k in range(len(self))])
 
-    def batch_quotas(self, client: int, batch_size: int | None) -> list[int]:
+    def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         options = self.options[client]
         if options is not None and options.weights is not None:
             return [min(options.batch_size, self._count_draws(client))]
         return super().batch_quotas(client, self._select_size(client, batch_size))
 
-    def epochs(self, batch_size: int | None) -> FloatArray:
+    def epochs(self, batch_size: BatchSize) -> FloatArray:
         return np.array([self.epoch(client, batch_size) for client in range(len(self))])
 
-    def epoch(self, client: int, batch_size: int | None) -> float:
+    def epoch(self, client: int, batch_size: BatchSize) -> float:
         steps = self._count_draws(client) / sum(self.batch_quotas(client, batch_size))
         options = self.options[client]
         return max(1.0, steps // 1) if options and options.drop_last else steps
@@ -47,7 +48,7 @@ class LoaderClients(Clients):
         self,
         members: IntArray,
         steps: IntArray,
-        batch_size: int | None,
+        batch_size: BatchSize,
         seed: int,
         round_index: int,
     ) -> list[IntArray]:
@@ -57,7 +58,7 @@ class LoaderClients(Clients):
         ]
 
     def draw(
-        self, client: int, steps: int, batch_size: int | None, rng: np.random.Generator
+        self, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
     ) -> IntArray:
         """Draw the mini-batches of one client's round, [steps, b]."""
         options = self.options[client]
@@ -72,9 +73,10 @@ class LoaderClients(Clients):
         passes = [rng.choice(rows, (whole, width), False, chances) for _ in range(0, steps, whole)]
         return np.concatenate(passes)[:steps]
 
-    def _select_size(self, client: int, batch_size: int | None) -> int | None:
-        options = self.options[client]
-        return min(options.batch_size, self._count_draws(client)) if options else batch_size
+    def _select_size(self, client: int, batch_size: BatchSize) -> int | None:
+        if options := self.options[client]:
+            return min(options.batch_size, self._count_draws(client))
+        return get_client_size(batch_size, client)
 
     def _count_draws(self, client: int) -> int:
         """Return the number of examples that an epoch draws."""
@@ -88,14 +90,14 @@ class LoaderClients(Clients):
 
 
 def follow_loaders(
-    clients: Clients, batch_size: int | None, keeps_size: bool
-) -> tuple[Clients, int | None]:
+    clients: Clients, batch_size: BatchSize, keeps_size: bool
+) -> tuple[Clients, BatchSize]:
     """Return clients that honor the loaders behind their examples, and the run's batch size.
 
     Args:
         clients: The clients, each with examples of one set.
         batch_size: The batch size that the run was given; None for full batches.
-        keeps_size: Whether that size also holds for loaders, as the command's does.
+        keeps_size: Whether that size also holds for loaders, as the command's and a list do.
 
     Raises:
         ValueError: All examples of a client have the weight 0.
@@ -103,26 +105,31 @@ def follow_loaders(
     if not isinstance(clients.x, StreamedInputs) or not clients.x.stream.examples.loaders:
         return clients, batch_size
     options = [_select_options(clients, client) for client in range(len(clients))]
-    sizes = {one.batch_size for one in options if one}
-    if keeps_size and sizes != {batch_size}:
-        log.warning(
-            "local steps have batch_size=%d, and not the DataLoader's; give batch_size=%d for that",
-            *(batch_size or 0, max(sizes)),
-        )
-        options = [one and replace(one, batch_size=batch_size or len(clients.x)) for one in options]
+    sizes = {client: one.batch_size for client, one in enumerate(options) if one}
+    if keeps_size:
+        if any(size != get_client_size(batch_size, k) for k, size in sizes.items()):
+            log.warning(
+                "local steps have batch_size=%s, and not the DataLoader's; give batch_size=%d for"
+                " that",
+                *(batch_size or 0, max(sizes.values())),
+            )
+        options = [
+            one and replace(one, batch_size=get_client_size(batch_size, k) or len(clients.x))
+            for k, one in enumerate(options)
+        ]
     elif all(options):
-        batch_size = max(sizes)
+        batch_size = max(sizes.values())
     given = {one.name: getattr(clients, one.name) for one in fields(Clients)}
     return LoaderClients(**given, options=tuple(options)), batch_size
 
 
 def draw_client_batches(
-    clients: Clients, client: int, steps: int, batch_size: int | None, rng: np.random.Generator
+    clients: Clients, client: int, steps: int, batch_size: BatchSize, rng: np.random.Generator
 ) -> IntArray:
     """Draw the mini-batches of one client's round, [steps, b]."""
     if isinstance(clients, LoaderClients):
         return clients.draw(client, steps, batch_size, rng)
-    return draw_batches(clients.chunks[client], steps, batch_size, rng)
+    return draw_batches(clients.chunks[client], steps, get_client_size(batch_size, client), rng)
 
 
 def _select_options(clients: Clients, client: int) -> LoaderOptions | None:

@@ -46,7 +46,7 @@ def _joined(
     uploads, noise, read, steps, sums = concatenate(
         [_tensors(received) for received in all_received]
     )
-    counts = torch.from_numpy(sim.clients.counts[members])
+    counts = torch.from_numpy(sim.weight_counts[members])
     weights = sim.strategy.mixing.weigh(counts, steps.cpu().double())
     ages = np.concatenate([received.ages for received in all_received])
     info = Round(

@@ -61,7 +61,8 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
         "initial model": params_sha256(sim.start)[:12],
         "loss": describe_loss(objective.loss),
         **describe_forward(objective.task),
-        **{name: getattr(sim, name) for name in ("batch_size", "participation", "seed", "clock")},
+        "batch_size": str(sim.batch_size),
+        **{name: getattr(sim, name) for name in ("participation", "seed", "clock")},
         **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
         **{get_stored_name(one): one for one in extensions},
     }

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedlocal.data.clients.batch_sizes import find_base_size
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
 from fedlocal.methods.server import ServerRunner
@@ -147,7 +148,9 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         client_params=params.expand(len(sim.clients), -1),
         server_state=server_state,  # type: ignore[arg-type]
         clients=_collect_clients(sim, server, progress),
-        ledger=Ledger(tuple(progress.records), sim.data.widths, sim.data.batch_size or 0),
+        ledger=Ledger(
+            tuple(progress.records), sim.data.widths, find_base_size(sim.data.batch_size)
+        ),
         layout=unused,
         executor=progress.executor,
         seed=sim.seed,

@@ -4,6 +4,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from fedlocal.data.clients.batch_sizes import find_base_size
 from fedlocal.objective.class_means import without_class_means
 from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.objective.network.frozen import share_frozen
@@ -67,7 +68,7 @@ def _ledger(sim: Simulation, progress: Progress) -> Ledger:
     records = tuple(progress.records)
     if not progress.state.present_clock:
         return Ledger(records)
-    return Ledger(records, sim.widths, sim.batch_size or 0)
+    return Ledger(records, sim.widths, find_base_size(sim.batch_size))
 
 
 def copy_initial_model(sim: Simulation) -> nn.Module:

@@ -69,8 +69,8 @@ def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
 def _describe_weights(mixing: Mixing, reads_losses: bool) -> dict[str, str]:
     if not is_builtin(type(mixing)):
         return {}
-    if getattr(mixing, "weights", None) == "examples":
-        return {"weights": "examples"}
+    if (weights := getattr(mixing, "weights", "")) in ("examples", "batch_size"):
+        return {"weights": weights}
     has_own = reads_losses or Guarantee.EQUAL_WEIGHTS in mixing.breaks
     is_plain = hasattr(mixing, "weights") or type(mixing).weigh is Mixing.weigh
     return {"weights": "uniform"} if is_plain and not has_own else {}

@@ -19,7 +19,7 @@ def check_example_weights(correction: Correction, mixing: Mixing, sampling: Samp
     if not weighs_examples(correction):
         return
     reweighs = meant(type(sampling), "chances") is not Sampling.chances
-    if reweighs or mixing != WeightedMean("examples"):
+    if reweighs or mixing not in (WeightedMean("examples"), WeightedMean("batch_size")):
         other = f"sampling={sampling}" if reweighs else f"mixing={mixing}"
         raise ValueError(
             f"correction={correction} needs: the server takes the mean of the updates, weighted by"

@@ -30,7 +30,7 @@ class Screening(Mixing):
     weights: Weights = field(default="uniform", kw_only=True)
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless weights is uniform or examples."""
+        """Raise ValueError for unknown weights."""
         check_weights(self.weights)
 
     @property
@@ -47,7 +47,7 @@ class Screening(Mixing):
         )
 
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
-        shares = counts if self.weights == "examples" else torch.ones_like(counts)
+        shares = counts if self.weights in ("examples", "batch_size") else torch.ones_like(counts)
         return shares / shares.sum()
 
     @abstractmethod

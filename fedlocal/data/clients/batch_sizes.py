@@ -1,0 +1,60 @@
+"""The batch size of a run, which is one number or one for each client."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from fedlocal.utils.checks import check_whole
+
+# None takes full batches. A tuple has an entry for each client, and its entries are not all equal.
+BatchSize = int | tuple[int, ...] | None
+
+
+def is_per_client(given: Any) -> bool:
+    """Return whether a `batch_size` is a sequence or an array."""
+    is_sequence = isinstance(given, Sequence) and not isinstance(given, str | bytes)
+    return is_sequence or getattr(given, "ndim", 0) > 0
+
+
+def list_sizes(given: Any) -> list[int]:
+    """Return the numbers in a `batch_size`, with 0 for full batches.
+
+    >>> list_sizes(None), list_sizes(8), list_sizes((8, 32))
+    ([0], [8], [8, 32])
+    """
+    return [*map(int, given)] if is_per_client(given) else [given or 0]
+
+
+def check_batch_size(given: Any) -> None:
+    """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
+    if is_per_client(given) and len(given):
+        for place, size in enumerate(given):
+            check_whole(f"batch_size[{place}]", size, 1, "; a large size takes the full batch")
+    elif given is not None:
+        check_whole("batch_size", given, 0, "; 0 takes the full batch")
+
+
+def assign_sizes(given: Any, count: int) -> BatchSize:
+    """Return the batch size of a run with `count` clients; a short list repeats, as in `Clock`.
+
+    >>> assign_sizes([8, 32], 3), assign_sizes([8, 8], 3)
+    ((8, 32, 8), 8)
+    """
+    sizes = list_sizes(given)
+    if len(sizes) > count:
+        raise ValueError(
+            f"batch_size has {len(sizes)} entries, and the run has K={count}; give at most one"
+            " size for each client"
+        )
+    if len(set(sizes)) == 1:
+        return sizes[0] or None
+    return tuple(sizes[client % len(sizes)] for client in range(count))
+
+
+def get_client_size(batch_size: BatchSize, client: int) -> int | None:
+    """Return the batch size of one client."""
+    return batch_size[client] if isinstance(batch_size, tuple) else batch_size
+
+
+def find_base_size(batch_size: BatchSize) -> int:
+    """Return the smallest batch size, which `Clock.seconds_per_step` is for; 0 for full batches."""
+    return min(list_sizes(batch_size))
