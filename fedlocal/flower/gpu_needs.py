@@ -56,8 +56,8 @@ def _measure_step(sim: Simulation) -> int:
     """Take one gradient on the largest batch; return the peak bytes that it adds."""
     objective, device = sim.objective, sim.start.device
     module = torch.get_device_module(device)
-    client = int(sim.clients.sizes.argmax())
-    rows = np.array(sim.clients.examples(client)[: sim.batch_size or None], np.int64)
+    client = int(sim.widths.argmax())
+    rows = np.array(sim.clients.examples(client)[: sim.widths[client]], np.int64)
     batch = Batch(
         torch.from_numpy(rows).to(device),
         key=torch.tensor(KEY, device=device) if any(objective.random) else (),

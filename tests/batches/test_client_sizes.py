@@ -19,7 +19,9 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.clients import Clients
 from fedlocal.runs.results.retimed import replay
 from fedlocal.runtime import Vmapped
+from fedlocal.slots.inner import SGD
 from fedlocal.slots.mixing import TrimmedMean
+from fedlocal.slots.mixing.gradient_step import GradientStep, PooledGradientStep
 from tests.large_cohorts import as_if_large
 from tests.ranks import on_ranks
 
@@ -93,6 +95,11 @@ CASES = {
         s.hierarchical_fedavg(LR, STEPS, global_every=1, weights="batch_size"),
         {"weights": WIDTHS},
     ),
+    "combined batch": (
+        replace(s.minibatch_sgd(LR), mixing=GradientStep(SGD(1.0))),
+        {"weights": WIDTHS, "steps": 1},
+    ),
+    "pooled": (replace(s.minibatch_sgd(LR), mixing=PooledGradientStep(SGD(1.0))), {"steps": 1}),
     "robust": (replace(FEDAVG, mixing=TrimmedMean(f=0, weights="batch_size")), {"weights": WIDTHS}),
 }
 

@@ -31,6 +31,7 @@ from fedlocal.flower.event_log import list_causes
 from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows
 from fedlocal.flower.limits.required_settings import (
     NOISE,
+    check_batch_sizes,
     check_preparation,
     check_required,
     check_value,
@@ -168,6 +169,7 @@ def _node(
     if data:
         check_data_needs(sim, partition)
     clients = clients_of(len(sim.clients), partition, num_partitions)
+    check_batch_sizes(sim, clients, limits)
     if isinstance(sim, MethodSimulation):
         node = MethodNode(sim, clients, preparation=job.preparation, images=job.images)
     else:

@@ -9,6 +9,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.compose import Composed
+from fedlocal.data.clients.batch_sizes import get_client_size, is_per_client
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.flower.limits.settings import REQUIREMENT, Limits
@@ -16,6 +17,7 @@ from fedlocal.flower.refusals import Declined, kept_at_site
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
 
 # This key is compared with the noise that the site adds, which it may have calibrated.
 NOISE = "privacy.noise"
@@ -27,7 +29,17 @@ _BOUNDS = {">=": operator.ge, "<=": operator.le}
 def check_required(composed: Composed, limits: Limits) -> None:
     """Raise Declined unless the run's settings, including its defaults, are as required."""
     for key in dict.fromkeys(key for key, _, _ in _parse(limits) if key != NOISE):
-        check_value(key, composed.choices.get(key, OmegaConf.select(composed.cfg, key)), limits)
+        value = composed.choices.get(key, OmegaConf.select(composed.cfg, key))
+        # `check_batch_sizes` judges a list, once the site's clients are known.
+        if not (key == "batch_size" and is_per_client(value)):
+            check_value(key, value, limits)
+
+
+def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
+    """Raise Declined unless the batch size of each of the site's clients is as required."""
+    given = sim.batch_size if isinstance(sim, Simulation) else sim.data.batch_size
+    for size in {get_client_size(given, client) for client in clients}:
+        check_value("batch_size", size or 0, limits)
 
 
 def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:

@@ -52,6 +52,8 @@ def _obstacles(sim: Simulation) -> Iterator[str]:
     strategy, mixing = sim.strategy, f"mixing={type(sim.strategy.mixing).__name__}"
     if strategy.timing is Timing.ASYNCHRONOUS:
         yield "an asynchronous method applies each client's update separately"
+    if isinstance(sim.batch_size, tuple):
+        yield "a site with a small batch_size can stand out in a sum; give one batch_size for all"
     if sim.messages.shared != 1:
         yield f"{mixing} keeps a model for each client, cluster or region, and not one for all"
     if isinstance(strategy.mixing, ReadsClippedSum):

@@ -17,6 +17,7 @@ from fedlocal.slots.custom import find_custom
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
+from fedlocal.slots.mixing.batch_weights import weighs_batches
 from fedlocal.slots.mixing.own_controls import has_own
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
@@ -44,6 +45,11 @@ def check_method(method: Strategy) -> None:
         raise ValueError(
             f"{method.mixing} needs the loss over all examples of a client; use fedlocal's"
             " ClientApp (fedlocal.flower.client_app)"
+        )
+    if weighs_batches(method.mixing):
+        raise ValueError(
+            "weights=batch_size needs the batch sizes, which your loop does not report; use"
+            " weights=examples, or fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
     if hooks.delay:
         raise ValueError(
