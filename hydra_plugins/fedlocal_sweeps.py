@@ -220,6 +220,9 @@ class LocalLauncher(BasicLauncher):
         self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int
     ) -> Sequence[JobReturn]:
         """See Hydra."""
+        from fedlocal.cli.libraries import import_libraries
+
+        import_libraries()
         from fedlocal.config.data import shared_datasets
 
         jobs = [*enumerate(job_overrides, initial_job_idx)]

@@ -22,6 +22,7 @@ from fedlocal.cli.failures import (
     end_job,
     tell,
 )
+from fedlocal.cli.libraries import import_libraries
 from fedlocal.cli.ranks import is_distributed, share_settings
 from fedlocal.config.arguments import (
     users_folders,
@@ -81,6 +82,7 @@ def prepare_job(
     """
     # Before the slow imports: Hydra has just written its records.
     _hide_records(cfg)
+    import_libraries()
     from fedlocal.cli.joblib_gpus import assign_joblib_gpu
     from fedlocal.cli.stacked_sweep import join_stack
     from fedlocal.jobs.run import check_ranks, run_without_files

@@ -3,7 +3,12 @@
 import logging
 from abc import ABC, abstractmethod
 
+from torch import nn
+
+from fedlocal.models.convex import FlatLinear
 from fedlocal.objective import Objective
+from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.variables import select_foreign
 from fedlocal.rounds.run_state import RunState
 
@@ -15,6 +20,8 @@ _KEY = "eager steps"
 _INTERVAL = 32
 # Number of parameters from which a model `is_huge`.
 _HUGE = 1 << 24
+# Layers whose traced steps have the bits of their eager steps.
+_DENSE_LAYERS = (nn.Sequential, nn.Flatten, nn.Linear, nn.ReLU, FlatLinear)
 
 
 class TraceStatus:
@@ -25,6 +32,7 @@ class TraceStatus:
         is_huge: Whether a check must not add a copy of the model to the peak memory. Only steps are
             traced then, and the first step of a round is checked instead of the last.
         foreign: The layers and losses that are from neither torch nor fedlocal.
+        is_perceptron: Whether the model has only `_DENSE_LAYERS`, and its step no user's code.
         number: Number of the round, counted from 1.
         due: The latest round with checks; a graph is checked at its first use since then.
         is_last: Whether this is the run's last round.
@@ -37,6 +45,7 @@ class TraceStatus:
         self.is_huge = objective is not None and objective.spec.size >= _HUGE
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
         self.foreign = select_foreign(parts or ())
+        self.is_perceptron = objective is not None and not self.foreign and _is_dense(objective)
         self.reason, self.affected = "", range(0)
         self.begin_round(1, is_last=False)
 
@@ -57,6 +66,12 @@ class TraceStatus:
         if not self.reason:
             return state
         return state._replace(extensions={**dict(state.extensions), _KEY: self.reason})
+
+
+def _is_dense(objective: Objective) -> bool:
+    model = objective.model
+    is_known = objective.augment == NoAugment() and has_only_known_code(model)
+    return is_known and all(isinstance(layer, _DENSE_LAYERS) for layer in model.modules())
 
 
 class TracingRunner(ABC):
