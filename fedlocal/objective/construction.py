@@ -126,7 +126,8 @@ def objective_of(
     given, (model, adapted) = model, _prepare_model(model, options, device, dtype, adapters)
     if copies_frozen and not any(True for _ in list_stored(model)):
         unshare_frozen(model, given)
-    checksums, count = compute_checksums(model), trial_size(steps.accumulate, model)
+    batch = int(clients.widths(batch_size).max())
+    checksums, count = compute_checksums(model), trial_size(steps.accumulate, model, batch)
     shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())
@@ -164,20 +165,23 @@ def objective_of(
 
     steps.augment.check(examples(np.arange(1))[0])
     few = np.arange(min(len(x), count))
+    output = None
     if task is not None:
-        count = min(count, int(clients.widths(batch_size).max()))
+        count = min(count, batch)
         few = first_examples(clients, int(clients.sizes.argmax()), count)
-    elif placed is None or (placed is cross_entropy and y.dim() > 2):
+    else:
         with torch.no_grad():
             output = DryRun(deep_copy(model).eval(), cross_entropy, *examples(few)).output()
-        placed = (choose_loss if placed is None else fit_class_axis)(output, y)
-        y = y[:, None] if placed is squared_error and y.dim() == 1 else y
+        if placed is None or (placed is cross_entropy and y.dim() > 2):
+            placed = (choose_loss if placed is None else fit_class_axis)(output, y)
+            y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     criterion: Loss = without_context(placed)
     tell_of_own(placed)
     first = DryRun(model, criterion, *examples(few), task)
-    if task is None:
+    if output is not None:
         with torch.no_grad():
-            check_all_targets(criterion, replace(first, model=deep_copy(model).eval()), y)
+            check_all_targets(criterion, first, y, output)
+    del output
     traits, writes, still = inspect_training(
         model, criterion, clients, batch_size, tried, options.buffers, task
     )

@@ -1,5 +1,6 @@
 """Build the runner that trains the cohorts of a run."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from math import ceil
 from typing import TYPE_CHECKING
@@ -26,9 +27,12 @@ if TYPE_CHECKING:
 def build_runner(sim: "Simulation") -> Runner:
     """Return the runner of the run's cohorts, and tune the allocator for their tensors."""
     keep_freed()
-    # Kept blocks fragment the heap, and save little time where fresh pages are huge.
-    if sim.start.is_cpu and sim.start.nbytes > LARGEST_BLOCK and not are_huge_pages_requested():
-        _keep_large_blocks(sim)
+    if sim.start.is_cpu:
+        reuse_large_blocks(
+            sim.start.nbytes,
+            ceil(sim.participation * len(sim.clients)),
+            lambda: len(sim.clients) * sum(one.nbytes for one in leaves(sim.fresh_client())),
+        )
     objective = _select_client_objective(sim)
     # A trace would merge repeated computations, and so keep their results in memory.
     saves_memory = describe_memory_options(objective.model)
@@ -84,11 +88,11 @@ def _select_client_objective(sim: "Simulation") -> Objective:
     return replace(sim.objective, clip_norm=None)
 
 
-def _keep_large_blocks(sim: "Simulation") -> None:
-    """Let malloc reuse large blocks, which is faster, if twice the resulting peak is free."""
-    count, state = len(sim.clients), sum(one.nbytes for one in leaves(sim.fresh_client()))
-    peak = estimate_round_bytes(sim.start.nbytes, ceil(sim.participation * count), count * state)
-    if free_memory() > 2 * peak:
+def reuse_large_blocks(model: int, members: int, count_states: Callable[[], int]) -> None:
+    """Let malloc reuse large blocks, which is faster, if twice `estimate_round_bytes` is free."""
+    # Kept blocks fragment the heap, and save little time where fresh pages are huge.
+    helps = model > LARGEST_BLOCK and not are_huge_pages_requested()
+    if helps and free_memory() > 2 * estimate_round_bytes(model, members, count_states()):
         keep_large_blocks()
 
 

@@ -11,9 +11,11 @@ from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.objective import Loss
 
 
-def check_all_targets(loss: Loss, dry_run: DryRun, targets: Tensor) -> None:
+def check_all_targets(
+    loss: Loss, dry_run: DryRun, targets: Tensor, output: Tensor | None = None
+) -> None:
     """Check all targets of a dataset; with trimming, in windows of the dry run's length."""
-    output = dry_run.output()
+    output = dry_run.output() if output is None else output
     if dry_run.targets.shape[1:] == targets.shape[1:]:
         check_known_targets(loss, output, targets)
         return

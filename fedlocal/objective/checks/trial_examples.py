@@ -16,6 +16,8 @@ from fedlocal.utils.arrays import IntArray
 NUM_TRIAL_EXAMPLES = 8
 # Examples of a trial with `accumulate`: enough for two micro-batches of different sizes.
 _FEWEST_TRIAL_EXAMPLES = 3
+# Parameters from which trials follow a small batch size, since each takes as long as several steps.
+_LARGE_MODEL = 1 << 22
 
 
 def trim_examples(
@@ -28,10 +30,14 @@ def trim_examples(
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
-def trial_size(accumulate: int, model: nn.Module) -> int:
-    """Return the batch size of a dry run; it is smaller if the run is set to save memory."""
-    saves_memory = accumulate > 1 or describe_memory_options(model)
-    return _FEWEST_TRIAL_EXAMPLES if saves_memory else NUM_TRIAL_EXAMPLES
+def trial_size(accumulate: int, model: nn.Module, batch: int = NUM_TRIAL_EXAMPLES) -> int:
+    """Return the batch size of a dry run, given the run's largest batch."""
+    if accumulate > 1 or describe_memory_options(model):
+        return _FEWEST_TRIAL_EXAMPLES
+    if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL:
+        return NUM_TRIAL_EXAMPLES
+    # A trial also takes one example less, and a model may refuse less than the run's batch.
+    return min(max(batch + 1, _FEWEST_TRIAL_EXAMPLES), NUM_TRIAL_EXAMPLES)
 
 
 def spread_examples(clients: Clients, count: int) -> IntArray:

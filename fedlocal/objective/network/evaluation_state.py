@@ -20,6 +20,7 @@ from fedlocal.objective.network.frozen import WriteBarrier, find_frozen, share_f
 from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves, tree_map
+from fedlocal.vectors.trial_noise import draw_noise
 
 # Largest change of a parameter or buffer in the check.
 _PERTURBATION = 0.02
@@ -152,7 +153,8 @@ def _is_stateless(objective: Objective, x: Tensor, own: LocalParts, inputs: Tens
         used.output(x, own, inputs, key)
         for vector in leaves((x, own)):
             # `data` keeps the address and the version, by which a cache may identify a tensor.
-            vector.data += _PERTURBATION * torch.rand(vector.shape, generator=generator).to(vector)
+            noise = draw_noise(vector, generator, is_uniform=True).abs_()
+            vector.data.add_(noise, alpha=_PERTURBATION)
         again = used.output(x, own, inputs, key)
         return torch.equal(again, _evaluate_copy(objective, x, own, inputs, key))
     except Exception:

@@ -12,7 +12,7 @@ from fedlocal.runtime.tracing.graph_passes import (
     remove_dead_code,
     writes,
 )
-from fedlocal.runtime.tracing.recorder import empty_like
+from fedlocal.runtime.tracing.shape_inference import empty_like
 
 aten = torch.ops.aten
 

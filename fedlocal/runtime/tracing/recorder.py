@@ -14,6 +14,7 @@ from torch import Tensor, is_tensor
 from torch.fx import Graph, GraphModule, Node
 from torch.fx.node import map_aggregate
 
+from fedlocal.runtime.tracing.shape_inference import ShapeInference, empty_like
 from fedlocal.utils.torch_private import (
     TO_COPY,
     OperationMode,
@@ -46,6 +47,7 @@ class Recorder(OperationMode):
         # The memory of each node when it was recorded.
         self._memory: dict[Node, _Memory] = {}
         self._in_place_of: dict[int, Tensor] = {}
+        self._shapes = ShapeInference()
         for place, tensor in enumerate(inputs):
             self._name(tensor, self.graph.placeholder(f"input_{place}"))
 
@@ -82,7 +84,7 @@ class Recorder(OperationMode):
             # A scalar combined with batched tensors, whose value torch would keep.
             result = torch.empty((), dtype=kwargs["dtype"], device=kwargs.get("device"))
         else:
-            result = func(*args, **kwargs)
+            result = self._shapes.infer(func, args, kwargs)
         made = [result] if is_tensor(result) else result
         several = isinstance(made, list | tuple) and any(map(is_tensor, made))
         if several or operands:
@@ -120,11 +122,17 @@ def _locate(tensor: Tensor) -> _Memory:
     return tensor.untyped_storage(), tensor.dtype, *layout
 
 
-def empty_like(tensor: Tensor) -> Tensor:
-    """Return a new tensor of the same layout, whose values are not defined."""
-    return torch.empty_strided(
-        tensor.shape, tensor.stride(), dtype=tensor.dtype, device=tensor.device
-    )
+class _LazyModule(GraphModule):
+    """Generates its code when it is used, instead of after each pass."""
+
+    def recompile(self) -> Any:
+        # Each GraphModule has a class of its own.
+        setattr(type(self), "forward", property(_generate_code))  # noqa: B010
+
+
+def _generate_code(module: GraphModule) -> Callable[..., Any]:
+    GraphModule.recompile(module)
+    return module.forward
 
 
 def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
@@ -142,4 +150,4 @@ def _recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -
             outputs = function(*empty)
         recorder.graph.output([recorder.node_of(tensor) for tensor in outputs])
         recorder.restore_values()
-    return GraphModule(recorder.constants, recorder.graph)
+    return _LazyModule(recorder.constants, recorder.graph)
