@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective.augment import NoAugment
@@ -104,7 +105,7 @@ def objective_of(
     model: nn.Module,
     loss: Loss | None,
     clients: Clients,
-    batch_size: int | None,
+    batch_size: BatchSize,
     options: ModelOptions,
     steps: StepOptions,
     device: torch.device,

@@ -20,6 +20,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
+from fedlocal.data.clients.batch_sizes import list_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
@@ -175,7 +176,7 @@ def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     preparation = read_preparation(folder / PREPARATION)
     dataset = {
         "_target_": f"{__name__}.{placeholder_rows.__name__}",
-        "count": cfg.K * max(cfg.batch_size, _PLACEHOLDERS),
+        "count": cfg.K * max(*list_sizes(cfg.batch_size), _PLACEHOLDERS),
         "inputs": len(preparation.feature_names),
         "classes": None if preparation.target.classes is None else len(preparation.target.classes),
         "validation_fraction": 0.0,

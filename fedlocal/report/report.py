@@ -237,7 +237,9 @@ def _step_notes(runs: list[FinishedRun]) -> list[str]:
 
 def _batch_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note if batch sizes differ but the simulated time per step ignores them."""
-    sizes = dict.fromkeys(resolved_value(run, "batch_size") for run in runs)
+    # The time of a step is for the smallest size of a list.
+    lists = (resolved_value(run, "batch_size").strip("[]").split(",") for run in runs)
+    sizes = dict.fromkeys(min(each, key=lambda size: (len(size), size)) for each in lists)
     if len(sizes) < 2 or any(resolved_value(run, "clock.seconds_per_example") for run in runs):
         return []
     return [

@@ -1,6 +1,7 @@
 """A batch size for each client in sweeps and on Flower."""
 
 import json
+from pathlib import Path
 
 import pytest
 import torch
@@ -10,6 +11,8 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.user_app.optimiser import check_method
+from fedlocal.report.analysis.protocols import read_protocol
+from fedlocal.report.runs import read_runs
 from tests.batches.test_client_sizes import BY_BATCH, assert_close, train_plainly
 from tests.flower.lab import Lab
 
@@ -29,10 +32,20 @@ def test_a_stacked_sweep_equals_plain_loops(cli, here):
     jobs = "strategy=fedavg", "strategy.weights=batch_size", "batch_size=8,[2,8],[4,8,32]"
     outcome = cli("-m", "hydra/launcher=stacked", "hydra.sweep.dir=s", *RUN.split(), *jobs)
     assert outcome.code == 0 and "[4,8,32]" in outcome.out
+    assert "same for a step with batch_size=8 and 2 and 4;" in outcome.err
     for job, sizes in enumerate([[8, 8, 8], [2, 8, 2], [4, 8, 32]]):
         assert_plain(here / f"s/{job}", sizes)
     protocol = json.loads((here / "s/2/summary.json").read_text())["protocol"]
     assert protocol["weights"] == "batch_size"
+
+
+@pytest.mark.parametrize("weights", ["uniform", "batch_size"])
+def test_a_report_compares_the_weights_of_equally_large_clients(summary, weights):
+    given = *RUN.split(), "partition=iid", "batch_size=[4,8]"
+    summary(*given, "strategy=fedavg", name="s/0")
+    summary(*given, f"strategy.weights={weights}", name="s/1")
+    found = [read_protocol(run)["client weights"] for run in read_runs([Path("s")])]
+    assert found == ["uniform", weights]
 
 
 def test_a_resumed_command_equals_a_plain_loop(cli, summary, here):

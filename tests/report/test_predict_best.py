@@ -59,6 +59,14 @@ def test_the_best_model_of_an_unfinished_run(cli, stopped, capsys, strategy, cli
     assert "best=True uses the best model, of round 1" in capsys.readouterr().out
 
 
+def test_an_unfinished_run_with_a_batch_size_per_client(cli, stopped):  # noqa: F811
+    given = *RUN, "batch_size=[4,8]"
+    stopped(*given, *FIRST, "hydra.run.dir=stopped")
+    assert cli(*given, "rounds=1", "hydra.run.dir=short").code == 0
+    answers = fedlocal.predict("stopped", "new.csv", best=True)
+    pd.testing.assert_frame_equal(answers, fedlocal.predict("short", "new.csv"))
+
+
 def test_a_run_without_a_best_model(cli):  # noqa: F811
     assert cli(*RUN, "rounds=1", "hydra.run.dir=run").code == 0
     with pytest.raises(ValueError, match="has no best model; leave out best=True, or run with"):

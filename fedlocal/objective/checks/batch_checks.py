@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.model_traits import Traits, inspect
 from fedlocal.objective.checks.target_checks import check_all_targets
@@ -35,7 +36,7 @@ def inspect_training(
     model: nn.Module,
     loss: Loss,
     clients: Clients,
-    batch_size: int | None,
+    batch_size: BatchSize,
     pool: Callable[[IntArray], tuple[Tensor, Tensor]],
     buffers: Buffers,
     task: Task | None,

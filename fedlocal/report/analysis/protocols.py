@@ -49,6 +49,10 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     sizes = run.summary.get("client_weights")
     # Clients of one size get the same weights under both rules; isolated clients get none.
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
+    if not has_weights and resolved_value(run, "batch_size").startswith("["):
+        # Only weights by batch size then differ from uniform ones.
+        has_weights = True
+        known |= {"weights": "uniform"} if known.get("weights") == "examples" else {}
     has_weights &= run.summary.get("own_models") != "instead"
     is_recorded = "protocol" in run.summary or not inferred
     choices = run.summary.get("choices", {})
