@@ -56,11 +56,10 @@ def launch_programs(address: str, parent: int) -> None:
 
 
 def _fork() -> int:
-    # Otherwise a garbage collection in the child would visit, and so copy, all inherited objects.
-    gc.freeze()
-    if child := os.fork():
-        gc.unfreeze()
-    else:
+    if not (child := os.fork()):
+        # Otherwise a garbage collection would visit, and so copy, all inherited objects. In the
+        # parent, freezing would keep the garbage of its requests from ever being collected.
+        gc.freeze()
         # Otherwise every task would inherit the same state, and an app would repeat its noise.
         np.random.seed()
     return child
