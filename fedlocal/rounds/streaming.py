@@ -6,7 +6,7 @@ parts of a run need more. The ranks of `runtime=distributed` train their shares 
 way, and add up their sums.
 """
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import numpy as np
 from torch import Tensor
@@ -98,7 +98,11 @@ def _train_groups(
         np.arange(len(members)),
         lambda places: cohort.prepare_states(table.take(members[places]), broadcast.model, places),
     )
-    with closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups:  # type: ignore[arg-type]
+    with (
+        # A state that is computed in a buffer of the pool is stored without a copy.
+        pool.activate() if table.uses_pool else nullcontext(),
+        closing(runner.trained_groups(sim.cohort, states, broadcast, work)) as groups,  # type: ignore[arg-type]
+    ):
         for group in groups:
             table.put(members[group.rows], tree_map(store, group.states))
             uploads.put(group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise))

@@ -20,6 +20,7 @@ class TableWriter:
         self._table, self._spill, self._pool = table, spill, pool
         self._waiting: list[tuple[IntArray, Tree]] = []
         self._count = 0
+        self.uses_pool = table.has_large_states and spill is None
 
     def take(self, ids: IntArray) -> Tree:
         """Return the states of these clients before the round, every tensor [n, ...]."""
@@ -27,9 +28,9 @@ class TableWriter:
 
     def put(self, ids: IntArray, states: Tree) -> None:
         """Store the new states of these clients, every tensor [n, ...]."""
-        if self._table.has_large_states and self._spill is None:
+        if self.uses_pool:
             for row in (slice(place, place + 1) for place in range(len(ids))):
-                self._waiting.append((ids[row], tree_map(self._pool.copy, take(states, row))))
+                self._waiting.append((ids[row], tree_map(self._pool.keep, take(states, row))))
         elif not self._table.is_empty:
             self._waiting.append((ids, states))
         self._count += len(ids)

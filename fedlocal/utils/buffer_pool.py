@@ -9,6 +9,9 @@ each, and returns the holes that remain in the heap to the system.
 import mmap
 import weakref
 from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from math import prod
 
 import numpy as np
 import psutil
@@ -28,6 +31,9 @@ MEASURED_AFTER = 16 << 20
 # Measurements after a trim that set the next limit, which then covers the memory that is reused.
 SETTLING = 3
 
+# The pools that serve `allocate_tensor`, in all threads.
+_ACTIVE: list["BufferPool"] = []
+
 
 class BufferPool:
     """Buffers that are reused once no tensor refers to them, so no tensor is ever overwritten."""
@@ -37,17 +43,42 @@ class BufferPool:
         # The first check returns what the trials and the tracing before it have left.
         self._settling, self._limit = 0, 0
         self._free: dict[int, list[mmap.mmap]] = defaultdict(list)
+        # The buffers in use, by address and size.
+        self._used = weakref.WeakValueDictionary[tuple[int, int], np.ndarray]()
+
+    @contextmanager
+    def activate(self) -> Iterator[None]:
+        """Serve `allocate_tensor` while the context lasts."""
+        _ACTIVE.append(self)
+        try:
+            yield
+        finally:
+            _ACTIVE.remove(self)
+
+    def keep(self, tensor: Tensor) -> Tensor:
+        """Return a tensor itself if it fills a buffer of the pool, and otherwise a `copy`."""
+        is_own = tensor.is_cpu and (tensor.data_ptr(), tensor.nbytes) in self._used
+        return tensor if is_own and tensor.is_contiguous() else self.copy(tensor)
 
     def copy(self, tensor: Tensor) -> Tensor:
         """Return a contiguous copy of a tensor, on the same device."""
         if not tensor.is_cpu or tensor.nbytes < SMALLEST:
             return tensor.clone(memory_format=torch.contiguous_format)
-        free = self._free[tensor.nbytes]
-        buffer = free.pop() if free else self._new(tensor.nbytes)
-        # The storage of the copy, and of every view of it, keeps this array alive.
+        return self.allocate(tensor.shape, tensor.dtype).copy_(tensor)
+
+    def allocate(self, shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+        """Return an uninitialized tensor in the buffer that was freed last."""
+        nbytes = prod(shape) * dtype.itemsize
+        try:
+            buffer = self._free[nbytes].pop()
+        except IndexError:
+            buffer = self._new(nbytes)
+        # The storage of the tensor, and of every view of it, keeps this array alive.
         array = np.frombuffer(buffer, np.uint8)
         weakref.finalize(array, _give_back, weakref.ref(self), buffer).atexit = False
-        return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape).copy_(tensor)
+        tensor = torch.from_numpy(array).view(dtype).view(shape)
+        self._used[tensor.data_ptr(), nbytes] = array
+        return tensor
 
     def trim_heap(self, trained: int) -> None:
         """Release free heap memory if the heap has grown; `trained` is the model bytes trained."""
@@ -72,6 +103,12 @@ class BufferPool:
     def _new(self, nbytes: int) -> mmap.mmap:
         self._mapped += nbytes
         return _pages(nbytes)
+
+
+def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+    """Return a large uninitialized tensor on the CPU, from the active pool if there is one."""
+    pool = next(reversed(_ACTIVE), None)
+    return pool.allocate(shape, dtype) if pool else torch.empty(shape, dtype=dtype, device="cpu")
 
 
 def without_zero_pages(tensor: Tensor) -> Tensor:

@@ -282,6 +282,15 @@ def test_a_buffer_is_reused_only_when_no_view_of_it_is_left():
     assert pool.copy(ones).data_ptr() == place
 
 
+def test_only_a_whole_buffer_of_the_pool_is_kept_without_a_copy():
+    pool, foreign = BufferPool(), torch.rand(2, 1 << 16)
+    own = pool.copy(foreign)
+    assert pool.keep(own) is own
+    for other in (foreign, own[0], own.T):
+        kept = pool.keep(other)
+        assert kept.data_ptr() != other.data_ptr() and torch.equal(kept, other)
+
+
 @pytest.mark.parametrize("value", [0.0, 2.0])
 def test_an_initial_state_keeps_its_values(value):
     state = torch.zeros(2, 1 << 16, dtype=torch.float64).index_fill_(1, torch.tensor([7]), value)

@@ -1,5 +1,7 @@
 """A traced function reuses its large temporaries, and plain SGD is one product for each layer."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -8,10 +10,11 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.tracing import large_updates
+from fedlocal.runtime.tracing import large_updates, temporaries
 from fedlocal.runtime.tracing.backends import eager_backend
 from fedlocal.runtime.tracing.traced_function import Traced
-from tests.large_cohorts import PeakBytes
+from fedlocal.utils.buffer_pool import BufferPool
+from tests.large_cohorts import PeakBytes, as_if_large
 
 
 def chain(x, y):
@@ -65,3 +68,19 @@ def test_plain_sgd_on_dense_layers_is_that_of_numpy(monkeypatch):
     result = fedlocal.simulate(model, [(x, y)], strategies.local_sgd(0.1, 3), 2, 0, **given)
     np.testing.assert_allclose(result.params, np.append(weight, bias), rtol=0, atol=1e-14)
     assert len(calls) >= 6
+
+
+@pytest.mark.parametrize("method", [strategies.vrl_sgd, strategies.scaffold])
+def test_large_states_are_stored_without_a_copy(method, monkeypatch):
+    for module in (large_updates, temporaries):
+        monkeypatch.setattr(module, "LARGE", 10)
+    sizes, copy = [], BufferPool.copy
+    monkeypatch.setattr(BufferPool, "copy", lambda p, t: sizes.append(t.numel()) or copy(p, t))
+    model, clients = nn.Linear(9, 3), [(torch.randn(6, 9), torch.arange(6) % 3) for _ in range(4)]
+    given = {"runtime": Vmapped(clients_per_batch=1, program="recorded"), "device": "cpu"}
+    with as_if_large():
+        pooled = fedlocal.simulate(model, clients, method(0.1, 3), 3, 2, **given)
+        assert 30 not in sizes
+        monkeypatch.setattr(BufferPool, "activate", nullcontext)
+        copied = fedlocal.simulate(model, clients, method(0.1, 3), 3, 2, **given)
+    assert 30 in sizes and torch.equal(pooled.params, copied.params)

@@ -7,10 +7,11 @@ from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import writes
 from fedlocal.runtime.tracing.large_updates import LARGE, WITH_OUT
+from fedlocal.utils.buffer_pool import allocate_tensor
 
 
 def reuse_temporaries(graph: GraphModule) -> None:
-    """Let elementwise operations on large vectors write to an operand that nothing reads again."""
+    """Let elementwise operations on large vectors write to a dead operand, or to pooled memory."""
     if writes(graph):
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}
@@ -23,6 +24,10 @@ def reuse_temporaries(graph: GraphModule) -> None:
 
     found = {n: [one for one in n.all_input_nodes if is_free(one, n)] for n in order if n in large}
     for node, free in found.items():
+        # With several axes, the kernel chooses the result's layout.
+        if not free and (value := node.meta["val"]).dim() == 1:
+            with graph.graph.inserting_before(node):
+                free = [graph.graph.call_function(allocate_tensor, ([len(value)], value.dtype))]
         if free:
             node.target = WITH_OUT[node.target]
             node.update_kwarg("out", free[0])
