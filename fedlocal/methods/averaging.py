@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.flags import Flag, compare_numbers, read_flags
 from fedlocal.methods.logs import AVERAGED
 from fedlocal.methods.packing import is_dense
 from fedlocal.methods.participants import Server, get_weights
@@ -23,18 +24,18 @@ class _RunningMean:
         self._total = torch.zeros_like(target, dtype=dtype)
         self._weight = 0.0
         # The mean of equal values may round differently, and a constant must keep its bits.
-        self._is_constant = not target.requires_grad
+        self.is_constant: Flag = not target.requires_grad
 
     def add(self, value: Tensor, weight: float) -> None:
         value = widen(value)
         self._total.add_(value, alpha=weight)
         self._weight += weight
-        self._is_constant = self._is_constant and torch.equal(value, widen(self._target))
+        if self.is_constant is not False:
+            self.is_constant &= compare_numbers(value, widen(self._target))
 
     def write(self) -> None:
-        if not self._is_constant:
-            mean = self._total.div_(self._weight)
-            self._target.copy_(mean.round() if self._is_whole else mean)
+        mean = self._total.div_(self._weight)
+        self._target.copy_(mean.round() if self._is_whole else mean)
 
 
 @torch.no_grad()
@@ -53,8 +54,10 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
             if name not in means:
                 means[name] = _RunningMean(entries[name])
             means[name].add(value, float(weights[client]) / total)
-    for mean in means.values():
-        mean.write()
+    constant = read_flags(mean.is_constant for mean in means.values())
+    for mean, is_constant in zip(means.values(), constant, strict=True):
+        if not is_constant:
+            mean.write()
     return len(means)
 
 

@@ -14,7 +14,7 @@ from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ClientWatch
 from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
 from fedlocal.methods.optimizers import ClientOptimizer, follow_schedule
-from fedlocal.methods.packing import Packed, pack, unpack, view
+from fedlocal.methods.packing import Packed, borrow, pack, unpack, view
 from fedlocal.methods.participants import Client, get_logs
 from fedlocal.methods.protocol_state import read_carried
 from fedlocal.methods.reset_watch import ResetWatch
@@ -44,6 +44,17 @@ class _Setup:
     initial: Packed | None
     optimizers: Sequence[ClientOptimizer] = ()
 
+    def load(
+        self, stored: Packed | None, copies_parameters: bool = True
+    ) -> tuple[nn.Module, dict[Any, Any]]:
+        if self.working is not None:
+            self.working.reset(copies_parameters)
+        if stored is not None:
+            self.initial = None
+        values = stored or self.initial
+        assert values is not None
+        return self.model, self.store.load(values)
+
 
 class ClientRunner:
     """Runs the client hooks. It keeps objects between rounds, and its caller keeps their values."""
@@ -59,8 +70,12 @@ class ClientRunner:
         """Run a client's round."""
         sim, call = self._sim, HookCall("train", steps.round_index + 1, client_id)
         with sim.hooks.locate(call):
-            model, state = self.load(client_id, stored)
-            setup, watch = self._setups[client_id], ClientWatch(sim, model)
+            setup = self._find_setup(client_id, stored)
+            # The default hooks overwrite all parameters, and use the message for nothing else.
+            is_default = not overrides(sim.method, "broadcast", "train")
+            only_loads = is_default and setup.working is not None and setup.working.is_plain
+            model, state = setup.load(stored, copies_parameters=not only_loads)
+            watch, read = ClientWatch(sim, model), borrow if only_loads else unpack
             if stored is not None:
                 setup.store.check(stored)
                 self._resets.recall(client_id, stored)
@@ -72,7 +87,7 @@ class ClientRunner:
             with self._resets.observe(model, call, added) as drawer.on_batch, schedule.activate():
                 for optimizer in setup.optimizers:
                     follow_schedule(optimizer)
-                reply = sim.hooks.run(call, client, unpack(message, sim.constants, sim.device))
+                reply = sim.hooks.run(call, client, read(message, sim.constants, sim.device))
             reply, residual = self._compress(client_id, reply, message, stored, schedule)
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logs(client).compute_means() | watch.report() | schedule.report()
@@ -96,16 +111,7 @@ class ClientRunner:
 
     def load(self, client_id: int, stored: Packed | None) -> tuple[nn.Module, dict[Any, Any]]:
         """Return a client's model and state with the stored values, until the next call."""
-        setup = self._setups.get(client_id)
-        if setup is None or (stored is None and setup.initial is None):
-            setup = self._setups[client_id] = self._set_up(client_id)
-        if setup.working is not None:
-            setup.working.reset()
-        if stored is not None:
-            setup.initial = None
-        values = stored or setup.initial
-        assert values is not None
-        return setup.model, setup.store.load(values)
+        return self._find_setup(client_id, stored).load(stored)
 
     def load_global(self, model: Packed) -> nn.Module:
         """Return the working model with the values of the global model."""
@@ -130,6 +136,12 @@ class ClientRunner:
             state, *update.new_tensor([count, count * taken.compute_mean_rate()])
         )
         return link.encode(reply, update, state, client_id, taken.steps.round_index)
+
+    def _find_setup(self, client_id: int, stored: Packed | None) -> _Setup:
+        setup = self._setups.get(client_id)
+        if setup is None or (stored is None and setup.initial is None):
+            setup = self._setups[client_id] = self._set_up(client_id)
+        return setup
 
     def _set_up(self, client_id: int) -> _Setup:
         sim, call = self._sim, HookCall("setup_client", 0, client_id)

@@ -53,7 +53,7 @@ class HookRunner:
         seed = int(rng.integers(1 << 32, size=HOOKS.index(call.hook) + 1)[-1])
         on_device = nullcontext()
         if self._device.type != "cpu":
-            on_device = seed_generators(torch.tensor(seed, device=self._device))
+            on_device = seed_generators(torch.tensor(seed, device="cpu"), self._device)
         writes = self._count_public_writes()
         with (
             reset_modes(self._device),

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from math import isfinite, isnan
+from math import isnan
 from typing import Any, cast
 
 import numpy as np
@@ -10,8 +10,9 @@ import torch
 
 from fedlocal.methods.logs import FACTS, MEAN_RATE
 from fedlocal.methods.messages import count_bytes, is_finite
+from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ServerWatch
-from fedlocal.methods.packing import Packed, copy_tensor, is_dense, pack, unpack, view
+from fedlocal.methods.packing import Packed, borrow, copy_tensor, is_dense, pack, unpack, view
 from fedlocal.methods.protocol import changes_updates
 from fedlocal.methods.simulation import MethodSimulation, Update
 from fedlocal.objective.widening import widen
@@ -46,8 +47,10 @@ class Inbox:
     not_finite: list[int] = field(default_factory=list)
 
     def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
-        """Yield the id and a copy of the reply of each client that the guard lets through."""
+        """Yield the id and the reply of each client that the guard lets through."""
         sim, link = self.sim, self.sim.link
+        # The default hook has read a reply before the next client overwrites its tensors.
+        read = unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
         for client, reply, steps, logs, stored in self._forge(ids, updates):
             self.steps[client], self.nbytes[client] = steps, count_bytes(reply, sim.like.dtype)
             if MEAN_RATE in logs:
@@ -66,7 +69,7 @@ class Inbox:
                     continue
             self.watch.check_message("train", reply)
             self.logs[client], self.stored[client] = logs, stored
-            yield client, unpack(reply, sim.constants, sim.device)
+            yield client, read(reply, sim.constants, sim.device)
 
     def _forge(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
         """Return the updates after an attack, which needs all of them at once."""
@@ -116,6 +119,7 @@ def _is_sound(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> b
     found = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in found if is_dense(one) and one.is_floating_point()}
     squares = sum(flat.dot(flat) for flat in (widen(one).flatten() for one in trained.values()))
-    others = reply._replace(tensors=tuple(one for one in reply.tensors if id(one) not in trained))
+    others = (one for one in reply.tensors if id(one) not in trained)
+    checked = reply._replace(tensors=(torch.as_tensor(squares), *others))
     # The logged loss is the only sign of a client that keeps its model to itself.
-    return isfinite(squares) and is_finite(others) and not isnan(logs.get(LOCAL_LOSS, 0.0))
+    return is_finite(checked) and not isnan(logs.get(LOCAL_LOSS, 0.0))

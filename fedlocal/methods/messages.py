@@ -1,14 +1,15 @@
 """Count the bytes of a `fedlocal.Method`'s messages, check their numbers, and keep copies."""
 
 import json
-from cmath import isfinite
 from collections.abc import Iterator
+from math import isfinite
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from fedlocal.methods.packing import Packed, are_equal, copy_tensor
+from fedlocal.methods.flags import Flag, check_finite, compare_tensors, read_flags
+from fedlocal.methods.packing import Packed, copy_tensor
 from fedlocal.rounds.messages.packing import OVERHEAD
 
 
@@ -45,16 +46,7 @@ def is_finite(message: Packed) -> bool:
     """Return whether a message has neither NaN nor an infinite number."""
     values = _list_plain_values(json.loads(message.structure))
     numbers = (value for value in values if isinstance(value, float))
-    return all(map(isfinite, numbers)) and all(map(has_finite_values, message.tensors))
-
-
-def has_finite_values(tensor: Tensor) -> bool:
-    """Return whether all numbers of a tensor are finite."""
-    if not (tensor.is_floating_point() or tensor.is_complex()):
-        return True
-    tensor = tensor.float() if tensor.itemsize == 1 else tensor
-    # A finite sum proves it in one pass, but a sum may overflow.
-    return isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
+    return all(map(isfinite, numbers)) and all(read_flags(map(check_finite, message.tensors)))
 
 
 class Outbox:
@@ -65,23 +57,21 @@ class Outbox:
 
     def keep(self, message: Packed) -> Packed:
         """Return a message that later changes of the server do not affect."""
-        return message._replace(tensors=tuple(map(self._keep_tensor, enumerate(message.tensors))))
-
-    def _keep_tensor(self, entry: tuple[int, Tensor]) -> Tensor:
-        position, tensor = entry
-        key = position, tensor.shape
-        if not _is_repeated(tensor, self._latest.get(key)):
-            self._latest[key] = copy_tensor(tensor)
-        return self._latest[key]
+        tensors = {(position, one.shape): one for position, one in enumerate(message.tensors)}
+        repeated = read_flags(_is_repeated(t, self._latest.get(key)) for key, t in tensors.items())
+        for (key, tensor), is_repeated in zip(tensors.items(), repeated, strict=True):
+            if not is_repeated:
+                self._latest[key] = copy_tensor(tensor)
+        return message._replace(tensors=tuple(self._latest[key] for key in tensors))
 
 
-def _is_repeated(tensor: Tensor, kept: Tensor | None) -> bool:
+def _is_repeated(tensor: Tensor, kept: Tensor | None) -> Flag:
     if kept is not None and all(
         one.is_cpu and one.dtype == torch.float32 for one in (tensor, kept)
     ):
         # Unlike `torch.equal`, NumPy compares with vector instructions.
         return bool((tensor.numpy(force=True) == kept.numpy(force=True)).all())
-    return are_equal(tensor, kept)
+    return compare_tensors(tensor, kept)
 
 
 def _count_tensor_bytes(tensor: Tensor, dtype: torch.dtype) -> int:

@@ -3,6 +3,7 @@
 import torch
 from torch import Tensor, nn
 
+from fedlocal.methods.flags import compare_tensors, read_flags
 from fedlocal.methods.logs import UNFROZE, UPDATED
 from fedlocal.methods.module_structure import outline_module
 from fedlocal.methods.packing import Packed, are_equal
@@ -102,8 +103,9 @@ class ServerWatch:
 
     def _list_changed(self) -> list[str]:
         named = self._model.named_parameters() if self._frozen else ()
-        frozen = ((n, one) for n, one in named if n in self._frozen and not one.requires_grad)
-        return [name for name, one in frozen if not are_equal(one, self._frozen[name])]
+        frozen = {n: one for n, one in named if n in self._frozen and not one.requires_grad}
+        same = read_flags(compare_tensors(one, self._frozen[name]) for name, one in frozen.items())
+        return [name for name, is_same in zip(frozen, same, strict=True) if not is_same]
 
     def _find_frozen(self, message: Packed) -> str:
         """Return a frozen matrix of which a message has a copy or a difference of zeros, or ""."""

@@ -1,5 +1,6 @@
 """Record and restore everything about a module except the numbers in its tensors."""
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,6 +11,8 @@ from fedlocal.utils.torch_private import get_gradient_hooks, tensor_dicts
 
 # The private attributes of every module: its parameters, buffers, layers and hooks.
 OF_TORCH = {key for key in vars(nn.Module()) if key.startswith("_")}
+# Names of the methods and hook tables that run when a module is saved, loaded or put in train mode.
+_STATE_CODE = re.compile("state_dict|extra_state|^train$")
 
 
 class Structure:
@@ -83,6 +86,17 @@ def list_hooks(owner: Any) -> list[Any]:
     tables = [value for key, value in vars(owner).items() if is_hook_table(key, value)]
     tables += get_gradient_hooks(owner) if isinstance(owner, Tensor) else ()
     return [hook for table in tables if table for hook in table.values()]
+
+
+def has_plain_state(module: nn.Module) -> bool:
+    """Return whether `state_dict`, `load_state_dict` and `train` run only the code of torch.nn."""
+    layers = [*module.modules()]
+    classes = {kind for layer in layers for kind in type(layer).__mro__}
+    custom = [kind for kind in classes if not kind.__module__.startswith("torch.nn.modules.")]
+    entries = (entry for owner in (*layers, *custom) for entry in vars(owner).items())
+    return all(
+        is_hook_table(key, value) and not value for key, value in entries if _STATE_CODE.search(key)
+    )
 
 
 def outline_module(module: nn.Module) -> dict[str, Any]:

@@ -56,8 +56,10 @@ class ModuleValues:
         }
 
     @torch.no_grad()
-    def write(self, values: Values, path: str) -> None:
+    def write(self, values: Values, path: str, copies_parameters: bool = True) -> None:
         """Give the module copies of these values, and undo all other changes to it.
+
+        Without `copies_parameters`, the caller must overwrite the numbers of all parameters.
 
         Raises:
             MethodError: The values belong to another architecture.
@@ -66,10 +68,13 @@ class ModuleValues:
         self._check_shapes({name: tensors[name].shape for name in trained}, path)
         for part in self._parts.values():
             part.restore()
+        for name, is_trained in trained.items():
+            parameter, memory = self._memory[name]
+            parameter.grad = None
+            parameter.data = memory.copy_(tensors[name]) if copies_parameters else memory
+            parameter.requires_grad_(is_trained)
         for name, value in tensors.items():
-            if name in trained:
-                self._write_parameter(name, value, trained[name])
-            else:
+            if name not in trained:
                 self._write_other(name, value, values)
         self.write_extras(values["attributes"], {})
 
@@ -103,17 +108,13 @@ class ModuleValues:
         now, before = outline_module(self._module), self._outline
         return next((key for key in (*now, *before) if now.get(key) != before.get(key)), "")
 
-    def _write_parameter(self, name: str, value: Tensor, is_trained: bool) -> None:
-        parameter, memory = self._memory[name]
-        parameter.grad = None
-        parameter.data = memory.copy_(value)
-        parameter.requires_grad_(is_trained)
-
     def _write_other(self, name: str, value: Tensor, values: Values) -> None:
         tensor, memory = self._memory.get(name, (value, None))
         if memory is not None and (memory.shape, memory.dtype) == (value.shape, value.dtype):
-            # A constant may be an expanded view, which cannot be written.
-            tensor.data = memory if are_equal(value, memory) else memory.copy_(value)
+            # A constant may be read-only or an expanded view. On a GPU, a comparison is a wait.
+            may_be_fixed = memory.is_cpu or memory.is_inference() or not memory.is_contiguous()
+            is_equal = may_be_fixed and are_equal(value, memory)
+            tensor.data = memory if is_equal else memory.copy_(value)
             return
         owner, _, key = name.rpartition(".")
         layer = self._module.get_submodule(owner)

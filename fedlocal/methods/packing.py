@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fedlocal.methods.containers import create_container, describe_container
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.flags import compare_tensors, read_flags
 
 _ALLOWED = "only dicts, lists and tuples of tensors, numbers, strings and None are allowed"
 
@@ -69,17 +70,21 @@ class Packer:
             return ["constant", key]
         return ["cpu" if self.device not in (None, tensor.device) else "tensor", self._keep(tensor)]
 
-    def _convert(self, value: Any, path: str, key: Any = None) -> Any:
+    def _convert(self, value: Any, path: str) -> Any:
         if isinstance(value, np.number | np.bool_):
             value = value.item()
         if value is None or isinstance(value, int | float | str):
             return value
         if is_dense(value):
-            return self.add_tensor(value, key)
-        if isinstance(value, Tensor) and are_equal(value, self.constants.get(key)):
-            return ["constant", key]
+            return self.add_tensor(value)
         if isinstance(value, dict):
-            kind, parts = "dict", [self._convert_entry(*entry, path) for entry in value.items()]
+            items = [*value.items()]
+            same = read_flags(compare_tensors(one, self.constants.get(key)) for key, one in items)
+            kind = "dict"
+            parts = [
+                [key, ["constant", key]] if is_constant else self._convert_entry(key, one, path)
+                for (key, one), is_constant in zip(items, same, strict=True)
+            ]
         elif isinstance(value, list | tuple | deque):
             kind = "tuple" if isinstance(value, tuple) else "list"
             parts = [self._convert(part, f"{path}[{at}]") for at, part in enumerate(value)]
@@ -98,7 +103,7 @@ class Packer:
                 f"{path} has a key of type {type(key).__name__}; keys must be strings or integers,"
                 " for example int(label)"
             )
-        return [key, self._convert(value, f"{path}[{key!r}]", key)]
+        return [key, self._convert(value, f"{path}[{key!r}]")]
 
     def _keep(self, tensor: Tensor) -> int:
         """Return the position of a tensor; tied weights have the same one."""
@@ -138,6 +143,12 @@ def can_pack(value: Any) -> bool:
 def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
     """Return the packed value, with a new copy of every tensor on a device."""
     return rebuild(json.loads(packed.structure), create_readers(packed, constants, device))
+
+
+def borrow(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
+    """Return what `unpack` does, for a reader that neither changes nor keeps the tensors."""
+    tensors = tuple(one.to(device).contiguous() for one in packed.tensors)
+    return view(packed._replace(tensors=tensors), constants)
 
 
 def view(packed: Packed, constants: Mapping[str, Tensor]) -> Any:
@@ -192,9 +203,4 @@ def copy_tensor(tensor: Tensor, device: torch.device | None = None) -> Tensor:
 
 def are_equal(value: Any, tensor: Tensor | None) -> bool:
     """Return whether a value is a tensor with the device, dtype and numbers of another."""
-    if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
-        return False
-    if value.layout != torch.strided:
-        a, b = (one.to_sparse_coo().coalesce() for one in (value, tensor))
-        return are_equal(a.indices(), b.indices()) and are_equal(a.values(), b.values())
-    return (value.device, value.dtype) == (tensor.device, tensor.dtype) and value.equal(tensor)
+    return bool(compare_tensors(value, tensor))

@@ -15,10 +15,10 @@ _KEY = "protocol"
 class _ArrayPacker(Packer):
     """Also takes NumPy arrays, of which the states of availability models consist."""
 
-    def _convert(self, value: Any, path: str, key: Any = None) -> Any:
+    def _convert(self, value: Any, path: str) -> Any:
         if isinstance(value, np.ndarray):
             return ["array", self.add_tensor(torch.from_numpy(value.copy()))[1]]
-        return super()._convert(value, path, key)
+        return super()._convert(value, path)
 
 
 def add_carried(

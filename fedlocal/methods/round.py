@@ -9,10 +9,11 @@ from torch import nn
 
 from fedlocal._compat.member_clashes import ours
 from fedlocal.methods.evaluation import average_client_models, score_global, summarize_client_tests
+from fedlocal.methods.flags import check_finite, read_flags
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
 from fedlocal.methods.logs import AVERAGED, SCHEDULED, average_over_clients
-from fedlocal.methods.messages import count_bytes, has_finite_values
+from fedlocal.methods.messages import count_bytes
 from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.protocol_state import read_carried
 from fedlocal.methods.protocol_use import check_settings_used, warn_of_own_settings
@@ -223,6 +224,6 @@ def _describe_divergence(sim: MethodSimulation, server: ServerRunner, inbox: Inb
     parameters = (
         () if server.model is None or sim.guard.mode == "off" else server.model.parameters()
     )
-    if all(has_finite_values(one.detach()) for one in parameters if one.requires_grad):
+    if all(read_flags(check_finite(one.detach()) for one in parameters if one.requires_grad)):
         return ""
     return "the replies are finite, but server.model is not; check aggregate"

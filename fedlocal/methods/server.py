@@ -13,7 +13,9 @@ from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.messages import Outbox
+from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ServerWatch
+from fedlocal.methods.module_structure import has_plain_state
 from fedlocal.methods.module_values import ModuleValues, enter_train_mode, list_eval_layers
 from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
@@ -85,12 +87,14 @@ class ServerRunner:
     def broadcast(self, number: int, selected: list[int]) -> dict[int, Packed]:
         """Return the message to each selected client in the round with this number."""
         sim, server, outbox, messages = self._sim, self._create_view(number, selected), Outbox(), {}
-        for client in selected:
+        is_plain = self.model is None or has_plain_state(self.model)
+        is_shared = is_plain and not overrides(sim.method, "broadcast")
+        for client in selected[:1] if is_shared else selected:
             with sim.hooks.locate(call := HookCall("broadcast", number, client)):
                 message = sim.hooks.run(call, server, client)
                 messages[client] = outbox.keep(pack(message, "the message", sim.constants))
             self.watch.check_message("broadcast", messages[client])
-        return messages
+        return {client: messages[selected[0] if is_shared else client] for client in selected}
 
     def aggregate(self, number: int, ids: list[int], pairs: Iterator[tuple[int, Any]]) -> None:
         """Run `aggregate` on the pairs (id, reply) of these clients, and use up all pairs."""

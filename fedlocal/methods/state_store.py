@@ -70,6 +70,8 @@ class StateStore:
         # Objects that cannot be stored stay alive. `_is_lost` says whether a resume needs them.
         self._unstored, self._is_lost = dict[str, Any](), dict[str, bool]()
         self._latest: Packed | None = None
+        # The stored form of a state without any content, which most clients have.
+        self._empty: Packed | None = None
         self._id = uuid4().hex
 
     def save(self, state: dict[Any, Any], carried: Any = None, /, **notes: str) -> Packed:
@@ -80,6 +82,10 @@ class StateStore:
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
         """
+        has_objects = self._objects or self._roots or self._added or self._unstored
+        is_empty = not (state or notes or has_objects) and carried is None
+        if is_empty and self._empty:
+            return self._empty
         graph, tensors, self._unstored = self._describe(state)
         tensors = add_carried(graph := graph | notes, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
@@ -89,6 +95,7 @@ class StateStore:
             self._sim.hooks.warn_once(f"{self._role} lost", _describe_lost(lost))
             stored = stored._replace(structure=json.dumps(graph | {"lost": lost, "id": self._id}))
         self._latest = stored if self._objects or self._unstored else None
+        self._empty = stored if is_empty else None
         return stored
 
     def check(self, stored: Packed) -> None:
@@ -100,7 +107,7 @@ class StateStore:
     def load(self, stored: Packed) -> dict[Any, Any]:
         """Load what `save` returned into the objects and the model; return the state."""
         try:
-            return self._load(stored)
+            return {} if stored is self._empty else self._load(stored)
         except MissingObject:
             raise MethodError(
                 f"setup_{self._role} creates other modules or optimizers than the stored run has;"

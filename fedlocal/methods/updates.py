@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.packing import are_equal, is_dense
+from fedlocal.methods.flags import compare_tensors, read_flags
+from fedlocal.methods.packing import is_dense
 from fedlocal.rounds.messages.formats import Format, link_noise
 from fedlocal.rounds.messages.packing import DTYPES, Header, pack
 from fedlocal.rounds.messages.payload import open_message
@@ -89,8 +90,10 @@ class UpdateLink:
     def subtract(self, reply: Any, broadcast: Mapping[str, Any]) -> Tensor:
         """Return the update [P]; raise MethodError if it would not hold all that was trained."""
         update = self.flatten(reply).sub_(self.flatten(broadcast))
-        for key in self.frozen:
-            if key in reply and not are_equal(reply[key].cpu(), broadcast[key].cpu()):
+        keys, device = [key for key in self.frozen if key in reply], self.start.device
+        same = (compare_tensors(reply[key].to(device), broadcast[key].to(device)) for key in keys)
+        for key, is_same in zip(keys, read_flags(same), strict=True):
+            if not is_same:
                 raise MethodError(
                     f"the reply changes {key}, which is frozen in the given model, so that"
                     f" {_SETTINGS} would miss it; unfreeze it before the run"

@@ -4,9 +4,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.methods.module_structure import list_entries
+from fedlocal.methods.module_structure import has_plain_state, list_entries
 from fedlocal.methods.module_values import ModuleValues
-from fedlocal.methods.packing import are_equal
+from fedlocal.methods.packing import are_equal, is_dense
 
 
 class WorkingModel:
@@ -18,6 +18,7 @@ class WorkingModel:
         added: The dict and the key of each tensor and attribute that the client's setup created,
             by name. The client's state stores their values.
         known: What `StateStore` finds in the module, for all clients whose states have no objects.
+        is_plain: Whether `load_state_dict` only copies its argument, into all parameters.
     """
 
     def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
@@ -25,6 +26,9 @@ class WorkingModel:
         self.module, self.access = module, ModuleValues(module, base and base.access)
         self._values = self.access.read("client.model")
         self._tensors = self._values["tensors"]
+        # An expanded view of a parameter can be reset only through that parameter.
+        is_expanded = any(0 in one.stride() for one in self._tensors.values() if is_dense(one))
+        self.is_plain = has_plain_state(module) and not is_expanded
         for name, tensor in self._tensors.items():
             # A wrapper, such as an adapter, gives the tensors of its layer other names.
             known = initial.get(base._names.get(tensor.data_ptr(), name) if base else name)
@@ -37,9 +41,9 @@ class WorkingModel:
         else:
             self.added = base._find_added()
 
-    def reset(self) -> nn.Module:
-        """Return the module as it was recorded."""
-        self.access.write(self._values, "client.model")
+    def reset(self, copies_parameters: bool = True) -> nn.Module:
+        """Return the module as it was recorded; see `ModuleValues.write`."""
+        self.access.write(self._values, "client.model", copies_parameters)
         return self.module
 
     def record_setup(self) -> "WorkingModel":

@@ -1,12 +1,15 @@
 """A `fedlocal.Method` keeps its models, batches and messages on the device."""
 
 import pytest
+import torch
+from torch import nn
 
-from fedlocal import Method
+from fedlocal import Evaluate, Method
 from fedlocal.rounds.attacks import Mimic
+from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import Momentum
-from tests.methods.problem import assert_close, draw_examples, load_example, run
+from tests.methods.problem import SIZES, assert_close, create_mlp, draw_examples, load_example, run
 
 
 @pytest.mark.parametrize(
@@ -27,3 +30,59 @@ def test_the_protocol_stays_on_the_device(uplink, gpu):
     settings = {"inner": Momentum(0.1), "clip_norm": 0.5, "uplink": uplink, "attack": Mimic()}
     on_cpu, on_gpu = (run(Method(period=2), rounds=2, device=d, **settings) for d in ("cpu", "gpu"))
     assert_close(on_gpu.params.cpu(), on_cpu.params, atol=1e-10)
+
+
+class InLists(Method):
+    def broadcast(self, server, client_id):
+        return [*server.model.state_dict().values()]
+
+    def train(self, client, message):
+        names = client.model.state_dict()
+        return [*super().train(client, dict(zip(names, message, strict=True))).values()]
+
+    def aggregate(self, server, replies):
+        names = server.model.state_dict()
+        super().aggregate(server, ((k, dict(zip(names, r, strict=True))) for k, r in replies))
+
+
+def count_waits(gpu, method, layers):
+    """Return the waits and copies to the host of a round without an evaluation."""
+    model, totals = create_mlp(*layers), []
+    settings = {"rounds": 4, "evaluate": Evaluate(every=9)}
+
+    def note(_):
+        totals.append(gpu.count["wait"] + gpu.count["to host"])
+
+    found = run(method, model, device="gpu", on_round=note, **settings)
+    expected = run(method, model, **settings)
+    assert_close(found.params.cpu(), expected.params, atol=1e-10)
+    assert found.ledger.uplink_bytes == expected.ledger.uplink_bytes
+    return totals[2] - totals[1]
+
+
+@pytest.mark.parametrize(("kind", "broadcasts"), [(Method, 0), (InLists, len(SIZES) - 1)])
+def test_the_host_waits_once_per_message(kind, broadcasts, gpu):
+    # Each client has a reply and a logged loss. The round has three clocks and the server's guard.
+    assert count_waits(gpu, kind(period=1), []) == broadcasts + 2 * len(SIZES) + 4
+
+
+def test_further_buffers_and_frozen_layers_add_no_waits(gpu):
+    def create_block():
+        return nn.Sequential(nn.Linear(8, 8).requires_grad_(False), nn.BatchNorm1d(8))
+
+    few, many = ([create_block() for _ in range(count)] for count in (1, 3))
+    assert count_waits(gpu, Method(period=1), few) == count_waits(gpu, Method(period=1), many)
+
+
+@pytest.mark.parametrize("name", ["0.bias", "1.running_var"])
+def test_the_guard_finds_one_infinite_number(name, gpu):
+    class Faulty(Method):
+        def train(self, client, message):
+            reply = super().train(client, message)
+            if client.id == 2:
+                reply[name][3] = torch.inf
+            return reply
+
+    model = create_mlp(nn.BatchNorm1d(8))
+    result = run(Faulty(period=1), model, rounds=1, device="gpu", guard=Guard("skip"))
+    assert result.history[-1]["left_out"] == 1

@@ -21,13 +21,14 @@ _IS_REPEATING = ContextVar("is_repeating", default=False)
 
 
 @contextmanager
-def seed_generators(key: Tensor) -> Iterator[None]:
-    """Seed torch's generators of the CPU and of the key's device; restore them afterwards.
+def seed_generators(key: Tensor, target: torch.device | None = None) -> Iterator[None]:
+    """Seed torch's generators of the CPU and of a device; restore them afterwards.
 
     Args:
         key: int64, []. Its value is read, which is impossible inside vmap or a trace.
+        target: The device; by default that of the key.
     """
-    devices = {torch.device("cpu"), key.device}
+    devices = {torch.device("cpu"), target or key.device}
     with _LOCK:
         before = {device: _get_rng_state(device) for device in devices}
         try:

@@ -1,0 +1,46 @@
+"""Test many tensors with one wait for their device."""
+
+from cmath import isfinite
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+# The result of a test. On a GPU it is a tensor [] that the host has not read yet.
+Flag = bool | Tensor
+
+
+def read_flags(flags: Iterable[Flag]) -> list[bool]:
+    """Return the values of flags, which are copied to the host together."""
+    flags = [*flags]
+    unread = [one for one in flags if isinstance(one, Tensor)]
+    values = iter(torch.stack([t.to(unread[0].device) for t in unread]).tolist() if unread else ())
+    return [next(values) if isinstance(one, Tensor) else one for one in flags]
+
+
+def compare_numbers(a: Tensor, b: Tensor) -> Flag:
+    """Return `torch.equal` of two dense tensors on one device, without waiting for it."""
+    return a.equal(b) if a.is_cpu else a.shape == b.shape and (a == b).all()
+
+
+def compare_tensors(value: Any, tensor: Tensor | None) -> Flag:
+    """Return whether a value is a tensor with the device, dtype and numbers of another."""
+    if tensor is None or not isinstance(value, Tensor) or value.layout != tensor.layout:
+        return False
+    if value.layout != torch.strided:
+        a, b = (one.to_sparse_coo().coalesce() for one in (value, tensor))
+        return compare_tensors(a.indices(), b.indices()) & compare_tensors(a.values(), b.values())
+    is_alike = (value.device, value.dtype) == (tensor.device, tensor.dtype)
+    return is_alike and compare_numbers(value, tensor)
+
+
+def check_finite(tensor: Tensor) -> Flag:
+    """Return whether all numbers of a tensor are finite."""
+    if not (tensor.is_floating_point() or tensor.is_complex()):
+        return True
+    tensor = tensor.float() if tensor.itemsize == 1 else tensor
+    # A finite sum proves it in one pass, but a sum may overflow.
+    if tensor.is_cpu:
+        return isfinite(tensor.sum().item()) or bool(tensor.isfinite().all())
+    return tensor.isfinite().all()
