@@ -1,9 +1,8 @@
 """Find the results of operations on tensors without values, faster than torch does.
 
-Torch computes the layouts of views and normalizations in Python, which takes milliseconds each.
+Torch computes the layouts of normalizations in Python, which takes milliseconds each.
 """
 
-from math import prod
 from typing import Any
 
 import torch
@@ -28,21 +27,15 @@ class ShapeInference:
 
     def infer(self, operation: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the result of an operation."""
-        if operation is aten.view.default and _splits_vector(*args):
-            vector, shape = args
-            strides = [prod(shape[axis + 1 :]) for axis in range(len(shape))]
-            return aten.as_strided.default(vector, shape, strides)
         if operation not in _NORMALIZATIONS:
             return operation(*args, **kwargs)
         key = repr((operation, map_aggregate((args, kwargs), _describe_layout)))
         if key not in self._known:
             self._known[key] = operation(*args, **kwargs)
-        return tuple(one if one is None else empty_like(one) for one in self._known[key])
-
-
-def _splits_vector(tensor: Tensor, shape: list[int]) -> bool:
-    """Return whether a view gives a contiguous vector an explicit shape of the same size."""
-    return tensor.stride() == (1,) and min(shape, default=1) > 0 and prod(shape) == len(tensor)
+        return tuple(
+            one if one is None else one.new_empty_strided(one.shape, one.stride())
+            for one in self._known[key]
+        )
 
 
 def _describe_layout(value: Any) -> Any:
