@@ -1,6 +1,7 @@
 """Deployments on test hosts with TLS that need nobody to look after them."""
 
 import json
+import os
 import sqlite3
 import time
 from contextlib import closing, suppress
@@ -150,8 +151,13 @@ def megabytes(hosts, host):
     return memory / 1e6, disk / 1e6
 
 
-def test_300_rounds_of_a_megabyte_fill_neither_memory_nor_disk(place):
+def test_300_rounds_of_a_megabyte_fill_neither_memory_nor_disk(place, monkeypatch):
     """Compares the medians of rounds 51 to 100 and 251 to 300, which are 200 rounds apart."""
+    # The hosts must collect garbage as users' processes do, and not as `tests/startup` sets it.
+    paths = [
+        one for one in os.environ["PYTHONPATH"].split(os.pathsep) if not one.endswith("startup")
+    ]
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(paths))
     overrides = "strategy=vrl_sgd K=3 H=1 model.hidden=[3400] rounds=301 device=cpu".split()
     with deployed_hosts(place, has_tables=False) as hosts:
         hosts.start(LINK, *NAMES)
