@@ -78,12 +78,7 @@ class TopK(Sparsifier):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Sparse, Tree]:
         k = self.kept(v.shape[0])
-        # For few of many, torch returns descending order; `largest` does too, and is much faster.
-        # They differ only in the order of ties, which torch does not specify.
-        few = is_long(v) and 64 * k <= v.shape[0]
-        ranked = break_ties(v, k)
-        indices = largest(torch.abs, ranked, k) if few else ranked.abs().topk(k, sorted=False)[1]
-        return Sparse(v.gather(0, indices), indices), state
+        return keep_largest(v, break_ties(v, k), k), state
 
     def decode(self, message: Sparse, noise: Tensor, size: int) -> Tensor:
         zeros = message.values.new_zeros(size)
@@ -145,12 +140,23 @@ class RandomK(Sparsifier):
         return torch.argsort(noise, stable=True)[: self.kept(size)]
 
 
-def break_ties(v: Tensor, k: int) -> Tensor:
+def keep_largest(v: Tensor, ranked: Tensor, k: int) -> Sparse:
+    """Return the entries of v [P] at the k largest magnitudes of `ranked` [P]."""
+    # For few of many, torch returns descending order; `largest` does too, and is much faster.
+    # They differ only in the order of ties, which torch does not specify.
+    few = is_long(v) and 64 * k <= v.shape[0]
+    indices = largest(torch.abs, ranked, k) if few else ranked.abs().topk(k, sorted=False).indices
+    return Sparse(v.gather(0, indices), indices)
+
+
+def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
     """Return a tensor whose k largest magnitudes along the last axis do not depend on rounding.
 
     Weights of equal inputs get updates that differ only by rounding, and runtimes round
-    differently. In float64, entries that tie with one of the k largest are ranked by position.
+    differently. In float64, entries that tie with the k-th largest are ranked by position.
     Other dtypes cannot tell a tie from a small difference, and are returned unchanged.
+
+    `fixes_order` also breaks the ties that decide the order of `topk`, which takes longer.
 
     >>> v = torch.tensor([0.3, 5.0, -0.1 - 0.2], dtype=torch.float64)
     >>> v.abs().topk(2).indices.tolist(), break_ties(v, 2).abs().topk(2).indices.tolist()
@@ -158,11 +164,14 @@ def break_ties(v: Tensor, k: int) -> Tensor:
     """
     if v.dtype != torch.float64:
         return v
-    # The order of `topk` assigns a quantizer's noise, and depends on all entries unless k is small.
-    k = k if 64 * k <= v.shape[-1] else v.shape[-1]
-    top = v.abs().topk(k).values.flip(-1)
-    nearest = torch.searchsorted(top, (v.abs() * (1 - _TIE)).contiguous()).clamp_max(k - 1)
-    bound = top.gather(-1, nearest)
+    if fixes_order:
+        # Unless k is small, that order depends on all entries.
+        k = k if 64 * k <= v.shape[-1] else v.shape[-1]
+        top = v.abs().topk(k).values.flip(-1)
+        nearest = torch.searchsorted(top, (v.abs() * (1 - _TIE)).contiguous())
+        bound = top.gather(-1, nearest.clamp_max(k - 1))
+    else:
+        bound = v.abs().topk(k, sorted=False).values.amin(-1, keepdim=True)
     is_tied = (v.abs() - bound).abs() < _TIE * bound
     places = is_tied.cumsum(-1, dtype=v.dtype)
     return torch.where(is_tied, bound * (1 - _TIE * places / (places[..., -1:] + 1)), v)

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Identity
 from fedlocal.slots.compress.quantise import QSGD, Natural, ScaledSign, TernGrad
-from fedlocal.slots.compress.sparse import Sparse, Sparsifier, TopK
+from fedlocal.slots.compress.sparse import Sparse, Sparsifier, TopK, break_ties, keep_largest
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import ParamSpec, Tree
@@ -207,7 +207,12 @@ class QuantisedTopK(Compressor):
         return self.quantiser.noise_size(self.sparsifier.kept(size))
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[SparseCodes, Tree]:
-        sparse, _ = self.sparsifier.encode(v, (), noise)
+        if type(self.sparsifier) is TopK and self.noise_size(len(v)):
+            # The order of the kept values decides which noise each of them gets.
+            k = self.sparsifier.kept(len(v))
+            sparse = keep_largest(v, break_ties(v, k, fixes_order=True), k)
+        else:
+            sparse, _ = self.sparsifier.encode(v, (), noise)
         codes, _ = self.quantiser.encode(sparse.values, (), noise)
         return SparseCodes(codes, sparse.indices), state
 
