@@ -1,11 +1,15 @@
 """Recognize the aggregation rules that weight clients by their batch sizes."""
 
-from fedlocal.slots.mixing.base import Mixing, WeightedMean
-from fedlocal.slots.mixing.screening import Screening
+from fedlocal.slots.mixing.base import Mixing
 
 
-def weighs_batches(mixing: Mixing) -> bool:
-    """Return whether a rule, or a rule that it wraps, has `weights="batch_size"`."""
-    if isinstance(mixing, WeightedMean | Screening):
-        return isinstance(mixing.weights, str) and mixing.weights == "batch_size"
-    return any(weighs_batches(part) for part in vars(mixing).values() if isinstance(part, Mixing))
+def weighs_batches(mixing: object) -> bool:
+    """Return whether a rule, or a rule that it holds, has `weights="batch_size"`."""
+    if isinstance(mixing, tuple | list):
+        return any(map(weighs_batches, mixing))
+    if not isinstance(mixing, Mixing):
+        return False
+    if isinstance(weights := getattr(mixing, "weights", None), str):
+        return weights == "batch_size"
+    parts = *vars(mixing).values(), *vars(type(mixing)).values()
+    return any(weighs_batches(part) for part in parts if type(part) is not type(mixing))
