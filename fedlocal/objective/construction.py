@@ -68,6 +68,7 @@ from fedlocal.objective.network.model import (
     split_parameters,
 )
 from fedlocal.objective.network.upcasting import list_stored
+from fedlocal.objective.network.variables import select_foreign
 from fedlocal.objective.network.writes import set_writes, warn_of_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
@@ -128,7 +129,9 @@ def objective_of(
     if copies_frozen and not any(True for _ in list_stored(model)):
         unshare_frozen(model, given)
     batch = int(clients.widths(batch_size).max())
-    checksums, count = compute_checksums(model), trial_size(steps.accumulate, model, batch)
+    checksums, count = compute_checksums(model), trial_size(steps.accumulate, model)
+    if task is None and (loss is None or not select_foreign([loss])):
+        count = trial_size(steps.accumulate, model, batch)
     shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())

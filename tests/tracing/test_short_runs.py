@@ -44,3 +44,5 @@ def test_only_the_trials_of_a_large_model_follow_its_batch_size():
     large = nn.Linear(2048, 2048, device="meta")
     assert [trial_size(1, large, batch) for batch in (1, 2, 4, 32)] == [3, 3, 5, 8]
     assert trial_size(1, nn.Linear(2, 2), 1) == 8
+    large.register_forward_hook(lambda *_: None)
+    assert trial_size(1, large, 1) == 8

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.objective.checks.rowwise_check import WIDTHS
+from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.memory_options import describe_memory_options
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
@@ -34,7 +35,8 @@ def trial_size(accumulate: int, model: nn.Module, batch: int = NUM_TRIAL_EXAMPLE
     """Return the batch size of a dry run, given the run's largest batch."""
     if accumulate > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
-    if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL:
+    # A user's layer may branch on its examples, or on their number.
+    if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL or not has_only_known_code(model):
         return NUM_TRIAL_EXAMPLES
     # A trial also takes one example less, and a model may refuse less than the run's batch.
     return min(max(batch + 1, _FEWEST_TRIAL_EXAMPLES), NUM_TRIAL_EXAMPLES)
