@@ -11,23 +11,28 @@ but for the part between two markers, so no number of a run is typed.
 import re
 import shlex
 import sys
+from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import pandas as pd
-from crossed import crossed_table, draw_crossed
+from claims import CLAIMS
+from crossed import crossed_table
+from drawing import draw, figures, label_of, split_across
 from experiment import Experiment, Finding
 from findings import EXPERIMENTS
-from result_table import AXIS, HERE, chosen, collect, last_points, read, settings_of
-from tuning import draw_ranking, ranks
+from result_table import HERE, chosen, collect, last_points, read, settings_of
+from tuning import ranks
 
-from fedlocal.report.analysis.series import COSTS, Series
-from fedlocal.report.figures.lines import Design
-from fedlocal.report.figures.panels import Curve, Plot, draw_panels, join_points
+from fedlocal.report.analysis.series import COSTS
 from fedlocal.report.printing import name_of
 from fedlocal.report.tabular.paper_table import paper_table
 
-PART = re.compile("(?<=<!-- results -->\n).*(?=<!-- end -->)", re.DOTALL)
+# The marker names the experiment, unless the page has the same name.
+PART = re.compile(r"(<!-- results (?:(\w+) )?-->\n).*?(?=<!-- end -->)", re.DOTALL)
+PAGES = [name for name, experiment in EXPERIMENTS.items() if not experiment.page]
+EDGE = "† The best value is at the edge of the grid, so a value outside it may be better.\n"
 MOMENTS = ["mean", "deviation", "seeds"]
 
 
@@ -51,8 +56,8 @@ def part(name: str, results: pd.DataFrame) -> str:
         f"Means and deviations over {results.seeds.max()} seeds, at the end of the runs:\n",
         tabled(experiment, best),
         *(["| finding | seen | |\n|---|---|---|"] if experiment.findings else []),
-        *(f"| {one.text} | {seen(one, name, results)} | {verdict(one, name, results)} |"
-          for one in experiment.findings),
+        *(f"| {one.finding.text} | {' and '.join(map(format_value, one.values))} | {one.verdict} |"
+          for one in judge_findings(experiment.findings, name, results)),
         "",
     ])  # fmt: skip
 
@@ -67,15 +72,6 @@ def commands(name: str) -> list[list[str]]:
     return [["fedlocal", chosen, *given[:1], *experiment.before.split()], *sweeps]
 
 
-def figures(name: str) -> dict[str, Path]:
-    """Return the file of each figure by its metric."""
-    experiment, folder = EXPERIMENTS[name], HERE / "figures"
-    first = {experiment.y: folder / f"{name}.svg"}
-    if not experiment.also:
-        return first
-    return first | {experiment.also: folder / f"{name}_{experiment.also}.svg"}
-
-
 def table(experiment: Experiment, results: pd.DataFrame) -> str:
     """Return the table of all settings."""
     keys = settings_of(results)
@@ -85,20 +81,16 @@ def table(experiment: Experiment, results: pd.DataFrame) -> str:
         dict(zip(keys, values, strict=True)) | _tuned(experiment, row)
         for (values, _), row in zip(ends, rows, strict=True)
     ]
-    return _table(experiment, settings, rows)
+    for one, row in zip(settings, rows, strict=True):
+        if row["mean"].get("at_edge"):
+            one[experiment.tuned] += " †"
+    text = _table(experiment, settings, rows)
+    return f"{text}\n{EDGE}" if "†" in text else text
 
 
 def crossed(experiment: Experiment, results: pd.DataFrame) -> str:
     """Return the table with a column for each value of some settings."""
-    return crossed_table(*_across(experiment, results), experiment.y)
-
-
-def _across(
-    experiment: Experiment, results: pd.DataFrame
-) -> tuple[pd.DataFrame, list[str], list[str]]:
-    """Return the ends of the runs, the settings of the rows, and those of the columns."""
-    rows = [key for key in settings_of(results) if key not in experiment.across]
-    return last_points(results), rows, [*experiment.across]
+    return crossed_table(*split_across(experiment, results), experiment.y)
 
 
 def ranking(experiment: Experiment, results: pd.DataFrame) -> str:
@@ -119,7 +111,7 @@ def ranking(experiment: Experiment, results: pd.DataFrame) -> str:
 def _tuned(experiment: Experiment, row: pd.DataFrame) -> dict[str, str]:
     """Return the best value of the setting that is tuned, if one is."""
     key = experiment.tuned
-    return {key: f"{row['mean'][key]:g}"} if key else {}
+    return {key: format_value(row["mean"][key])} if key else {}
 
 
 def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd.DataFrame]) -> str:
@@ -130,106 +122,76 @@ def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd
     return paper_table(settings, values, experiment.unmeasured).markdown()
 
 
-def label_of(x: str) -> str:
-    """Return the label of an axis, which may be a setting."""
-    return AXIS[x].label if x in AXIS else x
+class Outcome(NamedTuple):
+    """A finding with the two values that it compares."""
+
+    finding: Finding
+    values: tuple[float, float]
+
+    @property
+    def verdict(self) -> str:
+        """Text that says whether the runs show the finding."""
+        lower, higher = self.values
+        return "yes" if lower <= self.finding.factor * higher else "**no**"
 
 
-def values(finding: Finding, name: str, results: pd.DataFrame) -> tuple[float, float]:
-    """Return the two values that a finding compares.
+def judge_findings(findings: Sequence[Finding], name: str, results: pd.DataFrame) -> list[Outcome]:
+    """Return the outcome of each finding.
 
     A setting that is tuned has its best value, unless the finding names another.
     """
-    best = chosen(name, results)
+    ends, best = last_points(results), last_points(chosen(name, results))
 
-    def value(settings: dict[str, str]) -> float:
-        rows = last_points(results if EXPERIMENTS[name].tuned in settings else best)
-        rows = rows[rows.metric == finding.metric]
-        for key, wanted in settings.items():
+    def value(metric: str, settings: dict[str, str]) -> float:
+        rows = ends if EXPERIMENTS[name].tuned in settings else best
+        for key, wanted in ({"metric": metric} | settings).items():
             rows = rows[rows[key] == wanted]
         (found,) = rows["mean"]
         return found
 
-    return value(finding.lower), value(finding.higher)
+    return [
+        Outcome(one, (value(one.metric, one.lower), value(one.metric, one.higher)))
+        for one in findings
+    ]
 
 
-def holds(finding: Finding, name: str, results: pd.DataFrame) -> bool:
-    """Return whether the runs show a finding."""
-    lower, higher = values(finding, name, results)
-    return lower <= finding.factor * higher
+def format_value(value: float) -> str:
+    """Return a value with three significant digits, or a dash for a missed target."""
+    return "-" if np.isnan(value) else f"{float(f'{value:.3g}'):,.12g}"
 
 
-def seen(finding: Finding, name: str, results: pd.DataFrame) -> str:
-    """Return the values that a finding compares, as text."""
-    return "{:.3g} and {:.3g}".format(*values(finding, name, results))
-
-
-def verdict(finding: Finding, name: str, results: pd.DataFrame) -> str:
-    """Return whether the runs show a finding, as text."""
-    return "yes" if holds(finding, name, results) else "**no**"
+def tabulate_claims() -> str:
+    """Return the table of the papers' claims, each judged by some findings of an experiment."""
+    lines = ["| paper | claim | our result | holds here |", "|---|---|---|---|"]
+    for paper, claims in CLAIMS.items():
+        for text, name, places, result in claims:
+            experiment, results = EXPERIMENTS[name], read(name)
+            findings = [experiment.findings[place] for place in places]
+            outcomes = judge_findings(findings, name, results)
+            shown = result.format(*(format_value(x) for one in outcomes for x in one.values))
+            first, *others = {one.verdict for one in outcomes}
+            link = f"[{text}]({experiment.page or name}.md)"
+            lines.append(f"| {paper} | {link} | {shown} | {'partly' if others else first} |")
+    return "\n".join([*lines, ""])
 
 
 def overview() -> str:
     """Return the generated part of the index: each page with its figure."""
     lines = []
-    for name in EXPERIMENTS:
+    for name in PAGES:
         title = (HERE / f"{name}.md").read_text(encoding="utf-8").splitlines()[0].removeprefix("# ")
         lines.append(f"## [{title}]({name}.md)\n\n![{title}](figures/{name}.svg)\n")
     return "\n".join(lines)
 
 
-def draw(name: str, results: pd.DataFrame) -> None:
-    """Draw the figures of an experiment from all its results."""
-    experiment = EXPERIMENTS[name]
-    if experiment.x != experiment.tuned:
-        results = chosen(name, results)
-    for metric, file in figures(name).items():
-        if experiment.ranks:
-            draw_ranking(results, metric, experiment.x, file)
-        elif experiment.across:
-            draw_crossed(*_across(experiment, results), metric, file)
-        else:
-            draw_curves(results, metric, experiment, file)
-    for cost in experiment.against:
-        draw_against(results, cost, experiment, HERE / f"figures/{name}_{cost}.svg")
-
-
-def draw_against(results: pd.DataFrame, cost: str, experiment: Experiment, file: Path) -> None:
-    """Draw y over a cost, of which the results have a curve over the same axis."""
-    keys, curves = settings_of(results), []
-    for settings, rows in results.groupby(keys, sort=False):
-        shown, spent = (rows[rows.metric == metric] for metric in (experiment.y, cost))
-        x = np.interp(shown.x, [0, *spent.x], [0, *spent["mean"]]).tolist()
-        curve = Series(x, shown["mean"].tolist(), shown.deviation.tolist())
-        curves.append(Curve(dict(zip(keys, settings, strict=True)), curve))
-    plot = Plot(curves, COSTS[cost], name_of(experiment.y), losses=True)
-    draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))
-
-
-def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file: Path) -> None:
-    """Draw a metric over an axis or over a setting."""
-    x, keys, shown = experiment.x, settings_of(results), results[results.metric == metric]
-    if x in AXIS:
-        curves = [
-            Curve(
-                dict(zip(keys, settings, strict=True)),
-                Series(*(rows[column].tolist() for column in ("x", "mean", "deviation"))),
-            )
-            for settings, rows in shown.groupby(keys, sort=False)
-        ]
-    else:
-        points = [
-            (dict(row[keys]), row.x, row["mean"], row.deviation) for _, row in shown.iterrows()
-        ]
-        curves = join_points(points, x)
-    plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, losses="loss" in metric)
-    draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))
-
-
 def page(name: str) -> str:
-    """Return a page with its generated part renewed."""
-    generated = overview() if name == "index" else part(name, read(name))
-    return PART.sub(lambda _: generated, (HERE / f"{name}.md").read_text(encoding="utf-8"))
+    """Return a page with its generated parts renewed."""
+
+    def renew_part(found: re.Match[str]) -> str:
+        key, of_index = found[2] or name, {"index": overview, "claims": tabulate_claims}
+        return found[1] + (of_index[key]() if key in of_index else part(key, read(key)))
+
+    return PART.sub(renew_part, (HERE / f"{name}.md").read_text(encoding="utf-8"))
 
 
 def main() -> None:
@@ -239,7 +201,7 @@ def main() -> None:
         collect(given.resolve()).to_csv(file, index=False, float_format="%.5g")
     for name in EXPERIMENTS:
         draw(name, read(name))
-    for name in (*EXPERIMENTS, "index"):
+    for name in (*PAGES, "index"):
         (HERE / f"{name}.md").write_text(page(name), encoding="utf-8")
 
 

@@ -1,9 +1,12 @@
 """Types that describe an experiment: its figures, its table and what the paper states."""
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import NamedTuple
 
 import pandas as pd
+
+from fedlocal.report.runs import FinishedRun
 
 
 class Finding(NamedTuple):
@@ -11,7 +14,7 @@ class Finding(NamedTuple):
 
     Attributes:
         text: The finding in words.
-        metric: Column of the metrics.
+        metric: Column of the metrics, unless the settings of a side name another `metric`.
         lower: Settings with the lower value.
         higher: Settings with the higher one.
         factor: The lower value is at most `factor` times the higher one.
@@ -44,7 +47,10 @@ class Experiment(NamedTuple):
         arguments: Arguments of the command besides the name of the experiment.
         before: Arguments of a run that comes before it, besides those of the data.
         sweeps: Further settings of each sweep, where one command cannot have all.
-        unmeasured: Columns of the table that come from theory, and so have no best row.
+        unmeasured: Columns of the table that have no best row, such as those from theory.
+        page: Name of the page that it shares with another experiment; empty for its own page.
+        measures: Further metrics, each with the function that computes it from a run's folder.
+        draw: Function that draws the figure from the results, in place of the usual curves.
     """
 
     x: str
@@ -64,3 +70,6 @@ class Experiment(NamedTuple):
     before: str = ""
     sweeps: tuple[str, ...] = ("",)
     unmeasured: tuple[str, ...] = ()
+    page: str = ""
+    measures: tuple[tuple[str, Callable[[FinishedRun], float]], ...] = ()
+    draw: Callable[[pd.DataFrame, Path], None] | None = None

@@ -1,6 +1,7 @@
 """Figures, tables and findings of the experiments."""
 
 import pandas as pd
+from comparisons import COMPARISONS
 from curves import with_excess, with_way_to
 from experiment import Experiment, Finding
 from speed_up import with_speed_up
@@ -364,10 +365,6 @@ EXPERIMENTS = {
             Finding(
                 "Copying half of the data reduces the loss by more than half.",
                 "train_loss", _copies(0.5, "none"), _copies(0, "none"), 0.5,
-            ),
-            Finding(
-                "Copying half of the data raises the gradient diversity.",
-                "gradient_diversity", _copies(0, "none"), _copies(0.5, "none"),
             ),
             Finding(
                 "Without copies, a failed client reduces the accuracy by a factor of more than"
@@ -789,4 +786,5 @@ EXPERIMENTS = {
             ),
         ),
     ),
+    **COMPARISONS,
 }  # fmt: skip

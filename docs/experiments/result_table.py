@@ -56,6 +56,11 @@ def collect(folder: Path) -> pd.DataFrame:
             for point in [*points, (end, *value)]:
                 numbers = dict(zip(NUMBERS, (group.size, metric, *point), strict=True))
                 rows.append({**settings, **numbers})
+        for metric, measure in experiment.measures:
+            values = pd.Series([measure(run) for run in group.runs])
+            moments = values.mean(skipna=False), values.std(skipna=False)
+            numbers = dict(zip(NUMBERS, (group.size, metric, nan, *moments), strict=True))
+            rows.append({**settings, **numbers})
     return pd.DataFrame(rows)
 
 

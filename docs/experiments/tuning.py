@@ -1,5 +1,6 @@
 """Comparison of methods, each at its own best learning rate."""
 
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,9 @@ def at_best(
 ) -> pd.DataFrame:
     """Return the results at the best value of a setting, which becomes a metric of its own.
 
+    That metric is NaN if no value has a score. The metric `at_edge` is 1 where the best value is
+    the smallest or largest one that was tried.
+
     Args:
         results: All rows.
         ends: The last row of each setting and metric.
@@ -20,13 +24,19 @@ def at_best(
     """
     scores = ends[ends.metric == metric]
     others = [one for one in settings if one != key]
-    groups = scores.groupby(others, sort=False)["mean"]
-    best = groups.idxmax() if "accuracy" in metric else groups.idxmin()
-    chosen = results.merge(scores.loc[best, settings], on=settings)
-    values = chosen.drop_duplicates(others).assign(
-        metric=key, mean=lambda rows: rows[key].astype(float), deviation=0.0
+    costs = (-scores["mean"] if "accuracy" in metric else scores["mean"]).fillna(inf)
+    scores = scores.assign(cost=costs, value=scores[key].astype(float))
+    groups = scores.groupby(others, sort=False)
+    best = groups.cost.idxmin()
+    least, most = groups.value.transform("min"), groups.value.transform("max")
+    value = scores.value.where(scores.cost < inf)
+    at_edge = ((value == least) | (value == most)).astype(float)
+    values, edges = (
+        scores.assign(metric=name, mean=mean, deviation=0.0).loc[best, results.columns]
+        for name, mean in ((key, value), ("at_edge", at_edge))
     )
-    return pd.concat([chosen, values], ignore_index=True).drop(columns=key)
+    chosen = results.merge(scores.loc[best, settings], on=settings)
+    return pd.concat([chosen, values, edges], ignore_index=True).drop(columns=key)
 
 
 def ranks(means: pd.Series, errors: pd.Series) -> list[str]:

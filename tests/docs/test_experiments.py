@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+import torch
 
 FOLDER = Path(__file__).parents[2] / "docs/experiments"
 DATA = Path(__file__).parents[2].parent / "shared/data"
@@ -33,7 +34,7 @@ def build(monkeypatch):
 
 
 def names(build):
-    return sorted(build.EXPERIMENTS)
+    return sorted(build.PAGES)
 
 
 def test_pages_are_built_from_the_results(build):
@@ -44,18 +45,32 @@ def test_pages_are_built_from_the_results(build):
         )
 
 
+def test_a_shared_page_shows_its_experiments(build):
+    for name, experiment in build.EXPERIMENTS.items():
+        assert f"figures/{name}.svg" in (FOLDER / f"{experiment.page or name}.md").read_text()
+
+
+def test_a_best_value_at_the_edge_of_its_own_grid_is_marked(build):
+    points = [("a", "1", 5), ("a", "2", 4), ("a", "10", nan), ("b", "1", 5), ("b", "2", 4)]
+    ends = pd.DataFrame(points, columns=["strategy", "lr", "mean"]).assign(metric="loss")
+    best = import_module("tuning").at_best(ends, ends, "lr", "loss", ["strategy", "lr"])
+    assert best.query("metric == 'lr'")["mean"].tolist() == [2, 2]
+    assert best.query("metric == 'at_edge'")["mean"].tolist() == [0, 1]
+
+
 def test_a_finding_that_is_not_seen(build):
     results = build.read("vrl_noniid")
     finding = build.EXPERIMENTS["vrl_noniid"].findings[0]
-    assert build.holds(finding, "vrl_noniid", results)
     wrong = finding._replace(lower=finding.higher, higher=finding.lower)
-    assert build.verdict(wrong, "vrl_noniid", results) == "**no**"
+    outcomes = build.judge_findings([finding, wrong], "vrl_noniid", results)
+    assert [one.verdict for one in outcomes] == ["yes", "**no**"]
 
 
 def test_a_finding_has_the_best_step_size_unless_it_names_one(build):
     one = {"strategy": "local_sgd", "partition": "iid", "K": "1"}
     finding = build.Finding("", "local_steps", one, one | {"lr": "0.32"})
-    best, given = build.values(finding, "linear_speedup", build.read("linear_speedup"))
+    (outcome,) = build.judge_findings([finding], "linear_speedup", build.read("linear_speedup"))
+    best, given = outcome.values
     assert best < given == 1500
 
 
@@ -75,6 +90,27 @@ def test_values_read_off_curves(build):
     ):
         found = add(results).query("metric == @name")["mean"]
         assert found.tolist() == pytest.approx(expected, nan_ok=True), name
+
+
+def test_the_exponent_of_the_fewest_rounds(build):
+    growth = import_module("round_growth")
+    # Periods up to the square root of the steps keep the loss, but only at one learning rate.
+    points = [
+        (steps, str(period), loss)
+        for steps in (4, 16, 64)
+        for period in (1, 2, 4, 8, 16)
+        for loss in (1 + 0.19 * period**2 / steps, 9, nan)
+    ]
+    rounds = growth.count_rounds(pd.DataFrame(points, columns=["x", "H", "mean"]), 1.2)
+    assert rounds.to_dict() == {4: 2, 16: 4, 64: 8}
+    assert growth.fit_exponent(rounds) == 0.5
+
+
+def test_the_diversity_of_equal_and_of_orthogonal_gradients(build):
+    compute = import_module("diversity").compute_diversity
+    model, labels = torch.nn.Linear(3, 2, bias=False), torch.zeros(3, dtype=torch.int64)
+    assert compute(model, torch.ones(3, 3), labels) == pytest.approx(1, rel=1e-5)
+    assert compute(model, torch.eye(3), labels) == pytest.approx(3, rel=1e-5)
 
 
 def test_runs_of_another_command_are_refused(build):
@@ -105,7 +141,7 @@ def test_a_column_of_theory_has_no_best_row(build):
     results = build.chosen("stich_speedup", build.read("stich_speedup"))
     table = build.table(build.EXPERIMENTS["stich_speedup"], results)
     *_, measured, theory, _, _, _ = zip(
-        *(row.split("|") for row in table.splitlines() if row), strict=True
+        *(row.split("|") for row in table.splitlines() if "|" in row), strict=True
     )
     assert "speed up in theory" in theory[0]
     assert "**" in "".join(measured) and "**" not in "".join(theory)
@@ -126,4 +162,5 @@ def test_the_command_gives_the_results_again(build, name, tmp_path):
     again, known = build.collect(tmp_path / name), build.read(name)
     assert others(build, again, known).empty
     for finding in build.EXPERIMENTS[name].findings:
-        assert build.holds(finding, name, again) == build.holds(finding, name, known), finding.text
+        (new,), (old,) = (build.judge_findings([finding], name, one) for one in (again, known))
+        assert new.verdict == old.verdict, finding.text
