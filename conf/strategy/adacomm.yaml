@@ -12,4 +12,4 @@ momentum: 0.0
 nesterov: false
 weight_decay: 0.0
 buffers: keep       # keep, reset or average the clients' momentum buffers after each round
-weights: uniform    # aggregation weights; or examples (by number of training examples)
+weights: uniform    # aggregation weights: uniform, examples or batch_size

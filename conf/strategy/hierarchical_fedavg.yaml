@@ -7,5 +7,5 @@ global_every: 2     # rounds between two global aggregations of the regional mod
 epochs: null        # local epochs per round; overrides period unless null
 momentum: 0.0
 weight_decay: 0.0
-weights: examples   # aggregation weights: examples or uniform
+weights: examples   # aggregation weights: examples, uniform or batch_size
 nesterov: false

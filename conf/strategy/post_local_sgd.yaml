@@ -11,4 +11,4 @@ strategy:
   nesterov: false
   weight_decay: 0.0
   buffers: keep       # keep, reset or average the momentum buffers at a synchronization
-  weights: uniform    # aggregation weights: uniform or examples
+  weights: uniform    # aggregation weights: uniform, examples or batch_size

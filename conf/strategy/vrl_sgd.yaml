@@ -6,4 +6,4 @@ momentum: 0.0
 nesterov: false
 weight_decay: 0.0
 buffers: reset      # reset or average the momentum buffers; keep is rejected with momentum
-weights: uniform    # aggregation weights: uniform or examples
+weights: uniform    # aggregation weights: uniform, examples or batch_size
