@@ -26,7 +26,7 @@ import httpx
 import uvicorn
 
 from fedlocal.flower.deploy.reconnections import Reconnections
-from fedlocal.utils.memory import keep_freed
+from fedlocal.flower.message_memory import keep_freeing_messages
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Scope]]
@@ -67,7 +67,7 @@ def main() -> None:
     """Serve the proxy once the SuperLink listens."""
     address, state, *flags = sys.argv[1:]
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    keep_freed()
+    keep_freeing_messages(reuse=True)
     server = _flags(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
     proxy = runpy.run_path(str(Path(__file__).with_name("proxy.py")))["proxy"]
