@@ -13,7 +13,7 @@ from fedlocal.api.run_checks import check_cohorts
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.batches import Poison
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, changes_updates
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.updates import UpdateLink
@@ -34,6 +34,8 @@ def apply_components(
 ) -> Algorithm:
     """Return the algorithm with the arguments `inner` and `uplink` of `simulate`.
 
+    For a `Method`, a `WeightedMean` as `mixing` gives the weights of the default `aggregate`.
+
     Raises:
         ValueError: The method cannot take one of them.
     """
@@ -48,6 +50,11 @@ def apply_components(
         is_given = inner is not None or uplink is not None
         return replace(algorithm, strategy=_equip(method, given, uplink)) if is_given else algorithm
     protocol = RunProtocol(uplink=uplink or Identity())
+    if type(mean := algorithm.mixing) is WeightedMean and not overrides(method, "aggregate"):
+        protocol, algorithm = (
+            replace(protocol, weights=mean.weights),
+            replace(algorithm, mixing=None),
+        )
     if inner is not None:
         _warn_of_two_rates(method.lr, given.lr)
         rate, method = given.lr if isinstance(given.lr, Rate) else None, copy(method)

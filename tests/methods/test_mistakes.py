@@ -11,7 +11,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal import Method
-from fedlocal.slots.mixing import WeightedMean
+from fedlocal.slots.mixing import TrimmedMean
 from tests.methods.problem import create_mlp, draw_clients, run
 
 
@@ -110,7 +110,7 @@ def test_a_member_without_effect_gets_a_warning(members, message):
     "setting",
     [
         {"privacy": fedlocal.ClientPrivacy(clip=1, noise=1)},
-        {"mixing": WeightedMean()},
+        {"mixing": TrimmedMean()},
         {"accumulate": 2},
         {"precision": "bf16"},
         {"personal": ["0"]},

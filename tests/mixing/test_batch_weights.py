@@ -1,4 +1,4 @@
-"""A user's rule can weight clients by their batch sizes."""
+"""A user's rule or `Method` can weight clients by their batch sizes."""
 
 from dataclasses import dataclass, replace
 
@@ -24,13 +24,19 @@ class Delegating(Mixing):
 
 
 @pytest.mark.parametrize(
-    "rule", [Delegating("batch_size"), Delegating(means=(WeightedMean("batch_size"),))]
+    ("method", "rule"),
+    [
+        (replace(local_sgd(0.5, 1), mixing=Delegating("batch_size")), None),
+        (replace(local_sgd(0.5, 1), mixing=Delegating(means=(WeightedMean("batch_size"),))), None),
+        (fedlocal.Method(0.5, 1), WeightedMean("batch_size")),
+    ],
 )
-def test_a_rule_that_delegates_to_the_mean(rule):
+def test_the_mean_follows_the_batch_sizes(method, rule):
     model = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(model.weight)
     clients = [(torch.ones(8, 1), torch.full((8, 1), target)) for target in (0.5, 10.5)]
-    method = replace(local_sgd(0.5, 1), mixing=rule)
-    result = fedlocal.simulate(model, clients, method, 1, [2, 8], loss=nn.MSELoss(), progress=False)
+    result = fedlocal.simulate(
+        model, clients, method, 1, [2, 8], loss=nn.MSELoss(), mixing=rule, progress=False
+    )
     # Each client reaches its target in one step.
     assert result.params.item() == pytest.approx(0.2 * 0.5 + 0.8 * 10.5)
