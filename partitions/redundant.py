@@ -75,10 +75,10 @@ def redundant(
         )
     own = base(labels, num_clients, seed)
     total = sum(map(len, own))
-    if total != np.size(labels):
+    if total != np.asarray(labels).size:
         raise ValueError(
             f"base must give every example to exactly one client, got {total} indices for "
-            f"{np.size(labels)} examples; use a disjoint scheme such as partitions.iid"
+            f"{np.asarray(labels).size} examples; use a disjoint scheme such as partitions.iid"
         )
     # Not base's stream: the sub-samples must not depend on how the base drew its examples.
     rng = np.random.default_rng([seed, 1])

@@ -46,7 +46,7 @@ CLAIMS = {
         Claim("Redundancy tolerates a failed client", "redundancy", (1, 2),
               "accuracy {3}, against {0} without copies"),
         Claim("It is faster than Local SGD", "redundancy_time", (0, 1),
-              "at equal batches, IID: {0} s against {1} s; non-IID: {2} s against {3} s"),
+              "at equal work per step, IID: {0} s against {1} s; non-IID: {2} s against {3} s"),
         Claim("Gradients within a client are more diverse", "redundancy_time", (2, 3),
               "by our measure, IID: {1} against {0}; non-IID: {3} against {2}"),
         Claim("Unequal batches suit unequal machines", "unequal_batches", (0, 1, 2, 3),

@@ -553,8 +553,8 @@ EXPERIMENTS = {
                 "local_steps", _many(16), _many(1), 1 / 8,
             ),
             Finding(
-                "On IID data with the learning rate fixed at 0.04, 16 clients need more than"
-                " half of the steps of one client.",
+                "On IID data with the learning rate fixed at 0.04, one client needs less than"
+                " twice the steps of 16 clients.",
                 "local_steps", _many(1, lr="0.04"), _many(16, lr="0.04"), 2,
             ),
             Finding(

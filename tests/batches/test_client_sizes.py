@@ -12,6 +12,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedlocal
+import partitions
 import strategies as s
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
@@ -211,3 +212,10 @@ def test_a_new_client_adapts_with_the_smallest_size():
 def test_refusals_name_their_setting(settings, message):
     with pytest.raises(ConfigError, match=message):
         build(compose(f"batch_size=[8,16] {settings}").cfg)
+
+
+def test_redundant_copies_enlarge_the_batches_in_python():
+    x, y = torch.zeros(800, 3), torch.arange(800) % 3
+    split = partitions.redundant(y, 4, 0)
+    clients = fedlocal.Clients(x, y, split.chunks, partitions.statistics.credit(split))
+    assert clients.widths((8, 8, 32, 64)).tolist() == [16, 16, 64, 128]

@@ -28,7 +28,12 @@ def check_batch_size(given: Any) -> None:
     """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
     if is_per_client(given) and len(given):
         for place, size in enumerate(given):
-            check_whole(f"batch_size[{place}]", size, 1, "; a large size takes the full batch")
+            check_whole(
+                f"batch_size[{place}]",
+                size,
+                1,
+                "; for a full batch, give at least the client's number of examples",
+            )
     elif given is not None:
         check_whole("batch_size", given, 0, "; 0 takes the full batch")
 
