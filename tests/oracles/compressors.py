@@ -12,7 +12,8 @@ def identity(v):
 def top_k(ratio):
     def compress(v):
         k = max(1, math.ceil(ratio * len(v)))
-        kept = np.argsort(-np.abs(v))[:k]
+        # Of equal magnitudes, as after a sign compressor, the earliest are kept.
+        kept = np.argsort(-np.abs(v), kind="stable")[:k]
         out = np.zeros_like(v)
         out[kept] = v[kept]
         return out
