@@ -217,5 +217,5 @@ def test_refusals_name_their_setting(settings, message):
 def test_redundant_copies_enlarge_the_batches_in_python():
     x, y = torch.zeros(800, 3), torch.arange(800) % 3
     split = partitions.redundant(y, 4, 0)
-    clients = fedlocal.Clients(x, y, split.chunks, partitions.statistics.credit(split))
+    clients = fedlocal.Clients(x, y, split.chunks, np.ones(4))
     assert clients.widths((8, 8, 32, 64)).tolist() == [16, 16, 64, 128]
