@@ -12,7 +12,7 @@ def identity(v):
 def top_k(ratio):
     def compress(v):
         k = max(1, math.ceil(ratio * len(v)))
-        # Of equal magnitudes, as after a sign compressor, the earliest are kept.
+        # Ties, as after a sign compressor, go to the earliest entries.
         kept = np.argsort(-np.abs(v), kind="stable")[:k]
         out = np.zeros_like(v)
         out[kept] = v[kept]

@@ -20,7 +20,7 @@ from fedlocal.utils.reading import read_text
 
 log = logging.getLogger(__name__)
 
-# How a missing value is spelled, in lower case.
+# Spellings of a missing value, in lower case.
 _MISSING = {"", "?", "n/a", "na", "nan", "none", "null"}
 _CLASSES = "classes.txt"
 
@@ -50,7 +50,7 @@ def encode_targets(
     if y.dtype.kind == "f":
         return _encode_numbers(path, y, names), None, None
     found = [normalize("NFC", str(name)) for name in np.unique(y)]
-    # Whether 3 is an index or a name must not depend on what else this machine holds.
+    # Reading 3 as an index or as a name must not depend on what else this machine holds.
     if y.dtype.kind in "iub" and not (names and all(name.isdigit() for name in names)):
         indices = as_targets(y, f"{path}: y")
         count = len(names) if names else max(2, int(y.max(initial=0)) + 1)
