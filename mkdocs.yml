@@ -120,9 +120,13 @@ nav:
           - reference/tables.md
           - reference/datasets.md
           - reference/language-data.md
+          - reference/batch-rules.md
           - reference/model-checks.md
+          - reference/client-optimizers.md
           - reference/components.md
           - reference/execution.md
+          - reference/distributed-runs.md
+          - reference/sweep-rules.md
           - reference/round-times.md
           - reference/report-rules.md
           - reference/recipes.md

@@ -114,7 +114,7 @@ def test_a_method_takes_adam_or_says_why_not(name):
 
 
 def test_the_manual_names_the_methods_that_refuse():
-    page = (CONF.parent / "docs/methods.md").read_text()
+    page = (CONF.parent / "docs/reference/client-optimizers.md").read_text()
     table = page.partition("| refuses Adam |")[2].partition("\n\n")[0]
     named = {name for row in table.splitlines()[2:] for name in row.split("|")[1].split("`")[1::2]}
     assert named == {*REFUSED}

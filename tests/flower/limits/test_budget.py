@@ -292,8 +292,9 @@ def test_doctor_warns_of_absent_limits(lab, monkeypatch):
 
 
 def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path):
-    page = (Path(__file__).parents[3] / "docs/site-rules.md").read_text()
-    sections, rows = re.findall(r"```toml(.*?)```", page, re.S), re.findall(r"\n\| (\d.*) \|", page)
+    docs = Path(__file__).parents[3] / "docs"
+    sections = re.findall(r"```toml(.*?)```", (docs / "site-rules.md").read_text(), re.S)
+    rows = re.findall(r"\n\| (\d.*) \|", (docs / "reference/allow.md").read_text())
     assert (len(sections), len(rows)) == (3, 6)
     for section in sections:
         (tmp_path / "node.toml").write_text(section.replace("HASH", "a" * 64))
