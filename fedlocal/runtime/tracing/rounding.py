@@ -110,6 +110,9 @@ class EagerCall:
             is_fixed = "buffers" in path or (self.layout and not self._find_spec(path, tensor))
             if is_fixed or not tensor.is_floating_point():
                 return tensor
+            # A relative change leaves zeros as they are, such as a new optimizer's state.
+            if tensor.is_cpu and not tensor.count_nonzero():
+                return tensor
             scale = sign * max(size * torch.finfo(tensor.dtype).eps, epsilon / 2)
             noise = draw_noise(tensor, torch.Generator().manual_seed(size), is_uniform=True)
             return noise.mul_(scale).add_(1).mul_(tensor)
