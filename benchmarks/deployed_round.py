@@ -45,7 +45,7 @@ from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.processes import find_marked
 from fedlocal.report.runs import read_rows
 from fedlocal.tracking.stdout import ROUND
-from tests.deploy.loopback import LocalDeployment
+from tests.support.deploy.loopback import LocalDeployment
 
 # Words in the command lines of the processes.
 PROGRAMS = {

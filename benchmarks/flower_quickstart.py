@@ -27,7 +27,7 @@ NODES = 3
 DEPLOYED = """\
 import sys
 from pathlib import Path
-from tests.deploy.loopback import LocalDeployment
+from tests.support.deploy.loopback import LocalDeployment
 with LocalDeployment(Path("deployment"), int(sys.argv[4])) as deployment:
     for line in deployment.run(Path(sys.argv[2])):
         print(line, flush=True)

@@ -17,18 +17,22 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 gc.set_threshold(50_000, 20, 20)
 # The same for the processes that tests start.
 os.environ["PYTHONPATH"] = os.pathsep.join(
-    filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).with_name("startup"))])
+    filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent / "support/startup")])
 )
 
 import pytest
 import torch
 from hypothesis import settings
 
-from tests.composed_once import compose_once
-from tests.hydra_shortcuts import install_shortcuts
-from tests.omegaconf_shortcuts import install_node_shortcuts
+pytest.register_assert_rewrite("tests.support")
+# The fixtures `here`, `cli`, `summary`, `start` and `shell`, for every test.
+pytest_plugins = ["tests.support.commands"]
+
+from tests.support.shortcuts.composed_once import compose_once
+from tests.support.shortcuts.hydra_shortcuts import install_shortcuts
+from tests.support.shortcuts.omegaconf_shortcuts import install_node_shortcuts
+from tests.support.shortcuts.tried_once import try_once
 from tests.tiers import check_marks, is_left_out, mark_extended, select_first_tier
-from tests.tried_once import try_once
 
 # absl, which dp-accounting brings, keeps the stderr of its import and closes it when logging is
 # configured. That must not be the one of pytest.

@@ -21,16 +21,21 @@ FIRST_TIER = (
     # Examples in docstrings and in the manual.
     "fedlocal/", "partitions/", "strategies/", "tests/docs/",
     # Oracles and laws of methods and their components.
-    "tests/strategies/", "tests/oracles/", "tests/laws/", "tests/compress/", "tests/mixing/",
-    "tests/selection/", "tests/partitions/", "tests/privacy/test_accounting.py",
+    "tests/strategies/", "tests/oracles/", "tests/laws/", "tests/partitions/",
+    "tests/slots/compress/", "tests/slots/inner/", "tests/slots/sampling/",
+    "tests/slots/mixing/robust/", "tests/slots/mixing/test_batch_weights.py",
     "tests/methods/test_gallery.py", "tests/methods/test_interface.py", "tests/methods/test_law.py",
-    # Oracles and laws of optimizers, schedules, metrics, the clock and messages.
-    *(f"tests/core/test_{name}.py" for name in (
-        "accuracy", "average", "client_optimizer", "clients", "clock", "deadline", "diagnostics",
-        "inner", "lars", "ledger", "muon", "rates", "rng", "trees", "wire",
-    )),
+    # Oracles and laws of batches, optimizers, metrics, privacy, the clock and messages.
+    "tests/config/test_client_optimizer.py", "tests/data/clients/test_batches.py",
+    "tests/objective/test_accuracy.py", "tests/vectors/test_rng.py", "tests/vectors/test_trees.py",
+    "tests/rounds/clock/test_clock.py", "tests/rounds/extensions/test_availability.py",
+    "tests/rounds/extensions/test_deadline.py", "tests/rounds/extensions/test_diagnostics.py",
+    "tests/rounds/messages/", "tests/rounds/privacy/test_accounting.py",
+    "tests/rounds/test_ledger.py",
     # Golden runs, contracts, the architecture, and the API of earlier releases.
-    "tests/test_", "tests/released/test_surface.py", "tests/released/test_programs.py",
+    "tests/golden/", "tests/contracts/", "tests/architecture/", "tests/harness/",
+    "tests/slots/test_custom.py", "tests/slots/test_new_methods.py", "tests/slots/test_strategy.py",
+    "tests/released/test_surface.py", "tests/released/test_programs.py",
 )  # fmt: skip
 
 

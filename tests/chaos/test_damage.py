@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fedlocal.rounds import single_round
-from tests.chaos.forks import SHORT, Ended, fedlocal, report, results, run, warm
+from tests.support.forks import SHORT, Ended, fedlocal, report, results, run, warm
 
 pytestmark = pytest.mark.integration
 

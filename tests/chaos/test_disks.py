@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.forks import SHORT, Ended, at_change, fedlocal, results, run, warm
+from tests.support.forks import SHORT, Ended, at_change, fedlocal, results, run, warm
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
-from tests.chaos.forks import SHORT, at_change, fedlocal, results, run, warm
+from tests.support.forks import SHORT, at_change, fedlocal, results, run, warm
 
 pytestmark = pytest.mark.integration
 

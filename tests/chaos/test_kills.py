@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.chaos.forks import SHORT, fedlocal, killed, results, run, warm
+from tests.support.forks import SHORT, fedlocal, killed, results, run, warm
 
 pytestmark = pytest.mark.integration
 

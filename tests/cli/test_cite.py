@@ -15,9 +15,9 @@ import yaml
 from pylatexenc.latex2text import LatexNodes2Text
 
 from fedlocal.cli.cite import cite, main, targets
-from tests.strategies_in_conf import ALIASES, FILES, NAMES, SETTINGS
+from tests.support.paths import ROOT
+from tests.support.strategies_in_conf import ALIASES, FILES, NAMES, SETTINGS
 
-ROOT = Path(__file__).parents[2]
 REFERENCES = bibtexparser.parse_file(str(ROOT / "strategies/references.bib"))
 RULES = [name for name in targets() if name not in FILES]
 REQUIRED = {"inproceedings": {"booktitle"}, "article": {"journal"}, "misc": {"howpublished"}}

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.strategies_in_conf import FILES
+from tests.support.strategies_in_conf import FILES
 
 
 def complete(cli, line: str) -> list[str]:

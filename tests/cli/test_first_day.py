@@ -14,8 +14,9 @@ from fedlocal.config.compose import compose, describe_run, name_choices, run_nam
 from fedlocal.slots import Compressor, Field
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.device import pick_device
-from tests.problems import half_squared_error, least_squares
-from tests.strategies_in_conf import ANY_MODEL, strategy_of
+from tests.support.golden import check_golden
+from tests.support.problems.least_squares import half_squared_error, least_squares
+from tests.support.strategies_in_conf import ANY_MODEL, strategy_of
 
 QUICK = ("dataset=quadratic", "K=4", "H=2", "rounds=2")
 
@@ -144,16 +145,12 @@ def test_trackers_are_told_plain_names():
 
 
 def test_a_golden_run_that_is_not_there(monkeypatch, tmp_path):
-    from tests import test_golden
-
-    monkeypatch.setattr(test_golden, "GOLDEN", tmp_path)
-    monkeypatch.setattr(test_golden, "run", lambda name: {})
     monkeypatch.delenv("WRITE_GOLDEN", raising=False)
     with pytest.raises(pytest.fail.Exception) as caught:
-        test_golden.test_golden("fedavg")
+        check_golden(tmp_path, "fedavg", {})
     assert str(caught.value) == (
         "there is no tests/golden/fedavg.json; write it with WRITE_GOLDEN=1 uv run pytest"
-        " tests/test_golden.py -k fedavg"
+        " tests/golden/test_golden.py -k fedavg"
     )
 
 

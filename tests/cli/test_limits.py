@@ -2,13 +2,13 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from fedlocal.cli.sweep_size import MAX_GRID_POINTS, MAX_JOBS
 from fedlocal.config.nesting import MAX_ALIASED, MAX_DEPTH
 from fedlocal.data.tables.files.layout import MAX_COLUMNS
+from tests.support.paths import ROOT
 
 CAPPED = (
     "import resource; resource.setrlimit(resource.RLIMIT_DATA, (2 << 30, 2 << 30));"
@@ -17,7 +17,7 @@ CAPPED = (
 
 
 def test_the_page_states_each_limit():
-    rows = (Path(__file__).parents[2] / "docs/limits.md").read_text().splitlines()
+    rows = (ROOT / "docs/limits.md").read_text().splitlines()
     limits = {"jobs": MAX_JOBS, "Optuna": MAX_GRID_POINTS, "overrides": MAX_DEPTH}
     for word, limit in (limits | {"aliases": MAX_ALIASED, "columns": MAX_COLUMNS}).items():
         (row,) = (row for row in rows if row.startswith("|") and word in row.split("|")[1])

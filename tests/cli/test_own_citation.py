@@ -4,12 +4,12 @@ import json
 import subprocess
 import tomllib
 from importlib.metadata import Distribution
-from pathlib import Path
 
 import bibtexparser
 import pytest
 
 from fedlocal.cli.own_citation import own_entry
+from tests.support.paths import ROOT
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_the_commit_of_another_project_is_not_ours(tmp_path, info):
 
 
 def test_a_wheel_and_an_install_from_git(tmp_path, info):
-    settings = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text())
     name = settings["tool"]["hatch"]["build"]["targets"]["wheel"]["extra-metadata"]["CITATION.cff"]
     (info / "extra_metadata" / name).write_text("repository-code: https://example.org/b")
     assert fields(tmp_path, info) == ("Version 1.0", "https://example.org/b")

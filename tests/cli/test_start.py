@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedlocal.report.runs import read_rows
-from tests.report.folders import run_folder
+from tests.support.report.folders import run_folder
 
 pytestmark = pytest.mark.integration
 
@@ -119,7 +119,7 @@ def test_defaults_finish_and_a_pipe_gets_plain_text(shell, here):
     assert "matplotlib" in names and not names & {"pandas", "sklearn", "flwr", "wandb"}
 
 
-@pytest.mark.slow  # tests/test_private_apis.py takes a gradient without the compiler
+@pytest.mark.slow  # tests/architecture/test_private_apis.py takes a gradient without the compiler
 def test_a_short_run_does_without_the_compiler_of_torch(imported):
     names, code = imported("fedlocal.cli.main", "dataset=quadratic", "rounds=2")
     assert code == 0

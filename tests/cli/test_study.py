@@ -1,7 +1,6 @@
 """Folds, held-out clients, baselines, stored predictions and odds ratios, on the command line."""
 
 import json
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -15,9 +14,10 @@ from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.lines import save_picture
 from fedlocal.runs.results.predictions_file import load_predictions
-from tests.report.folders import cells
+from tests.support.paths import ROOT
+from tests.support.report.folders import cells
 
-HEART = Path(__file__).parents[3] / "shared/data/heart_disease"
+HEART = ROOT.parent / "shared/data/heart_disease"
 QUICK = ("device=cpu", "H=2", "steps=4")
 TABLE = ("dataset=csv", "dataset.path=t.csv", "dataset.client=site", "model=logistic")
 

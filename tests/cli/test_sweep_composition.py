@@ -11,7 +11,7 @@ from hydra.types import RunMode
 from omegaconf import OmegaConf
 
 from hydra_plugins.fedlocal_sweeps import JobLoader, LocalLauncher
-from tests.test_composed_once import described
+from tests.support.conf_nodes import described
 
 JOBS = [
     ["seed=0", "lr=0.1", "strategy=fedprox", "strategy.mu=1"],

@@ -24,10 +24,10 @@ from fedlocal import data
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.text import characters
 from fedlocal.utils import reading
-from tests.choices import FUZZ
-from tests.data.user_files import KINDS, SLOW, finished, mix, pictures, show, text
+from tests.support.choices import FUZZ
+from tests.support.data.user_files import KINDS, SLOW, finished, mix, pictures, show, text
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[2]
 HEADERS = (
     *(b"\x1f\x8b\x08\0", b"PK\3\4", b"\x93NUMPY\1\0", b"\x89PNG\r\n\x1a\n", b"GIF89a", b"II*\0"),
     *(

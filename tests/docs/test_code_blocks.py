@@ -1,15 +1,17 @@
 """Python blocks of the README and of docs/ run as they stand, each by itself in an empty folder."""
 
-import re
 from pathlib import Path
 
 import pytest
 
+from tests.support.code_blocks import (
+    BLOCK,
+)
+
 ROOT = Path(__file__).parents[2]
-# The blocks of the first belong together; tests/test_extending.py runs them. That of the second
+# The blocks of the first belong together; test_extending.py runs them. That of the second
 # reads a run; test_commands.py makes it.
 ELSEWHERE = {"docs/contributing-a-method.md", "docs/adapters.md"}
-BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 BLOCKS = [
     pytest.param(path, match[1], id=f"{path.relative_to(ROOT)}-{number}")

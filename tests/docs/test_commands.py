@@ -13,7 +13,6 @@ import pandas as pd
 import pytest
 
 from fedlocal.report import command, listing
-from tests.cli.conftest import cli, here  # noqa: F401
 
 DOCS = Path(__file__).parents[2] / "docs"
 ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
@@ -49,7 +48,7 @@ def write_files(page, folder):
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
-def test_page(path, cli, here):  # noqa: F811
+def test_page(path, cli, here):
     page = path.read_text()
     write_files(page, here)
     for line in COMMAND.findall(page):

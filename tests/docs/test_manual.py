@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import cli, here  # noqa: F401
-from tests.strategies_in_conf import NAMES
+from tests.support.strategies_in_conf import NAMES
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -42,7 +41,7 @@ def last_row(folder):
 
 
 @pytest.mark.integration
-def test_the_columns_are_those_of_the_default_run(cli, here):  # noqa: F811
+def test_the_columns_are_those_of_the_default_run(cli, here):
     out = cli("hydra.run.dir=run", "device=cpu").out
     page, row = text_of("results.md"), last_row(here / "run")
     assert out.splitlines()[0] in page
@@ -54,7 +53,7 @@ def test_the_columns_are_those_of_the_default_run(cli, here):  # noqa: F811
 
 
 @pytest.mark.integration
-def test_the_readmes_sweep(cli, here):  # noqa: F811
+def test_the_readmes_sweep(cli, here):
     page = (ROOT / "README.md").read_text()
     words = re.search(r"^    fedlocal (-m .*)", page, re.M)[1].split()
     assert cli(*words, "hydra.sweep.dir=sweep", "device=cpu").code == 0

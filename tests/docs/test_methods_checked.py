@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 
-from tests.source_results import (
+from tests.support.source_results import (
     CASES,
     GAPS,
     ROOT,
@@ -13,7 +13,7 @@ from tests.source_results import (
     read_evidence,
     read_table,
 )
-from tests.strategies_in_conf import NAMES, OF_FEDOPT
+from tests.support.strategies_in_conf import NAMES, OF_FEDOPT
 
 TABLES = "".join((ROOT / "docs" / page).read_text() for page in ("methods.md", "personal.md"))
 ROWS = re.findall(r"^\| `(\w+)` \|.*\| (\S*) \|$", TABLES, re.M)

@@ -13,7 +13,7 @@ import pytest
 
 import fedlocal
 from tests.released import surface
-from tests.strategies_in_conf import NAMES, OF_FEDOPT, SETTINGS
+from tests.support.strategies_in_conf import NAMES, OF_FEDOPT, SETTINGS
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"

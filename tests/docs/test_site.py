@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from fedlocal.slots import Guarantee
-from tests.strategies_in_conf import CONF, NAMES
+from tests.support.strategies_in_conf import CONF, NAMES
 
 pytestmark = pytest.mark.integration
 

@@ -1,32 +1,13 @@
 """Fixtures that remove waits and pictures from the tests of this folder."""
 
-import time
-
 import pytest
 
-from fedlocal.flower import transport
 from fedlocal.flower.client import handlers, node_build
-from fedlocal.flower.server import quorum, site_registry
 from fedlocal.jobs import run_files
-from tests.flower.lab import Lab
-
-
-@pytest.fixture(autouse=True)
-def pauses_cost_nothing(monkeypatch):
-    """The server's clock jumps over its sleeps.
-
-    The nodes of a grid in this process have answered when a message is pushed, so a reply that is
-    not there will never come.
-    """
-    slept = [0.0]
-
-    def sleep(seconds: float) -> None:
-        slept[0] += seconds
-
-    for module in (transport, site_registry):
-        monkeypatch.setattr(module, "sleep", sleep)
-    for module in (transport, site_registry, quorum):
-        monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
+from tests.support.flower.fixtures import (
+    lab,  # noqa: F401
+    pauses_cost_nothing,  # noqa: F401
+)
 
 
 @pytest.fixture(autouse=True)
@@ -60,8 +41,3 @@ def sites_keep_their_nodes(monkeypatch):
     forget()
     monkeypatch.setattr(node_build, "forget_nodes", forget_if_cached)
     monkeypatch.setattr(handlers, "node_of", note_data)
-
-
-@pytest.fixture
-def lab(tmp_path):
-    return Lab(tmp_path)

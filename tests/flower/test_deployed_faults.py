@@ -11,7 +11,7 @@ from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.app_bundle import CLIENT_APP, SERVER_APP, write_app
 from fedlocal.jobs.run import run_job
 from fedlocal.report.runs import read_rows
-from tests.deploy.loopback import LocalDeployment
+from tests.support.deploy.loopback import LocalDeployment
 
 # Drift correction: a round that is counted twice, or half, would show in the sum of drifts.
 OVERRIDES = (

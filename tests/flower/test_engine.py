@@ -254,7 +254,7 @@ def test_a_failing_app_is_an_error_with_its_reason_and_leaves_nothing(here):
     assert not Path((here / "home.txt").read_text()).exists()
 
 
-@pytest.mark.slow  # tests/flower/test_group.py interrupts other programs
+@pytest.mark.slow  # tests/flower/test_process_groups.py interrupts other programs
 @pytest.mark.integration
 @needs_proc
 def test_an_interrupted_run_leaves_nothing(here):

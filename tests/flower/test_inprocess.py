@@ -12,7 +12,7 @@ from flwr.serverapp import ServerApp
 
 import fedlocal.flower.inprocess_mailbox as mailbox
 from fedlocal.flower.inprocess import InProcessGrid, run_in_process
-from tests.flower.inprocess_counting import app_of, counted, counts, query, records
+from tests.support.flower.inprocess_counting import app_of, counted, counts, query, records
 
 UNAVAILABLE, REPLY_UNAVAILABLE, RAISED, CRASHED = 3, 4, 2, 8
 

@@ -11,7 +11,7 @@ from flwr.serverapp import ServerApp
 from flwr.supercore.task_identity import TaskIdentity
 
 from fedlocal.flower.inprocess import InProcessGrid, run_in_process
-from tests.flower.inprocess_counting import app_of, counted, counts, query
+from tests.support.flower.inprocess_counting import app_of, counted, counts, query
 
 
 @pytest.mark.parametrize("before", [None, 77])

@@ -3,7 +3,7 @@
 from flwr.app import Message, RecordDict
 
 from fedlocal.flower.inprocess import InProcessGrid
-from tests.flower.inprocess_counting import app_of, counted, counts, query, records
+from tests.support.flower.inprocess_counting import app_of, counted, counts, query, records
 
 UNAVAILABLE = 3
 

@@ -10,11 +10,10 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.provenance import load_origin, save_origin
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.gpu.conftest import engine_in_process  # noqa: F401 - fixture
 from tests.released.stored import end_of
 from tests.released.stored_named_clients import KEYS, RUN
-from tests.released.test_named_clients import ends  # noqa: F401 - fixture
+from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
+from tests.support.named_clients import ends  # noqa: F401 - fixture
 
 pytestmark = pytest.mark.usefixtures("cli")
 

@@ -2,7 +2,6 @@
 
 from itertools import cycle
 
-import numpy as np
 import pytest
 import torch
 
@@ -11,32 +10,15 @@ from fedlocal.rounds.messages.packing import OVERHEAD, nbytes
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import TopK
 from fedlocal.slots.mixing.on_graph import EncodedOnGraph
-from fedlocal.vectors.trees import leaves
 from strategies import double_compression, local_sgd, squarm_sgd
-from tests.choices import sample
-from tests.flower.rig import Rig, in_process
-from tests.ragged import SIZES, simulation
-from tests.runs import served
-from tests.strategies_in_conf import NAMES, one_of_each, strategy_of
-
-
-def assert_same(over_nodes, here, tolerance=0.0):
-    (_, state, ledger), (_, expected, records) = over_nodes, here
-    for ours, theirs in zip(leaves(served(state)), leaves(served(expected)), strict=True):
-        assert ours.shape == theirs.shape
-        assert not ours.numel() or float((ours - theirs).abs().max()) <= tolerance
-    for ours, theirs in zip(ledger.records, records.records, strict=True):
-        np.testing.assert_equal(ours, theirs)
-    assert state.sim_seconds == expected.sim_seconds
-
-
-def rig_of(sim, nodes):
-    """The clients on nodes, unless the method has messages that do not travel so."""
-    if sim.strategy.mixing.polls:
-        with pytest.raises(ValueError, match="in the middle of a round"):
-            Rig(sim, nodes)
-        pytest.skip("refused over nodes")
-    return Rig(sim, nodes)
+from tests.support.choices import sample
+from tests.support.flower.node_runs import (
+    assert_same,
+    rig_of,
+)
+from tests.support.flower.rig import Rig, in_process
+from tests.support.problems.ragged import SIZES, simulation
+from tests.support.strategies_in_conf import NAMES, one_of_each, strategy_of
 
 
 # Two nodes and one for each client are below.

@@ -8,8 +8,8 @@ from fedlocal.rounds.extensions.diagnostics import NAMES
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run
 from strategies import anytime_minibatch, double_compression, local_sgd, overlap_local_sgd
-from tests.flower.rig import Rig
-from tests.ragged import simulation, with_options
+from tests.support.flower.rig import Rig
+from tests.support.problems.ragged import simulation, with_options
 
 CLOCK = Clock("exponential", (0.01, 0.02, 0.05), 0.05, spread=0.3)
 

@@ -3,7 +3,6 @@
 import re
 import struct
 import zlib
-from dataclasses import dataclass
 from functools import cache
 
 import numpy as np
@@ -11,58 +10,23 @@ import pytest
 from flwr.app import Array, ArrayRecord, MetricRecord
 
 from fedlocal.flower.records import PAYLOADS
-from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.trees import leaves
-from strategies import double_compression, local_sgd, squarm_sgd, vrl_sgd
-from tests.flower.rig import Rig, in_process
-from tests.ragged import simulation, with_options
-
-NODES = 5
-STATEFUL = double_compression(0.1, 3, momentum=0.9)
-
-
-@dataclass(frozen=True)
-class Silent(DropOut):
-    """One client that does not answer in one round, for the run in one process."""
-
-    client: int = 0
-    round_index: int = 0
-
-    def answering(self, clients: IntArray, seed: int, round_index: int) -> IntArray:
-        return clients[(clients != self.client) | (round_index != self.round_index)]
-
-
-def lost_reply(client: int, round_index: int, times: int = 1):
-    """A network that loses a node's reply of one round; one client lives on each node."""
-    left = [times]
-
-    def carry(message):
-        data = message.metadata
-        ours = data.message_type == "train" and data.group_id == str(round_index)
-        partition = data.src_node_id % NODES
-        if ours and data.reply_to_message_id and partition == client and left[0]:
-            left[0] -= 1
-            return ()
-        return (message,)
-
-    return carry
+from strategies import local_sgd, squarm_sgd, vrl_sgd
+from tests.support.flower.node_runs import (
+    NODES,
+    STATEFUL,
+    Silent,
+    assert_equal_clients,
+    forgetful,
+    lost_reply,
+    params,
+)
+from tests.support.flower.rig import Rig, in_process
+from tests.support.problems.ragged import simulation, with_options
 
 
 def twice(message):
     return (message, message)
-
-
-def params(run) -> np.ndarray:
-    return run[1].server.anchor.numpy()
-
-
-def assert_equal_clients(rig: Rig, over, here):
-    """The states that the nodes hold now are those of the run in one process."""
-    np.testing.assert_array_equal(params(over), params(here))
-    for ours, theirs in zip(leaves(over[1].server), leaves(here[1].server), strict=True):
-        assert bool((ours == theirs).all())
 
 
 @pytest.mark.parametrize("strategy", [local_sgd(0.1, 3, momentum=0.9), STATEFUL])
@@ -111,20 +75,6 @@ def test_messages_and_replies_that_come_twice_change_nothing():
     over, here = rig.run(), in_process(sim)
     assert_equal_clients(rig, over, here)
     assert over[2].uplink_bytes == here[2].uplink_bytes
-
-
-def forgetful(rig: Rig, partition: int, after_round: int):
-    """A node that is restarted without what it kept."""
-
-    def carry(message):
-        if message.metadata.group_id == str(after_round + 1):
-            node = list(rig.grid._nodes.values())[partition]
-            if not getattr(rig, "forgot", False):
-                rig.forgot = True
-                node.context.state.clear()
-        return (message,)
-
-    return carry
 
 
 def test_a_restarted_node_that_keeps_nothing(caplog):

@@ -1,5 +1,7 @@
 """Machines with data of their own: the run is the one over the same examples in one place."""
 
+# ruff: noqa: F811 - imported fixtures
+
 import json
 from math import ceil
 
@@ -24,33 +26,12 @@ from fedlocal.flower.server_app import app as server_app
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
 from fedlocal.runs.checkpoints.fingerprint import run_digest, shared_digest
-from tests.choices import sample
-
-COMMON = (
-    "dataset=on_nodes dataset.input_shape=[4] dataset.num_classes=3 K=3 H=2 rounds=3"
-    " batch_size=4 dtype=float64 model=mlp model.hidden=[5] runtime=loop strategy=fedavg"
+from tests.support.choices import sample
+from tests.support.flower.site_files import (
+    COMMON,
+    SIZES,
+    machines,  # noqa: F401
 )
-SIZES = (9, 5, 12)
-
-
-@pytest.fixture
-def machines(tmp_path):
-    """Three machines' data: an npz, a CSV, an npz; and what they hold."""
-    rng = np.random.default_rng(0)
-    paths, held = [], []
-    for i, size in enumerate(SIZES):
-        x = rng.standard_normal((size, 4)).astype(np.float32)
-        y = rng.integers(0, 3, size)
-        if i == 1:
-            path = tmp_path / f"{i}.csv"
-            rows = [",".join(map(repr, map(float, a))) + f",{b}" for a, b in zip(x, y, strict=True)]
-            path.write_text("\n".join(["a,b,c,d,y", *rows]) + "\n")
-        else:
-            path = tmp_path / f"{i}.npz"
-            np.savez(path, x=x, y=y)
-        paths.append({"data": str(path)})
-        held.append((torch.from_numpy(x), torch.from_numpy(y)))
-    return paths, held
 
 
 def run(tmp_path, overrides, configs):
@@ -275,7 +256,7 @@ def test_two_machines_with_one_partition(tmp_path, machines, caplog):
     assert "partition 0 already belongs to site 0" in caplog.text
 
 
-OWN = f"{COMMON} model=own model._target_=tests.flower.own_model.Net"
+OWN = f"{COMMON} model=own model._target_=tests.support.flower.own_model.Net"
 OWN = OWN.replace("model=mlp model.hidden=[5] ", "")
 WEIGHTED = "loss=cross_entropy loss.class_weights=[0.5,2,1]"
 EMPTY = ("train_loss", "test_loss", "test_accuracy")

@@ -35,8 +35,12 @@ from fedlocal.methods.packing import pack, unpack
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.run_layout import CLIENT_MODELS, LEDGER, STOP
-from tests.flower import own_methods
-from tests.flower.lab import NAMES
+from tests.support.flower import own_methods
+from tests.support.flower.lab import NAMES
+from tests.support.run_folders import (
+    drop_wall_time,
+    read_bits,
+)
 
 MINE = own_methods.__name__
 NET = f"model=own model._target_={MINE}.create_net"
@@ -78,14 +82,6 @@ def run_locally(tmp_path_factory):
         return folder
 
     return run
-
-
-def read_bits(file):
-    return {name: one.numpy().tobytes() for name, one in load_file(file).items()}
-
-
-def drop_wall_time(rows):
-    return [{key: value for key, value in row.items() if key != "wall_seconds"} for row in rows]
 
 
 def list_records(ledger):

@@ -28,10 +28,10 @@ from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.trees import concatenate, leaves, take
 from strategies import async_local_sgd, double_compression, fedavg, local_sgd, mime
-from tests.flower.own_model import made, spread
-from tests.flower.rig import Rig
-from tests.flower.test_nodes_faults import Silent, forgetful, lost_reply
-from tests.ragged import SIZES, ragged_clients, with_options
+from tests.support.flower.node_runs import Silent, forgetful, lost_reply
+from tests.support.flower.own_model import made, spread
+from tests.support.flower.rig import Rig
+from tests.support.problems.ragged import SIZES, ragged_clients, with_options
 
 NODES = 3
 EMPTY = ("train_loss", "test_loss", "test_accuracy")

@@ -1,6 +1,7 @@
 """One job on every engine: the same parameters, and the same ledger to the byte.
 
-A deployment with TLS and authentication runs `FEW` of the jobs in tests/deploy/test_deployment.py.
+A deployment with TLS and authentication runs `FEW` of the jobs in
+tests/flower/deploy/test_deployment.py.
 """
 
 from pathlib import Path
@@ -14,8 +15,8 @@ from fedlocal.flower.engine import Engine, run_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.run import run_job
-from tests.deploy.loopback import LocalDeployment
-from tests.flower.parity import (
+from tests.support.deploy.loopback import LocalDeployment
+from tests.support.flower.parity import (
     COMMON,
     FEW,
     JOBS,
@@ -26,7 +27,7 @@ from tests.flower.parity import (
     here,
     there,
 )
-from tests.strategies_in_conf import ANY_MODEL
+from tests.support.strategies_in_conf import ANY_MODEL
 
 
 @pytest.fixture(scope="module")

@@ -23,11 +23,10 @@ from fedlocal.rounds.privacy.restarts import Restart, restarted
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks import MetricsFile
 from fedlocal.runs.slot_trainer import run
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.flower.test_own_data import COMMON, machines  # noqa: F401 - fixture
-from tests.gpu.conftest import engine_in_process  # noqa: F401 - fixture
-from tests.privacy.test_restarts import STORED, is_epsilon_of
 from tests.released.stored import PRIVATE_LENGTH, PRIVATE_ON_NODES, PRIVATE_RUNS
+from tests.support.flower.site_files import COMMON, machines  # noqa: F401 - fixture
+from tests.support.gpu_fixtures import engine_in_process  # noqa: F401 - fixture
+from tests.support.rounds.private_runs import STORED, is_epsilon_of
 
 
 def serve(overrides: str, nodes: Any = None) -> dict[str, Any]:
@@ -38,7 +37,7 @@ def serve(overrides: str, nodes: Any = None) -> dict[str, Any]:
 
 
 @pytest.fixture
-def kill(here, monkeypatch):  # noqa: F811
+def kill(here, monkeypatch):
     """Serve a run until its nodes have computed a round, and store nothing of that round."""
     monkeypatch.chdir(here)
     write = MetricsFile.on_round
@@ -87,7 +86,7 @@ def test_nodes_of_an_earlier_release_draw_new_batches_and_noise(cli, engine_in_p
 
 
 @pytest.mark.integration
-def test_a_run_of_an_earlier_release_resumes_on_the_engine(cli):  # noqa: F811
+def test_a_run_of_an_earlier_release_resumes_on_the_engine(cli):
     shutil.copytree(STORED / "nodes", "run")
     outcome = cli(*PRIVATE_ON_NODES.split(), "hydra.run.dir=run")
     assert outcome.code == 0, outcome.err

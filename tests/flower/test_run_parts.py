@@ -13,7 +13,7 @@ from fedlocal.config.compose import compose
 from fedlocal.flower.client import node_build
 from fedlocal.flower.run_parts import PARTS, describe_parts, find_differences
 from fedlocal.flower.transport import NodesMissing
-from tests.flower.secure.traffic import SECURE
+from tests.support.flower.traffic import SECURE
 
 DESCRIBE = """
 import json, sys

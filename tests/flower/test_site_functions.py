@@ -20,12 +20,13 @@ from fedlocal.flower.handshake import write_handshake
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.run import run_job
-from tests.docs.test_code_blocks import BLOCK, ROOT
-from tests.flower.limits.ruled_lab import RuledLab, write_budget
-from tests.flower.site_examples import create_sets
-from tests.flower.test_site_images import read_scores, write_images
+from tests.support.code_blocks import BLOCK
+from tests.support.flower.ruled_lab import RuledLab, write_budget
+from tests.support.flower.site_examples import create_sets
+from tests.support.flower.site_files import read_scores, write_images
+from tests.support.paths import ROOT
 
-MODULE = "tests.flower.site_examples"
+MODULE = "tests.support.flower.site_examples"
 PLAIN = "dataset.input_shape=[3] dataset.num_classes=2"
 STRUCTURED = "dataset.structured=true dataset.num_classes=2"
 METHOD = "strategy=fedlocal.Method"

@@ -6,10 +6,9 @@ import torch
 from fedlocal.flower.records import write_answer
 from fedlocal.rounds.messages.packing import Header, dense_layout, pack
 from strategies import mime, scaffold
-from tests.flower.rig import Rig, in_process
-from tests.flower.test_nodes import assert_same
-from tests.flower.test_nodes_faults import NODES, Silent, lost_reply
-from tests.ragged import simulation
+from tests.support.flower.node_runs import NODES, Silent, assert_same, lost_reply
+from tests.support.flower.rig import Rig, in_process
+from tests.support.problems.ragged import simulation
 
 MIME = mime(0.1, 3)
 

@@ -10,7 +10,7 @@ from fedlocal.models import char_gru, char_transformer, text_cnn
 from fedlocal.runtime import Loop
 from fedlocal.vectors.trees import leaves
 from strategies import vrl_sgd
-from tests.flower.rig import Rig, in_process
+from tests.support.flower.rig import Rig, in_process
 
 MODELS = {
     "char_gru": lambda: char_gru((6,), 3, 7, hidden=4),

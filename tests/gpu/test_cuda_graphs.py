@@ -29,10 +29,11 @@ from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_near
 from fedlocal.runtime.tracing.traced_function import Traced
 from fedlocal.slots.period import Epochs
 from fedlocal.vectors.trees import leaves, scan, tree_map
-from tests import fake_cuda, ragged
-from tests.choices import sample
-from tests.runs import final, held
-from tests.strategies_in_conf import one_of_each, strategy_of
+from tests.support import fake_cuda
+from tests.support.choices import sample
+from tests.support.problems import ragged
+from tests.support.runs import final, held
+from tests.support.strategies_in_conf import one_of_each, strategy_of
 
 CAPTURED = "recorded and captured as a CUDA graph"
 RECORDED = Vmapped(program="recorded")

@@ -29,10 +29,11 @@ from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
-from tests import fake_cuda, ragged
-from tests.runs import final, held
-from tests.strategies_in_conf import strategy_of
-from tests.streaming.sets import write_images
+from tests.support import fake_cuda
+from tests.support.data.streamed_sets import write_images
+from tests.support.problems import ragged
+from tests.support.runs import final, held
+from tests.support.strategies_in_conf import strategy_of
 
 CUDA = torch.device("cuda:0")
 

@@ -17,9 +17,9 @@ from fedlocal.flower.engine import run_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.jobs.provenance import load_origin, save_origin
-from tests import ragged
-from tests.flower.lab import Lab
-from tests.flower.rig import Rig
+from tests.support.flower.lab import Lab
+from tests.support.flower.rig import Rig
+from tests.support.problems import ragged
 
 QUICK = "dataset=synthetic", "model=logistic", "K=2", "H=1", "rounds=2"
 GPU = "gpu:0 (Fake GPU)"

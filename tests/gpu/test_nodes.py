@@ -20,11 +20,12 @@ from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import QSGD
 from fedlocal.vectors.trees import leaves
-from tests import fake_cuda, ragged
-from tests.flower.conftest import pauses_cost_nothing  # noqa: F401 - a fixture
-from tests.flower.rig import Rig, in_process
-from tests.runs import served
-from tests.strategies_in_conf import NAMES, strategy_of
+from tests.support import fake_cuda
+from tests.support.flower.fixtures import pauses_cost_nothing  # noqa: F401 - a fixture
+from tests.support.flower.rig import Rig, in_process
+from tests.support.problems import ragged
+from tests.support.runs import served
+from tests.support.strategies_in_conf import NAMES, strategy_of
 
 RECORDED = Vmapped(program="recorded")
 WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_float64"])

@@ -18,8 +18,8 @@ from fedlocal.rounds.simulation import initial_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime.tracing import backends, cuda_graphs
 from fedlocal.runtime.tracing.traced_function import Traced
-from tests import fake_cuda
-from tests.choices import sample
+from tests.support import fake_cuda
+from tests.support.choices import sample
 
 IMAGE, CLIENTS, STEPS, BATCH = (3, 32, 32), 10, 10, 50
 KINDS = "kernels", "bytes"

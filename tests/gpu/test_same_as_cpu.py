@@ -1,4 +1,4 @@
-"""Runs on a device that is not the CPU give the CPU's numbers: `tests/fake_cuda.py`."""
+"""Runs on a device that is not the CPU give the CPU's numbers: `tests/support/fake_cuda.py`."""
 
 import pytest
 import torch
@@ -12,12 +12,13 @@ from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.vectors.trees import leaves
-from tests import fake_cuda, ragged
-from tests.choices import sample
-from tests.flower.rig import Rig
-from tests.runs import MEASURED, final, held
-from tests.stacked.test_stacked import batched, stack
-from tests.strategies_in_conf import one_of_each, strategy_of
+from tests.support import fake_cuda
+from tests.support.choices import sample
+from tests.support.flower.rig import Rig
+from tests.support.problems import ragged
+from tests.support.runs import MEASURED, final, held
+from tests.support.runtime.stacked import batched, stack
+from tests.support.strategies_in_conf import one_of_each, strategy_of
 
 
 @pytest.fixture(autouse=True)

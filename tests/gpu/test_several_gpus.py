@@ -18,7 +18,8 @@ from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import groups_of
 from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU, GpuPool
-from tests import fake_cuda, ragged
+from tests.support import fake_cuda
+from tests.support.problems import ragged
 
 # From Python 3.12 on, a fork warns of the test runner's threads.
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")

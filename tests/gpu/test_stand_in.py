@@ -5,7 +5,7 @@ import inspect
 import pytest
 import torch
 
-from tests import fake_cuda
+from tests.support import fake_cuda
 
 
 @pytest.mark.parametrize("name", [*fake_cuda.AS_IN_CUDA])

@@ -16,7 +16,7 @@ from fedlocal.runtime.tracing.backends import compile_graph
 from fedlocal.runtime.tracing.traced_function import Traced, TraceMismatch
 from fedlocal.runtime.vmapped import VmappedRunner
 from strategies import local_sgd
-from tests.fake_cuda import to_tf32
+from tests.support.fake_cuda import to_tf32
 
 DRAWS = torch.Generator().manual_seed(0)
 

@@ -10,7 +10,7 @@ import fedlocal
 from fedlocal.objective.checks import model_traits
 from fedlocal.runtime import Vmapped
 from strategies import fedavg
-from tests import fake_cuda
+from tests.support import fake_cuda
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ from fedlocal.objective.randomness.random_stream import Stream
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run
 from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
-from tests import fake_cuda
+from tests.support import fake_cuda
 
 SMALL = "dataset.limit=200 model.hidden=[8] K=8 H=2 rounds=2 batch_size=8"
 RULES = "median", "trimmed_mean", "krum", "multi_krum", "bulyan", "geometric_median"

@@ -3,7 +3,7 @@
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from tests.problems import RUNTIMES, least_squares
+from tests.support.problems.least_squares import RUNTIMES, least_squares
 
 ROUNDS = 5
 

@@ -41,12 +41,12 @@ from strategies.slowmo import slowmo
 from strategies.sparq_sgd import sparq_sgd
 from strategies.squarm_sgd import squarm_sgd
 from strategies.vrl_sgd import vrl_sgd
-from tests.choices import every_pair, sample
-from tests.gaps import DIFFERENT, EXACT, gap
-from tests.problems import distance, least_squares, points, simulate
-from tests.ragged import model_for, ragged_clients
-from tests.strategies_in_conf import NAMES, strategy_of
-from tests.strategies_in_conf import options_of as defaults_of
+from tests.support.choices import every_pair, sample
+from tests.support.problems.least_squares import distance, least_squares, points, simulate
+from tests.support.problems.ragged import model_for, ragged_clients
+from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
+from tests.support.strategies_in_conf import NAMES, strategy_of
+from tests.support.strategies_in_conf import options_of as defaults_of
 
 LR, H = 0.02, 4
 PROBLEM = least_squares()

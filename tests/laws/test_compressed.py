@@ -27,10 +27,8 @@ from strategies.minibatch_sgd import minibatch_sgd
 from strategies.power_sgd import power_sgd
 from strategies.qsparse_local_sgd import qsparse_local_sgd
 from strategies.sign_sgd import sign_sgd
-from tests.gaps import DIFFERENT, EXACT, gap
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, runtimes, seeds
-from tests.matrices import many_outputs
-from tests.problems import (
+from tests.support.problems.least_squares import (
     RUNTIMES,
     constant_gradients,
     distance,
@@ -40,6 +38,8 @@ from tests.problems import (
     mean_output,
     simulate,
 )
+from tests.support.problems.matrices import many_outputs
+from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 
 @dataclass(frozen=True)

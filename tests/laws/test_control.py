@@ -27,7 +27,6 @@ from strategies.minibatch_sgd import minibatch_sgd
 from strategies.scaffold import scaffold
 from strategies.slowmo import slowmo
 from strategies.vrl_sgd import vrl_sgd
-from tests.gaps import DIFFERENT, EXACT, gap
 from tests.laws.domain import (
     ROUNDS,
     crowds,
@@ -39,7 +38,7 @@ from tests.laws.domain import (
     runtimes,
     seeds,
 )
-from tests.problems import (
+from tests.support.problems.least_squares import (
     Problem,
     distance,
     identical_clients,
@@ -48,6 +47,7 @@ from tests.problems import (
     points,
     simulate,
 )
+from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 any_weights = st.sampled_from(["uniform", "examples"])
 

@@ -22,16 +22,16 @@ from strategies.easgd import easgd
 from strategies.local_sgd import local_sgd
 from strategies.minibatch_sgd import minibatch_sgd
 from strategies.sgp import sgp
-from tests.gaps import DIFFERENT, EXACT
-from tests.gaps import client_gap as gap
 from tests.laws.domain import ROUNDS, crowds, law, periods, rates, runtimes, seeds
-from tests.problems import (
+from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
     least_squares,
     mean_output,
     simulate,
 )
+from tests.support.strategies.gaps import DIFFERENT, EXACT
+from tests.support.strategies.gaps import client_gap as gap
 
 momenta = st.just(0.0) | st.floats(0.1, 0.9)
 orders = st.sampled_from(["adapt_then_combine", "combine_then_adapt"])

@@ -23,11 +23,8 @@ from strategies.d_pasgd import d_pasgd
 from strategies.local_sgd import local_sgd
 from strategies.sparq_sgd import sparq_sgd
 from strategies.squarm_sgd import squarm_sgd
-from tests.compress.zoo import sent, uniforms
-from tests.gaps import DIFFERENT, EXACT, end
-from tests.gaps import client_gap as gap
 from tests.laws.domain import ROUNDS, crowds, law, momenta, periods, rates, seeds
-from tests.problems import (
+from tests.support.problems.least_squares import (
     Problem,
     constant_gradients,
     distance,
@@ -36,6 +33,9 @@ from tests.problems import (
     repeated_rows,
     simulate,
 )
+from tests.support.slots.zoo import sent, uniforms
+from tests.support.strategies.gaps import DIFFERENT, EXACT, end
+from tests.support.strategies.gaps import client_gap as gap
 
 COMPRESSORS = [
     Identity(),

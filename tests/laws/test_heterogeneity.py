@@ -27,9 +27,8 @@ from strategies.fedprox import fedprox
 from strategies.local_sgd import local_sgd
 from strategies.minibatch_sgd import minibatch_sgd
 from strategies.slowmo import slowmo
-from tests.gaps import DIFFERENT, EXACT, end
 from tests.laws.domain import crowds, law, rates, seeds
-from tests.problems import (
+from tests.support.problems.least_squares import (
     Problem,
     constant_gradients,
     distance,
@@ -40,6 +39,7 @@ from tests.problems import (
     points,
     simulate,
 )
+from tests.support.strategies.gaps import DIFFERENT, EXACT, end
 
 FREE = {"latency_seconds": 0.0, "bandwidth_bytes": float("inf")}
 

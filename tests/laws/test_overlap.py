@@ -15,16 +15,16 @@ from strategies.cocod_sgd import cocod_sgd
 from strategies.local_sgd import local_sgd
 from strategies.minibatch_sgd import minibatch_sgd
 from strategies.overlap_local_sgd import overlap_local_sgd
-from tests.gaps import DIFFERENT, EXACT
 from tests.laws.domain import ROUNDS, crowds, law, periods, rates, runtimes, seeds
 from tests.oracles.overlap_local_sgd import anchor_matrix
-from tests.problems import (
+from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
     least_squares,
     mean_output,
     simulate,
 )
+from tests.support.strategies.gaps import DIFFERENT, EXACT
 
 momenta = st.sampled_from([0.0, 0.5, 0.9])
 

@@ -28,10 +28,10 @@ from strategies.one_shot import one_shot
 from strategies.post_local_sgd import post_local_sgd
 from strategies.slowmo import slowmo
 from strategies.vrl_sgd import vrl_sgd
-from tests import gaps
-from tests.gaps import DIFFERENT, EXACT
 from tests.laws.domain import crowds, law, rates, runtimes, seeds
-from tests.problems import distance, least_squares, simulate
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies import gaps
+from tests.support.strategies.gaps import DIFFERENT, EXACT
 
 ROUNDS = 6
 gap = partial(gaps.gap, rounds=ROUNDS)

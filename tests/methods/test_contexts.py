@@ -11,7 +11,7 @@ from torch.nn.utils import parametrize
 from torch.utils.flop_counter import FlopCounterMode
 
 from fedlocal import Method
-from tests.methods.problem import TEST, assert_close, create_mlp, run
+from tests.support.methods.problem import TEST, assert_close, create_mlp, run
 
 MODES = {
     "none": nullcontext,

@@ -7,7 +7,7 @@ from torch import nn
 from fedlocal import Method
 from fedlocal.methods import packing
 from fedlocal.rounds.extensions.guard import Guard
-from tests.methods.problem import create_mlp, draw_clients, drop_times, run
+from tests.support.methods.problem import create_mlp, draw_clients, drop_times, run
 
 
 class Copying(Method):

@@ -17,7 +17,15 @@ from torch.utils.data import (
 )
 
 from fedlocal import Evaluate, Method
-from tests.methods.problem import BATCH, SIZES, TEST, assert_close, draw_clients, drop_times, run
+from tests.support.methods.problem import (
+    BATCH,
+    SIZES,
+    TEST,
+    assert_close,
+    draw_clients,
+    drop_times,
+    run,
+)
 
 
 class Noisy(Dataset):

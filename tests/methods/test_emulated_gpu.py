@@ -9,7 +9,14 @@ from fedlocal.rounds.attacks import Mimic
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import Momentum
-from tests.methods.problem import SIZES, assert_close, create_mlp, draw_examples, load_example, run
+from tests.support.methods.problem import (
+    SIZES,
+    assert_close,
+    create_mlp,
+    draw_examples,
+    load_example,
+    run,
+)
 
 
 @pytest.mark.parametrize(

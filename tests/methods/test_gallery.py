@@ -6,7 +6,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from tests.methods.problem import (
+from tests.support.methods.problem import (
     BATCH,
     GALLERY,
     SEED,

@@ -12,7 +12,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal import Method
-from tests.methods.problem import (
+from tests.support.methods.problem import (
     SIZES,
     TEST,
     assert_close,

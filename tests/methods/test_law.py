@@ -3,7 +3,6 @@
 import random
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import pytest
 import torch
@@ -19,7 +18,8 @@ from fedlocal.runs.local_run import run_to_result
 from fedlocal.slots import compress, sampling
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum, lr_schedules
 from strategies import fedavg
-from tests.methods.problem import assert_close, draw_examples, drop_times, run
+from tests.support.methods.problem import assert_close, draw_examples, drop_times, run
+from tests.support.paths import ROOT
 
 SHAPE = 1, 3, 3
 CLIENTS = [draw_examples(size, k, SHAPE) for k, size in enumerate((11, 30, 17, 24, 9, 14))]
@@ -119,7 +119,7 @@ def test_the_guard_skips_an_update_whose_norm_overflows():
 
 
 def list_options(group):
-    files = sorted((Path(__file__).parents[2] / "conf" / group).glob("*.yaml"))
+    files = sorted((ROOT / "conf" / group).glob("*.yaml"))
     # These need further settings, or images.
     slow = (f"{group}={one.stem}" for one in files if one.stem not in ("own", "stich", "backdoor"))
     return [pytest.param(line, marks=pytest.mark.slow) for line in slow]

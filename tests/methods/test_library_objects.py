@@ -10,7 +10,7 @@ from sklearn.preprocessing import StandardScaler
 
 import fedlocal
 from fedlocal.methods.errors import MethodError
-from tests.methods.problem import read_column, run
+from tests.support.methods.problem import read_column, run
 
 
 class Scaling(fedlocal.Method):

@@ -16,8 +16,8 @@ import fedlocal
 from fedlocal import Method
 from fedlocal.flower.method_payloads import read_payload, write_payload
 from fedlocal.methods.clients import ClientRunner
-from tests.methods.plain_loop import run_plainly
-from tests.methods.problem import assert_close, create_mlp, run
+from tests.support.methods.plain_loop import run_plainly
+from tests.support.methods.problem import assert_close, create_mlp, run
 
 pytestmark = pytest.mark.filterwarnings("error::UserWarning")
 Pair = namedtuple("Pair", "first second")

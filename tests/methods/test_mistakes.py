@@ -12,7 +12,7 @@ import fedlocal
 import strategies
 from fedlocal import Method
 from fedlocal.slots.mixing import TrimmedMean
-from tests.methods.problem import create_mlp, draw_clients, run
+from tests.support.methods.problem import create_mlp, draw_clients, run
 
 
 def define(**members):

@@ -15,7 +15,7 @@ from fedlocal.config.own_method import build_own_method
 from fedlocal.rounds.attacks import LabelFlip, SignFlip
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import SGD, Adam, InverseTimeRate, Momentum
-from tests.methods.problem import (
+from tests.support.methods.problem import (
     BATCH,
     SEED,
     assert_close,

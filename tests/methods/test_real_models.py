@@ -9,8 +9,8 @@ from torch.nn import functional as F
 
 import strategies
 from fedlocal import Method
-from tests.methods.plain_loop import average_states
-from tests.methods.problem import (
+from tests.support.methods.plain_loop import average_states
+from tests.support.methods.problem import (
     SIZES,
     TEST,
     assert_close,

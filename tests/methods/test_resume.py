@@ -12,7 +12,7 @@ from torch import nn
 import fedlocal
 from fedlocal import Checkpointing, Method
 from fedlocal.runs import method_trainer
-from tests.methods.problem import (
+from tests.support.methods.problem import (
     assert_close,
     create_mlp,
     draw_clients,

@@ -7,26 +7,17 @@ import timm
 import torch
 import torchvision
 from torch import nn
-from torch.nn import functional as F
 
 from fedlocal import models
 from fedlocal.data.pixels import IMAGENET, Pixels
 from fedlocal.models.image_input import ImageInput
-
-CIFAR = (3, 32, 32)
-MEAN, STD = (
-    torch.tensor(each, dtype=torch.float64).view(3, 1, 1)
-    for each in ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+from tests.support.networks import (
+    CIFAR,
+    MEAN,
+    STD,
+    resized,
+    seeded,
 )
-
-
-def seeded(make, *arguments, **named):
-    torch.manual_seed(0)
-    return make(*arguments, **named)
-
-
-def resized(x, side):
-    return F.interpolate(x, side, mode="bilinear", antialias=True)
 
 
 def test_the_resnet_of_fl_simulator():

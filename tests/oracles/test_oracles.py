@@ -20,7 +20,7 @@ from tests.oracles.qsparse_local_sgd import qsparse_local_sgd
 from tests.oracles.scaffold import scaffold
 from tests.oracles.slowmo import slowmo
 from tests.oracles.vrl_sgd import vrl_sgd
-from tests.problems import (
+from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
     half_squared_error,

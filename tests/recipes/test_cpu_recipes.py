@@ -4,7 +4,6 @@ import csv
 import gzip
 import json
 import re
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -18,9 +17,9 @@ from fedlocal.config.compose import compose, describe_run
 from fedlocal.data import mnist
 from fedlocal.models import lenet5
 from partitions import niid_bench
-from tests.cli.conftest import cli, here  # noqa: F401
+from tests.support.paths import ROOT
 
-DATA = Path(__file__).parents[2].parent / "shared/data"
+DATA = ROOT.parent / "shared/data"
 
 
 def data(name):
@@ -29,7 +28,7 @@ def data(name):
     return DATA / name
 
 
-def test_flamby_heart_is_within_the_published_spread(cli, here):  # noqa: F811
+def test_flamby_heart_is_within_the_published_spread(cli, here):
     path = f"dataset.path={data('heart_disease')}"
     outcome = cli("-m", "experiment=flamby_heart", path, "device=cpu", "hydra.sweep.dir=s")
     assert outcome.code == 0, outcome.err
@@ -42,7 +41,7 @@ def test_flamby_heart_is_within_the_published_spread(cli, here):  # noqa: F811
         )
 
 
-def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):  # noqa: F811
+def test_mcmahan_mnist_has_the_papers_split_and_network(cli, here):
     given = f"experiment=mcmahan_mnist dataset.root={data('MNIST').parent} partition=shards"
     job = build(compose(given).cfg)
     assert len(job.simulation.start) == 199_210
@@ -76,7 +75,7 @@ def test_an_invalid_size_is_refused(size):
         mnist("DIR", size=size)
 
 
-def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):  # noqa: F811
+def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):
     root = f"dataset.root={data('MNIST').parent}"
     assert cli("experiment=vrl_sgd_paper_start", root, "rounds=1").code == 0
     run = compose(f"experiment=vrl_sgd_paper {root}")
@@ -108,7 +107,7 @@ def test_niid_bench_fashion_mnist_has_the_unpadded_network():
 
 
 def test_the_manual_has_every_published_result():
-    root = Path(__file__).parents[2]
+    root = ROOT
     page = (root / "docs/reproduce.md").read_text()
     readme = (root / "README.md").read_text()
     for path in (root / "conf/experiment").glob("*.yaml"):

@@ -13,9 +13,9 @@ from hydra.utils import instantiate
 
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.model import model_maker
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
+from tests.support.paths import ROOT
 
-FOLDER = Path(__file__).parents[2] / "conf/experiment"
+FOLDER = ROOT / "conf/experiment"
 CIFAR, MNIST, SMALL = (3, 32, 32), (1, 28, 28), (3, 8, 8)
 NIID, MOON, FEDNOVA = "niid_bench_cifar10", "moon_cifar10", "fednova_cifar10"
 SIMULATOR, PFL, FEDMLB = "fl_simulator_cifar10", "pfl_cifar10", "fedmlb_cifar100"
@@ -247,14 +247,14 @@ ONE_STEP = "K=2 period.epochs=1"
         (PFLLIB, MNIST, 24, "K=2 strategy=fedrep H=2 model.personal_steps=1"),
     ],
 )
-def test_two_rounds(cli, recipe, shape, count, typed):  # noqa: F811
+def test_two_rounds(cli, recipe, shape, count, typed):
     given = f"experiment={recipe}", *stand_in(shape, count), *typed.split()
     found = assert_two_rounds(cli(*given, *SHORT))
     assert recipe == PFL or "rounds=2" in found["published"]["changed"]
 
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedyogi"])
-def test_two_rounds_on_leaf_files(cli, here, strategy):  # noqa: F811
+def test_two_rounds_on_leaf_files(cli, here, strategy):
     rng = np.random.default_rng(0)
     for part in ("train", "test"):
         users = {name: {"x": rng.random((3, 784)).tolist(), "y": [0, 5, 61]} for name in "abc"}

@@ -9,9 +9,9 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from tests.usercode import writers
-from tests.usercode.plain import seeded
-from tests.usercode.writers import Writer
+from tests.support.usercode import writers
+from tests.support.usercode.plain import seeded
+from tests.support.usercode.writers import Writer
 
 
 def _normalize(call):

@@ -9,14 +9,13 @@ from torch.nn.functional import cross_entropy
 
 from fedlocal.runs.checkpoints import legacy_behavior
 from fedlocal.runtime import Vmapped
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.corrected_parts import KEPT, train
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_corrected_parts import PARTS
 
 
 @pytest.fixture
-def ends(here):  # noqa: F811
+def ends(here):
     """Copy the stored folders, and return the ends of uninterrupted runs of 0.5."""
     shutil.copytree(PARTS.parent / "409c62e/corrected_parts", here, dirs_exist_ok=True)
     stored = json.loads((here / "ends.json").read_text())
@@ -31,7 +30,7 @@ def test_a_run_ends_as_in_its_release_after_two_resumes(ends, caplog, case):
     assert caplog.text.count(f"{case} keeps a fault of versions before 0.6") == 2
 
 
-def test_all_jobs_of_a_sweep_keep_the_behavior(ends, cli):  # noqa: F811
+def test_all_jobs_of_a_sweep_keep_the_behavior(ends, cli):
     shutil.copy(PARTS, ".")
     assert not Path("sweep/1").exists()
     done = cli("resume=sweep")

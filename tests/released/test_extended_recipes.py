@@ -12,13 +12,12 @@ from fedlocal import models
 from fedlocal.config.compose import compose
 from fedlocal.report.runs import read_run
 from fedlocal.report.selection.groups import groups_of
-from tests.cli.conftest import cli, here, summary  # noqa: F401 - fixtures
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_extended_recipes import DATA, KEYS, RUNS, SWEEP, write_inputs
 
 
 @pytest.fixture
-def ends(here):  # noqa: F811
+def ends(here):
     """Copy the stored folders, and return the ends of uninterrupted runs by folder."""
     shutil.copytree(Path(__file__).parent / "5e9bdec/extended_recipes", here, dirs_exist_ok=True)
     write_inputs(here)
@@ -29,7 +28,7 @@ def ends(here):  # noqa: F811
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_a_run_resumes_twice(ends, cli, name):  # noqa: F811
+def test_a_run_resumes_twice(ends, cli, name):
     command = *DATA, f"experiment={name}", "checkpoint.keep=true", f"hydra.run.dir={name}"
     for arguments in ((*command, "rounds=2"), (f"resume={name}", "rounds=3")):
         done = cli(*arguments)
@@ -37,14 +36,14 @@ def test_a_run_resumes_twice(ends, cli, name):  # noqa: F811
     assert end_of(Path(name), KEYS) == ends[name]
 
 
-def test_a_folder_of_options_may_be_a_flag(ends, cli):  # noqa: F811
+def test_a_folder_of_options_may_be_a_flag(ends, cli):
     command = *DATA[1:], "experiment=other_model", "rounds=3", "hydra.run.dir=other_model"
     done = cli(*command, "--config-dir", "mine")
     assert done.code == 0, done.err
     assert end_of(Path("other_model"), KEYS) == ends["other_model"]
 
 
-def test_a_sweep_resumes_and_its_new_jobs_use_the_same_recipe(ends, cli):  # noqa: F811
+def test_a_sweep_resumes_and_its_new_jobs_use_the_same_recipe(ends, cli):
     for _ in range(2):
         done = cli("resume=sweep", "rounds=3")
         assert done.code == 0 and "other runs remain" not in done.out, done
@@ -53,7 +52,7 @@ def test_a_sweep_resumes_and_its_new_jobs_use_the_same_recipe(ends, cli):  # noq
         shutil.rmtree("sweep/1")
 
 
-def test_finished_and_new_jobs_of_a_sweep_form_one_group(ends, cli):  # noqa: F811
+def test_finished_and_new_jobs_of_a_sweep_form_one_group(ends, cli):
     swept = [one.replace("other_model", "other_model,indirect") for one in SWEEP]
     done = cli(*swept, "rounds=1", "checkpoint.keep=true", "hydra.sweep.dir=sweep")
     assert done.code == 0 and done.out.count("(finished before)") == 1, done
@@ -64,7 +63,7 @@ def test_finished_and_new_jobs_of_a_sweep_form_one_group(ends, cli):  # noqa: F8
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_a_new_run_has_the_repaired_recipe_and_keeps_it(ends, cli, summary, name):  # noqa: F811
+def test_a_new_run_has_the_repaired_recipe_and_keeps_it(ends, cli, summary, name):
     summary(*DATA, f"experiment={name}", "model.frozen=[]", "rounds=1", "checkpoint.keep=true")
     assert cli("resume=run", "rounds=2").code == 0
     config = json.loads(Path("run/summary.json").read_text())["config"]
@@ -96,7 +95,7 @@ def test_named_layers_choose_the_network_that_has_them(ends, recipe, model, targ
     assert cfg.model._target_.rpartition(".")[2].startswith(target)
 
 
-def test_a_file_with_layers_of_the_earlier_network_runs_and_resumes(ends, cli, caplog):  # noqa: F811
+def test_a_file_with_layers_of_the_earlier_network_runs_and_resumes(ends, cli, caplog):
     given = (
         *DATA,
         write_experiment("pfl_cifar10", "{frozen: ['9']}"),

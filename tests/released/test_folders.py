@@ -1,6 +1,5 @@
 """What released states stored opens, goes on to the same numbers, and stays as it is until then."""
 
-import hashlib
 import json
 import shutil
 import tomllib
@@ -19,8 +18,6 @@ from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.runs.results.result_files import write_summary
 from fedlocal.utils.formats import FORMAT, with_former_settings
 from partitions import storage
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.large_cohorts import as_if_large
 from tests.released.stored import (
     DATA_LENGTH,
     DATA_RUNS,
@@ -30,31 +27,30 @@ from tests.released.stored import (
     end_of,
     write_files,
 )
+from tests.support.large_cohorts import as_if_large
+from tests.support.run_folders import (
+    digests,
+)
 
 STATES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/folders"))
 UNFINISHED = sorted(Path(__file__).parent.glob("*/folders/unfinished/*"))
 
 
 @pytest.fixture(params=STATES)
-def stored(request, here):  # noqa: F811
+def stored(request, here):
     """A copy of what one of the states stored, in the folder where commands are given."""
     shutil.copytree(Path(__file__).parent / request.param / "folders", here, dirs_exist_ok=True)
     return here
 
 
-def digests(folder: Path) -> dict[str, str]:
-    files = [path for path in sorted(folder.rglob("*")) if path.is_file()]
-    return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
-
-
-def expected(here: Path, strategy: str):  # noqa: F811
+def expected(here: Path, strategy: str):
     """The end of a run of that state. On another processor its own code rounds otherwise: by 8e-12
     after 40 rounds in float64, and by 2e-7 in the float32 of the runs on files."""
     ends = json.loads((here / "ends.json").read_text())[strategy]
     return pytest.approx(ends, rel=1e-6 if strategy in DATA_RUNS else 1e-10)
 
 
-def test_an_interrupted_run_goes_on(stored, cli):  # noqa: F811
+def test_an_interrupted_run_goes_on(stored, cli):
     outcome = cli("resume=interrupted")
     assert outcome.code == 0 and "was started with fedlocal 0." in outcome.err
     assert end_of(stored / "interrupted") == expected(stored, "scaffold")
@@ -63,7 +59,7 @@ def test_an_interrupted_run_goes_on(stored, cli):  # noqa: F811
 
 
 @pytest.mark.parametrize("run", UNFINISHED, ids=lambda path: f"{path.parts[-4]}-{path.name}")
-def test_a_run_resumes_with_its_states_and_data(here, cli, run):  # noqa: F811
+def test_a_run_resumes_with_its_states_and_data(here, cli, run):
     if run.name == "instructions":
         pytest.importorskip("peft")
     folders, name = run.parents[1], f"unfinished/{run.name}"
@@ -81,7 +77,7 @@ def test_a_run_resumes_with_its_states_and_data(here, cli, run):  # noqa: F811
     assert now.wall_seconds.tolist() == first.wall_seconds.tolist()
 
 
-def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):  # noqa: F811
+def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     run = Path(__file__).parent / "5e9bdec/folders/unfinished/regions"
     with as_if_large():
         test_a_run_resumes_with_its_states_and_data(here, cli, run)
@@ -89,14 +85,14 @@ def test_a_large_run_with_regions_resumes_with_a_row_for_each_region(here, cli):
     assert len(saved.progress.state.server.anchor.distinct) == 2
 
 
-def test_a_sweep_goes_on(stored, cli):  # noqa: F811
+def test_a_sweep_goes_on(stored, cli):
     before = digests(stored / "sweep/0")
     assert cli("resume=sweep").code == 0 and not (stored / "sweep/failed.txt").exists()
     assert end_of(stored / "sweep/1") == expected(stored, "vrl_sgd")
     assert digests(stored / "sweep/0") == before
 
 
-def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):  # noqa: F811
+def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):
     folders = Path(__file__).parent / "409c62e/folders"
     shutil.copytree(folders / "baselines", here / "baselines")
     assert cli("resume=baselines").code == 0
@@ -107,7 +103,7 @@ def test_a_sweep_resumes_with_the_baselines_that_it_began_with(here, cli):  # no
         assert end_of(here / job) == pytest.approx(ends[job], rel=1e-10)
 
 
-def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):  # noqa: F811
+def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):
     before = digests(stored)
     assert "(finished before)" in cli("resume=finished").out
     assert "holds another run: " in cli("hydra.run.dir=interrupted", "lr=0.7").refused
@@ -117,7 +113,7 @@ def test_looking_at_a_run_changes_no_byte(stored, cli, monkeypatch, capsys):  # 
     assert digests(stored) == before
 
 
-def test_a_finished_run_becomes_longer(stored, cli):  # noqa: F811
+def test_a_finished_run_becomes_longer(stored, cli):
     assert cli("resume=finished", "rounds=5").code == 0
     whole = (*load_origin(stored / "finished").overrides, "hydra.run.dir=whole")
     assert cli(*whole).code == 0
@@ -125,7 +121,7 @@ def test_a_finished_run_becomes_longer(stored, cli):  # noqa: F811
 
 
 @pytest.mark.parametrize("data", DATA_RUNS)
-def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):  # noqa: F811
+def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):
     if not (stored / "data").exists():
         pytest.skip("this state reads files as the one before")
     write_files(stored / "files")
@@ -138,7 +134,7 @@ def test_a_run_keeps_the_reading_of_its_data(stored, cli, data):  # noqa: F811
     assert cli(f"resume=data/{data}", "rounds=5").code == 0
 
 
-def test_a_run_on_a_table_goes_on_and_answers(stored, cli):  # noqa: F811
+def test_a_run_on_a_table_goes_on_and_answers(stored, cli):
     if not (stored / "table").exists():
         pytest.skip("this state reads no tables")
     write_files(stored / "files")
@@ -151,7 +147,7 @@ def test_a_run_on_a_table_goes_on_and_answers(stored, cli):  # noqa: F811
         pd.testing.assert_frame_equal(answers, then, rtol=1e-6)
 
 
-def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):  # noqa: F811
+def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli):
     shutil.copytree(Path(__file__).parent / "05d290d/folders/table/numbered", here / "run")
     write_files(here / "files")
     before = digests(here / "run")
@@ -161,7 +157,7 @@ def test_a_run_on_a_table_that_was_misread_opens_and_does_not_go_on(here, cli): 
     assert digests(here / "run") == before
 
 
-def test_all_jobs_of_a_sweep_read_alike(here, cli):  # noqa: F811
+def test_all_jobs_of_a_sweep_read_alike(here, cli):
     write_files(here / "files")
     settings = f"{DATA_RUNS['pictures']} {DATA_LENGTH} rounds=1".split()
     assert cli("-m", *settings, "seed=0,1", "hydra.sweep.dir=sweep").code == 0
@@ -192,7 +188,7 @@ def test_a_run_from_python_goes_on(stored):
 
 
 @pytest.mark.parametrize("run", ["interrupted", "sweep"])
-def test_a_later_format_is_refused(here, cli, run):  # noqa: F811
+def test_a_later_format_is_refused(here, cli, run):
     # Its folders have no number yet.
     shutil.copytree(Path(__file__).parent / "3f2cf00/folders", here, dirs_exist_ok=True)
     file, old, new = {

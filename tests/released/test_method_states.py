@@ -5,8 +5,8 @@ from shutil import copytree
 
 import pytest
 
-from tests.methods.problem import assert_close
 from tests.released.stored_method_states import METHODS, run
+from tests.support.methods.problem import assert_close
 
 
 @pytest.mark.parametrize("name", METHODS)

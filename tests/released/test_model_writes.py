@@ -9,8 +9,8 @@ from torch.nn import functional as F
 
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from tests.released.stored_model_writes import MODELS, count_stored_rounds, train
-from tests.usercode import plain
-from tests.usercode.writers import make_clients
+from tests.support.usercode import plain
+from tests.support.usercode.writers import make_clients
 
 FAULTS = {
     "more_buffers": "the buffer 1.running_mean was treated as constant",

@@ -1,25 +1,15 @@
 """Runs of version 0.4 keep their partition, their K and the spellings of their names."""
 
-import json
 import shutil
 from pathlib import Path
 
 import pytest
 
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.released.stored import ENDS, end_of
-from tests.released.stored_named_clients import KEYS, RUN, write_sites
-
-
-@pytest.fixture
-def ends(here):  # noqa: F811
-    """Copy the stored folders, and return the end of an uninterrupted run of each seed."""
-    shutil.copytree(Path(__file__).parent / "5e9bdec/named_clients", here, dirs_exist_ok=True)
-    write_sites(here / "sites.npz")
-    return [
-        end | {key: pytest.approx(end[key], rel=1e-10) for key in ENDS}
-        for end in json.loads((here / "ends.json").read_text())
-    ]
+from tests.released.stored import end_of
+from tests.released.stored_named_clients import KEYS, RUN
+from tests.support.named_clients import (
+    ends,  # noqa: F401
+)
 
 
 @pytest.mark.parametrize(

@@ -8,20 +8,19 @@ import pytest
 
 from fedlocal.config.compose import compose
 from fedlocal.config.replaced_options import _warn_once
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
 from tests.released.stored import end_of
 from tests.released.stored_recipe_sweeps import KEYS, SWEEPS, write_inputs
 
 
 @pytest.fixture(autouse=True)
-def ends(here):  # noqa: F811
+def ends(here):
     shutil.copytree(Path(__file__).parent / "409c62e/recipe_sweeps", here, dirs_exist_ok=True)
     write_inputs(here)
     return json.loads((here / "ends.json").read_text())
 
 
 @pytest.mark.parametrize("name", SWEEPS)
-def test_a_job_that_had_not_started_ends_as_in_its_release(ends, cli, name):  # noqa: F811
+def test_a_job_that_had_not_started_ends_as_in_its_release(ends, cli, name):
     for _ in range(2):
         done = cli(f"resume={name}")
         assert done.code == 0 and "configuration has changed" not in done.out, done
@@ -29,7 +28,7 @@ def test_a_job_that_had_not_started_ends_as_in_its_release(ends, cli, name):  # 
         shutil.rmtree(f"{name}/1")
 
 
-def test_a_setting_that_an_edited_file_adds_is_named(cli):  # noqa: F811
+def test_a_setting_that_an_edited_file_adds_is_named(cli):
     Path("mine").rename("edited")
     path = Path("edited/experiment/speedup.yaml")
     path.write_text(path.read_text().replace("_self_", "_self_, override /rate: cosine"))

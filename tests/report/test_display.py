@@ -1,7 +1,6 @@
 """Names of the user's methods, percentages and captions, in tables, figures and the page."""
 
 import re
-from pathlib import Path
 
 import pytest
 from matplotlib.figure import Figure
@@ -17,7 +16,8 @@ from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.report.webpage.page_charts import partition_charts
 from fedlocal.report.webpage.page_curves import lines_of
 from partitions import Partition
-from tests.report.folders import cells, method_folder, run_folder
+from tests.support.paths import ROOT
+from tests.support.report.folders import cells, method_folder, run_folder
 
 
 @pytest.fixture(autouse=True)
@@ -172,5 +172,5 @@ def test_partitions_have_the_names_of_the_classes(tmp_path, classes, shown):
 
 
 def test_partitions_of_a_table_have_the_values_of_its_target():
-    table = Path(__file__).parents[1] / "released/409c62e/folders/table/finished"
+    table = ROOT / "tests/released/409c62e/folders/table/finished"
     assert partition_charts(read_runs([table]))[0].data[0]["x"] == ["ill", "well"]

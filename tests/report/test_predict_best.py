@@ -7,8 +7,7 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from tests.cli.conftest import cli, here  # noqa: F401 - fixtures
-from tests.report.test_unfinished import stopped  # noqa: F401 - a fixture
+from tests.support.report.stopped_runs import stopped  # noqa: F401 - a fixture
 
 RUN = (
     "dataset=csv", "dataset.path=rows.csv", "dataset.test=new.csv", "K=2", "partition=iid", "H=2",
@@ -19,7 +18,7 @@ FIRST = ("checkpoint.best=train_loss", "checkpoint.mode=max")
 
 
 @pytest.fixture(autouse=True)
-def table(here):  # noqa: F811
+def table(here):
     rows = pd.DataFrame(np.random.default_rng(0).normal(size=(60, 2)), columns=["dose", "age"])
     rows["outcome"] = np.where(rows.dose > 0, "well", "ill")
     rows[:40].to_csv("rows.csv", index=False)
@@ -31,7 +30,7 @@ def loss_of(answers):
     return -np.log(np.where(pd.read_csv("new.csv").outcome == "well", well, 1 - well)).mean()
 
 
-def test_each_model_has_the_loss_that_the_summary_states(cli, here, capsys):  # noqa: F811
+def test_each_model_has_the_loss_that_the_summary_states(cli, here, capsys):
     assert cli(*RUN, *FIRST, "rounds=3", "hydra.run.dir=run").code == 0
     summary = json.loads((here / "run/summary.json").read_text())
     assert summary["best_test_loss"] > summary["test_loss"] + 0.01
@@ -67,13 +66,13 @@ def test_an_unfinished_run_with_a_batch_size_per_client(cli, stopped):  # noqa: 
     pd.testing.assert_frame_equal(answers, fedlocal.predict("short", "new.csv"))
 
 
-def test_a_run_without_a_best_model(cli):  # noqa: F811
+def test_a_run_without_a_best_model(cli):
     assert cli(*RUN, "rounds=1", "hydra.run.dir=run").code == 0
     with pytest.raises(ValueError, match="has no best model; leave out best=True, or run with"):
         fedlocal.predict("run", "new.csv", best=True)
 
 
-def test_random_tensors_outside_the_state_dict_are_those_of_the_run(cli, here):  # noqa: F811
+def test_random_tensors_outside_the_state_dict_are_those_of_the_run(cli, here):
     (here / "features.py").write_text(
         "import torch\n"
         "class Random(torch.nn.Linear):\n"

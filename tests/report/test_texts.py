@@ -14,8 +14,8 @@ from rich.console import Console
 
 from fedlocal.report.command import main as report
 from fedlocal.utils import escaping
-from tests.report.folders import run_folder
-from tests.report.texts import TEXTS
+from tests.support.report.folders import run_folder
+from tests.support.report.texts import TEXTS
 
 
 def read_terminal(text):

@@ -17,7 +17,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runtime import Distributed
 from fedlocal.utils.launchers import PORTS, find_tasks, join_tasks
-from tests.ranks import run_tasks, srun_variables
+from tests.support.ranks import run_tasks, srun_variables
 
 # The schedule's length follows from `rounds`, and a longer resume keeps it.
 JOB = (

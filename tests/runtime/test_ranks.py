@@ -37,11 +37,12 @@ from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort, PowerOfChoice
 from fedlocal.vectors.trees import leaves, tree_map
-from tests import fake_cuda, ragged
-from tests.large_cohorts import as_if_large
-from tests.ranks import on_ranks
-from tests.strategies_in_conf import NAMES, strategy_of
-from tests.streaming.sets import Noisy
+from tests.support import fake_cuda
+from tests.support.data.streamed_sets import Noisy
+from tests.support.large_cohorts import as_if_large
+from tests.support.problems import ragged
+from tests.support.ranks import on_ranks
+from tests.support.strategies_in_conf import NAMES, strategy_of
 
 pytestmark = pytest.mark.integration
 CPU = torch.device("cpu")

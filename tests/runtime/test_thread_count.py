@@ -5,8 +5,8 @@ import torch
 
 from fedlocal.runtime import thread_count
 from strategies import local_sgd
-from tests.pictures import simulation as of_pictures
-from tests.ragged import simulation
+from tests.support.problems.pictures import simulation as of_pictures
+from tests.support.problems.ragged import simulation
 
 
 @pytest.fixture

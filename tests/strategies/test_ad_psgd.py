@@ -3,10 +3,10 @@ import pytest
 
 from fedlocal.vectors.rng import Purpose, generator
 from strategies.ad_psgd import ad_psgd
-from tests.choices import every_pair
 from tests.oracles.ad_psgd import ad_psgd as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.timing import CLOCKS, away
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies.timing import CLOCKS, away
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -7,9 +7,9 @@ from fedlocal import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.adacomm import adacomm
-from tests.choices import every_pair
 from tests.oracles import adacomm as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 14

@@ -6,7 +6,7 @@ from strategies.afl import WorstMixture, afl, onto_simplex
 from strategies.minibatch_sgd import minibatch_sgd
 from tests.oracles.fair import afl as oracle
 from tests.oracles.fair import losses_of
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -12,8 +12,8 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.report.printing import Names
 from strategies.fedopt import fedopt
-from tests.runs import final
-from tests.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of
+from tests.support.runs import final
+from tests.support.strategies_in_conf import OF_FEDOPT, composed, options_of, strategy_of
 
 CHANGED: dict[str, Any] = {
     "lr": 0.02, "period": 3, "server_lr": 0.4, "beta1": 0.5, "beta2": 0.6, "tau": 0.07,

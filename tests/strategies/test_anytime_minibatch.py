@@ -5,7 +5,7 @@ from fedlocal import Clock
 from fedlocal.data.clients import Clients
 from strategies.anytime_minibatch import anytime_minibatch
 from tests.oracles import anytime_minibatch as oracle
-from tests.problems import distance, least_squares, linear_gradient, simulate
+from tests.support.problems.least_squares import distance, least_squares, linear_gradient, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -4,8 +4,8 @@ import torch
 
 from strategies.apfl import Mixture, OwnShare, apfl
 from strategies.fedavg import fedavg
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.two_clients import of_each, vector
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.two_clients import of_each, vector
 
 PROBLEM = least_squares()
 ROUNDS = 3

@@ -7,8 +7,8 @@ from fedlocal.slots.inner import SGD
 from fedlocal.slots.outer import OuterSGD
 from strategies import async_diloco, diloco
 from tests.oracles.async_diloco import async_diloco as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.timing import away
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.strategies.timing import away
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -12,12 +12,12 @@ from fedlocal.slots.inner.sgd import Momentum
 from fedlocal.slots.outer import OuterSGD
 from strategies.async_local_sgd import async_local_sgd
 from strategies.local_sgd import local_sgd
-from tests.choices import every_pair
 from tests.oracles.async_local_sgd import async_local_sgd as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.ragged import simulation
-from tests.runs import advanced, largest_difference
-from tests.timing import CLOCKS, away
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.problems.ragged import simulation
+from tests.support.runs import advanced, largest_difference
+from tests.support.strategies.timing import CLOCKS, away
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

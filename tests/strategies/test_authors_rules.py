@@ -16,11 +16,17 @@ from strategies.ef21 import ef21
 from strategies.ef21_bc import ef21_bc
 from strategies.local_adam import local_adam
 from strategies.sparse_loco import sparse_loco
-from tests.large_cohorts import as_if_large
 from tests.oracles import authors_rules as oracle
 from tests.oracles.compressors import top_k
-from tests.problems import RUNTIMES, distance, least_squares, simulate, two_layers
-from tests.strategies_in_conf import composed
+from tests.support.large_cohorts import as_if_large
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    least_squares,
+    simulate,
+    two_layers,
+)
+from tests.support.strategies_in_conf import composed
 
 PROBLEM, LAYERS = least_squares(), two_layers()
 G, X0 = PROBLEM.gradients, PROBLEM.start

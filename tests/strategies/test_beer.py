@@ -9,9 +9,16 @@ from strategies import (
     beer,
     sparq_sgd,
 )
-from tests.decentralised import PROBLEM, RATE, RATES, ROUNDS, from_the_minimum, sent
 from tests.oracles import tracking as oracle
-from tests.problems import distance, simulate
+from tests.support.problems.least_squares import distance, simulate
+from tests.support.strategies.decentralized import (
+    PROBLEM,
+    RATE,
+    RATES,
+    ROUNDS,
+    from_the_minimum,
+    sent,
+)
 
 
 def largest_three(v):

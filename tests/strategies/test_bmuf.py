@@ -2,9 +2,9 @@ import pytest
 
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.bmuf import bmuf
-from tests.choices import every_pair
 from tests.oracles import bmuf as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -14,10 +14,10 @@ from fedlocal.slots.compress import (
 )
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.choco_sgd import choco_sgd
-from tests.choices import every_pair
 from tests.oracles import choco_sgd as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.problems import distance, least_squares, simulate, two_layers
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -2,9 +2,9 @@ import pytest
 
 from fedlocal.slots.compress import QSGD, TopK, error_feedback
 from strategies.cocod_sgd import cocod_sgd
-from tests.choices import every_pair
 from tests.oracles import cocod_sgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -7,9 +7,9 @@ from fedlocal.slots.compress import TopK
 from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.outer import OuterSGD
 from strategies.cooperative_sgd import cooperative_sgd
-from tests.choices import every_pair
 from tests.oracles import cooperative_sgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

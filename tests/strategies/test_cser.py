@@ -3,10 +3,10 @@ import pytest
 from fedlocal.slots.compress import ErrorFeedback, Identity, PerLayer, RandomK, ScaledSign, TopK
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.cser import cser
-from tests.choices import every_pair
 from tests.oracles import cser as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.problems import distance, least_squares, simulate, two_layers
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
 ROUNDS = 7

@@ -10,10 +10,17 @@ from strategies import (
     d2,
     minibatch_sgd,
 )
-from tests.decentralised import PROBLEM, RATE, RATES, ROUNDS, from_the_minimum, sent
-from tests.gaps import DIFFERENT, EXACT, gap
 from tests.oracles import tracking as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies.decentralized import (
+    PROBLEM,
+    RATE,
+    RATES,
+    ROUNDS,
+    from_the_minimum,
+    sent,
+)
+from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 
 @pytest.mark.parametrize(

@@ -3,9 +3,15 @@ import pytest
 
 from fedlocal.rounds.messages.packing import OVERHEAD
 from strategies.d_pasgd import d_pasgd
-from tests.choices import every_pair
 from tests.oracles import d_pasgd as oracle
-from tests.problems import constant_gradients, distance, least_squares, mean_output, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import (
+    constant_gradients,
+    distance,
+    least_squares,
+    mean_output,
+    simulate,
+)
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -3,7 +3,7 @@ import pytest
 from fedlocal.rounds.messages.packing import OVERHEAD
 from strategies.d_psgd import d_psgd
 from tests.oracles import d_psgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 K, P = len(PROBLEM.sizes), len(PROBLEM.start)

@@ -4,7 +4,7 @@ import pytest
 from fedlocal import Clock, DropOut
 from strategies import decoupled_diloco, streaming_diloco
 from tests.oracles.diloco_variants import decoupled
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 THIRDS = [[0, 1, 2], [3, 4, 5], [6]]

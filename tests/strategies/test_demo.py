@@ -9,8 +9,15 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies import demo
 from tests.oracles import low_communication as oracle
 from tests.oracles.chunks import by_tensor, top_of_waves
-from tests.problems import RUNTIMES, constant_gradients, distance, mean_output, simulate, two_layers
-from tests.strategies_in_conf import composed
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    constant_gradients,
+    distance,
+    mean_output,
+    simulate,
+    two_layers,
+)
+from tests.support.strategies_in_conf import composed
 
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 

@@ -12,10 +12,10 @@ from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots.inner import AdamW
 from fedlocal.slots.inner.desynced import Desynced
 from strategies import des_loc, diloco, local_adam
-from tests import ragged
 from tests.oracles.local_adam import local_adam as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.strategies_in_conf import composed
+from tests.support.problems import ragged
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.strategies_in_conf import composed
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4

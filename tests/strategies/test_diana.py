@@ -2,8 +2,8 @@ import pytest
 
 from strategies.diana import diana
 from tests.oracles import shifted as oracle
-from tests.problems import distance
-from tests.strategies.test_shifted import (
+from tests.support.problems.least_squares import distance
+from tests.support.strategies.shifted import (
     RANDOM,
     RATE,
     RATES,

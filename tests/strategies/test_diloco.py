@@ -8,8 +8,8 @@ from fedlocal.slots.compress import Cast
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.diloco import diloco
 from tests.oracles import diloco as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.strategies_in_conf import composed
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies_in_conf import composed
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -7,8 +7,8 @@ import fedlocal
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies.ditto import Ditto, OwnModel, ditto
 from strategies.fedavg import fedavg
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.two_clients import of_each, vector
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.two_clients import of_each, vector
 
 PROBLEM = least_squares()
 ROUNDS = 3

@@ -3,10 +3,10 @@ import pytest
 from fedlocal.slots.compress import Identity, PerLayer, ScaledSign, TopK
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.double_compression import double_compression
-from tests.choices import every_pair
 from tests.oracles import double_compression as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.problems import distance, least_squares, simulate, two_layers
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
 ROUNDS = 6

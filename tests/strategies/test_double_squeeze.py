@@ -5,7 +5,7 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.double_squeeze import double_squeeze
 from tests.oracles import double_squeeze as oracle
 from tests.oracles.compressors import identity, per_layer, scaled_sign, top_k
-from tests.problems import distance, least_squares, simulate, two_layers
+from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
 ROUNDS = 6

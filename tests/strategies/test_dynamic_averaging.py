@@ -8,10 +8,10 @@ from fedlocal.slots.inner.sgd import Momentum
 from fedlocal.slots.strategy import Strategy
 from strategies.dynamic_averaging import dynamic_averaging
 from strategies.scaffold import scaffold
-from tests import ragged
-from tests.choices import every_pair
 from tests.oracles import dynamic_averaging as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems import ragged
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 K, SIZE = len(PROBLEM.sizes), len(PROBLEM.start)

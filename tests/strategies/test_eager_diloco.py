@@ -5,7 +5,7 @@ import torch
 from fedlocal.rounds.clock import Clock
 from strategies import diloco, eager_diloco
 from tests.oracles.diloco_variants import eager
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 

@@ -4,10 +4,10 @@ import torch
 
 from fedlocal.rounds.clock import Clock
 from strategies.easgd import easgd
-from tests.choices import every_pair
 from tests.oracles import easgd as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.timing import CLOCKS, away
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies.timing import CLOCKS, away
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -6,8 +6,8 @@ from fedlocal.slots.compress import (
 from strategies.ef21 import ef21
 from tests.oracles import shifted as oracle
 from tests.oracles.compressors import top_k
-from tests.problems import distance
-from tests.strategies.test_shifted import (
+from tests.support.problems.least_squares import distance
+from tests.support.strategies.shifted import (
     RANDOM,
     RATE,
     RATES,

@@ -7,8 +7,8 @@ from fedlocal.vectors.rng import Purpose
 from strategies.ef21_bc import ef21_bc
 from tests.oracles import shifted as oracle
 from tests.oracles.compressors import top_k
-from tests.problems import distance
-from tests.strategies.test_shifted import (
+from tests.support.problems.least_squares import distance
+from tests.support.strategies.shifted import (
     RANDOM,
     RATE,
     RATES,

@@ -6,9 +6,9 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.vectors.trees import ParamSpec
 from strategies.ef_sign_sgd import ef_sign_sgd
 from strategies.qsparse_local_sgd import qsparse_local_sgd
-from tests.choices import every_pair
 from tests.oracles import ef_sign_sgd as oracle
-from tests.problems import distance, simulate, two_layers
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, simulate, two_layers
 
 PROBLEM = two_layers()
 SIZES = (21, 3)

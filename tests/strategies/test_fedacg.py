@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from strategies import bmuf, fedacg, fedprox
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.strategies.test_fedvarp import StatedChances
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.strategies.samplings import StatedChances
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4

@@ -11,10 +11,17 @@ from fedlocal.runtime import Loop
 from strategies.fedala import LastAndWeights, LearnedStart, fedala
 from strategies.fedavg import fedavg
 from strategies.scaffold import ControlVariates
-from tests.choices import every_pair
-from tests.large_cohorts import as_if_large
-from tests.problems import RUNTIMES, distance, least_squares, repeated_rows, simulate, two_layers
-from tests.two_clients import vector
+from tests.support.choices import every_pair
+from tests.support.large_cohorts import as_if_large
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    least_squares,
+    repeated_rows,
+    simulate,
+    two_layers,
+)
+from tests.support.problems.two_clients import vector
 
 PROBLEM = two_layers()
 ROUNDS = 4

@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from strategies import fedams
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4

@@ -9,8 +9,14 @@ from fedlocal.vectors.trees import ParamSpec
 from strategies.fedasam import fedasam
 from strategies.fedavg import fedavg
 from tests.oracles.sharpness import fedsam as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate, two_layers
-from tests.strategies.test_fedsam import direction_at
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    least_squares,
+    simulate,
+    two_layers,
+)
+from tests.support.strategies.sharpness import direction_at
 
 WEIGHTS = ParamSpec(("weight",), ((2,),))
 

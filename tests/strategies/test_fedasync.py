@@ -4,10 +4,10 @@ import torch
 from strategies.fedasync import ModelMixing, fedasync
 from strategies.fedbuff import fedbuff
 from strategies.local_sgd import local_sgd
-from tests.choices import every_pair
 from tests.oracles.fedbuff import fedasync as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.timing import CLOCKS, away
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies.timing import CLOCKS, away
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -4,9 +4,9 @@ import pytest
 
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.fedavg import fedavg
-from tests.choices import every_pair
 from tests.oracles import fedavg as oracle
-from tests.problems import distance, least_squares, repeated_rows, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 5

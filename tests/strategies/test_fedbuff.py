@@ -9,10 +9,10 @@ from strategies.async_local_sgd import async_local_sgd
 from strategies.fedavg import fedavg
 from strategies.fedbuff import BufferedMean, fedbuff
 from strategies.fedopt import fedopt
-from tests.choices import every_pair
 from tests.oracles.fedbuff import fedbuff as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.timing import CLOCKS, away
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies.timing import CLOCKS, away
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

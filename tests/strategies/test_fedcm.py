@@ -4,7 +4,7 @@ import torch
 
 from strategies.fedavg import fedavg
 from strategies.fedcm import fedcm
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4

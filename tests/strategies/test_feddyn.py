@@ -5,9 +5,9 @@ import pytest
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.mixing import WeightedMean
 from strategies.feddyn import feddyn
-from tests.choices import every_pair
 from tests.oracles import feddyn as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -5,7 +5,13 @@ import torch
 from fedlocal.slots import Round
 from strategies.fedavg import fedavg
 from strategies.fedexp import Extrapolation, LastAnchor, fedexp
-from tests.problems import RUNTIMES, distance, identical_clients, least_squares, simulate
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    identical_clients,
+    least_squares,
+    simulate,
+)
 
 PROBLEM = least_squares()
 

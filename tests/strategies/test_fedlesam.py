@@ -7,7 +7,7 @@ from fedlocal.slots.correction import Chain
 from strategies.fedavg import fedavg
 from strategies.fedlesam import GloballySharpnessAware, LastReceived, fedlesam
 from strategies.scaffold import ControlVariates
-from tests.problems import RUNTIMES, distance, simulate, two_layers
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 PROBLEM = two_layers()
 LR, H, RHO = 0.05, 4, 0.3

@@ -6,7 +6,13 @@ import pytest
 from fedlocal.rounds.messages.packing import OVERHEAD
 from strategies.fedavg import fedavg
 from strategies.fedlin import fedlin
-from tests.problems import RUNTIMES, Problem, distance, least_squares, simulate
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    Problem,
+    distance,
+    least_squares,
+    simulate,
+)
 
 PROBLEM = least_squares()
 K, SIZE = len(PROBLEM.sizes), len(PROBLEM.start)

@@ -10,9 +10,9 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.inner.sgd import Momentum
 from strategies.fednova import NormalisedMean, fednova
 from strategies.slowmo import SlowMomentum
-from tests.choices import every_pair
 from tests.oracles import fednova as oracle
-from tests.problems import distance, repeated_rows, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, repeated_rows, simulate
 
 # Every mini-batch is the whole client, so that clients may differ in their numbers of steps.
 PROBLEM = repeated_rows()

@@ -2,9 +2,9 @@ import pytest
 
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.fedopt import fedopt
-from tests.choices import every_pair
 from tests.oracles import fedopt as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 8

@@ -14,8 +14,8 @@ from fedlocal.slots.correction import Proximal, SharpnessAware
 from fedlocal.slots.mixing import ClassMeans
 from strategies.fedproto import MeanOfClasses, fedproto
 from strategies.local_only import local_only
-from tests.problems import RUNTIMES, distance
-from tests.ragged import ragged_clients, small_model
+from tests.support.problems.least_squares import RUNTIMES, distance
+from tests.support.problems.ragged import ragged_clients, small_model
 
 SIZES, WIDTH = (6, 9, 4), 3
 RNG = np.random.default_rng(4)

@@ -3,9 +3,9 @@ import math
 import pytest
 
 from strategies.fedprox import fedprox
-from tests.choices import every_pair
 from tests.oracles import fedprox as oracle
-from tests.problems import distance, least_squares, repeated_rows, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 5

@@ -1,24 +1,20 @@
 import pytest
 import torch
 
-from fedlocal.slots import View
 from fedlocal.slots.correction import SharpnessAware
 from strategies.fedavg import fedavg
 from strategies.fedsam import fedsam
 from tests.oracles.sharpness import fedsam as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate, two_layers
-
-CURVATURE = torch.tensor([1.0, 10.0], dtype=torch.float64)
-
-
-def bowl(point):
-    """The gradient of (w1^2 + 10 w2^2) / 2."""
-    return CURVATURE * point
-
-
-def direction_at(x, correction):
-    x = torch.tensor(x, dtype=torch.float64)
-    return correction.correct(bowl(x), x, (), View(x, (), bowl))
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    least_squares,
+    simulate,
+    two_layers,
+)
+from tests.support.strategies.sharpness import (
+    direction_at,
+)
 
 
 def test_a_step_of_the_reference():

@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from strategies import feddyn, fedsmoo
-from tests.problems import RUNTIMES, distance, simulate, two_layers
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 PROBLEM = two_layers()
 LR, H = 0.05, 4

@@ -5,7 +5,7 @@ import torch
 from strategies.feddyn import feddyn
 from strategies.fedprox import fedprox
 from strategies.fedspeed import fedspeed
-from tests.problems import RUNTIMES, distance, simulate, two_layers
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 PROBLEM = two_layers()
 LR, H = 0.05, 4

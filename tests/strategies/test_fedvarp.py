@@ -4,17 +4,14 @@ import torch
 
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
 from fedlocal.slots.inner import ExponentialRate
-from fedlocal.slots.sampling import PoissonSampling
 from strategies import fedavg, fedvarp
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.strategies.samplings import (
+    StatedChances,
+)
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4
-
-
-class StatedChances(PoissonSampling):
-    def chances(self, state, candidates):
-        return np.full(len(candidates.clients), 0.5)
 
 
 def paper(records, rates, server_lr=1.0, expected=None):

@@ -6,7 +6,8 @@ from torch import nn
 import fedlocal
 import strategies
 from strategies import fedavg, ffa_lora
-from tests.adapted import (
+from tests.oracles.lora import local, means
+from tests.support.problems.adapted import (
     DATA,
     HEADER,
     OUTPUTS,
@@ -19,9 +20,8 @@ from tests.adapted import (
     parts,
     simulate,
 )  # fmt: skip
-from tests.oracles.lora import local, means
-from tests.problems import RUNTIMES
-from tests.ragged import ragged_clients, small_model
+from tests.support.problems.least_squares import RUNTIMES
+from tests.support.problems.ragged import ragged_clients, small_model
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)

@@ -4,7 +4,7 @@ import torch
 
 from strategies.fedavg import fedavg
 from strategies.fine_tuned import fine_tuned
-from tests.problems import RUNTIMES, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, least_squares, simulate
 
 PROBLEM = least_squares()
 

@@ -5,8 +5,18 @@ import pytest
 
 from fedlocal.slots.sampling import UniformSampling
 from strategies import fedavg, flex_lora
-from tests.adapted import DATA, RANK, SCALE, WEIGHTS, adapted, apart, effective, parts, simulate
 from tests.oracles.lora import local, means
+from tests.support.problems.adapted import (
+    DATA,
+    RANK,
+    SCALE,
+    WEIGHTS,
+    adapted,
+    apart,
+    effective,
+    parts,
+    simulate,
+)
 
 
 def best(product, rank=RANK):

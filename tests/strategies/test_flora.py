@@ -8,7 +8,9 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.privacy import ExamplePrivacy
 from strategies import ditto, flora
-from tests.adapted import (
+from tests.oracles.lora import local, means, new_a
+from tests.support.flower.rig import Rig
+from tests.support.problems.adapted import (
     DATA,
     HEADER,
     INPUTS,
@@ -21,10 +23,8 @@ from tests.adapted import (
     parts,
     simulate,
 )  # fmt: skip
-from tests.flower.rig import Rig
-from tests.oracles.lora import local, means, new_a
-from tests.ragged import simulation
-from tests.runs import final
+from tests.support.problems.ragged import simulation
+from tests.support.runs import final
 
 RANKS = [1, 3, 2, 1, 3]
 

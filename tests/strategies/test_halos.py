@@ -10,8 +10,8 @@ from fedlocal.slots import Timing
 from fedlocal.slots.period import Grace
 from strategies import async_diloco, halos
 from tests.oracles.regions import halos as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.timing import away
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.strategies.timing import away
 
 PROBLEM = least_squares()
 K, SIZE = len(PROBLEM.sizes), OVERHEAD + 8 * len(PROBLEM.start)

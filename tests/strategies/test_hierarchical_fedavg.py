@@ -14,8 +14,8 @@ from fedlocal.runs.results.retimed import replay
 from fedlocal.slots.correction import NoCorrection
 from strategies import fedavg, hierarchical_fedavg
 from tests.oracles.regions import hierarchical_fedavg as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.strategies_in_conf import composed
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.strategies_in_conf import composed
 
 PROBLEM = least_squares()
 SIZE = OVERHEAD + 8 * len(PROBLEM.start)

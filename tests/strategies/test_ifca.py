@@ -9,7 +9,13 @@ from fedlocal.slots.mixing import Median
 from strategies.fedavg import fedavg
 from strategies.ifca import ClusterMeans, ifca
 from strategies.scaffold import scaffold
-from tests.problems import RUNTIMES, Problem, distance, least_squares, simulate
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    Problem,
+    distance,
+    least_squares,
+    simulate,
+)
 
 CENTRES = (0.0, 0.5, 4.0, 5.0)
 # f_i(w) = (w - a_i)^2 / 2, with two equal examples, of which one may be held out.

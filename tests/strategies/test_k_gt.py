@@ -9,10 +9,10 @@ from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.mixing import WeightedMean, as_graph
 from strategies import d_pasgd, k_gt, vrl_sgd
-from tests.decentralised import PROBLEM, from_the_minimum, sent
-from tests.gaps import DIFFERENT, EXACT, gap
 from tests.oracles import tracking as oracle
-from tests.problems import RUNTIMES, distance, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate
+from tests.support.strategies.decentralized import PROBLEM, from_the_minimum, sent
+from tests.support.strategies.gaps import DIFFERENT, EXACT, gap
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)

@@ -2,7 +2,7 @@ import pytest
 
 from strategies import local_adam
 from tests.oracles.local_adam import local_adam as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4

@@ -4,8 +4,8 @@ from torch import nn
 
 import fedlocal
 from strategies.local_only import local_only
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.ragged import ragged_clients
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.ragged import ragged_clients
 
 PROBLEM = least_squares()
 

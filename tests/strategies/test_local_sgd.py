@@ -2,9 +2,9 @@ import pytest
 
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.local_sgd import local_sgd
-from tests.choices import every_pair
 from tests.oracles import local_sgd as oracle
-from tests.problems import distance, least_squares, simulate, two_layers
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate, two_layers
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -6,8 +6,8 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.vectors.rng import Purpose, generator
 from strategies.marina import marina
 from tests.oracles import shifted as oracle
-from tests.problems import distance, linear_gradient, simulate
-from tests.strategies.test_shifted import (
+from tests.support.problems.least_squares import distance, linear_gradient, simulate
+from tests.support.strategies.shifted import (
     PROBLEM,
     RANDOM,
     RATE,

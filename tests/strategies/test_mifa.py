@@ -3,7 +3,7 @@ import pytest
 
 from fedlocal.slots.inner import ExponentialRate
 from strategies import fedavg, mifa
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 LR, H = 0.05, 4

@@ -7,9 +7,9 @@ from fedlocal.data.clients import Clients
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from strategies.mime import mime
-from tests.choices import every_pair
 from tests.oracles import mime as oracle
-from tests.problems import (
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import (
     distance,
     least_squares,
     linear_gradient,

@@ -8,10 +8,10 @@ from strategies import (
     d_psgd,
     moniqua,
 )
-from tests.decentralised import PROBLEM, RATE, RATES, ROUNDS, sent
-from tests.gaps import client_gap
 from tests.oracles import tracking as oracle
-from tests.problems import distance, simulate
+from tests.support.problems.least_squares import distance, simulate
+from tests.support.strategies.decentralized import PROBLEM, RATE, RATES, ROUNDS, sent
+from tests.support.strategies.gaps import client_gap
 
 
 def stochastic(values, t):

@@ -6,8 +6,8 @@ from fedlocal.config.components import strategy_of
 from strategies import muloco
 from tests.oracles.chunks import by_tensor, statistical
 from tests.oracles.low_communication import compressed_diloco, muon
-from tests.problems import RUNTIMES, distance, simulate, two_layers
-from tests.strategies_in_conf import composed
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
+from tests.support.strategies_in_conf import composed
 
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 

@@ -9,7 +9,7 @@ from fedlocal.slots.mixing import RandomPairs, as_graph, describe, spectral_gap
 from fedlocal.slots.outer import OuterSGD
 from strategies import ad_psgd, choco_sgd, d_psgd, diloco, noloco
 from tests.oracles import diloco_variants as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
 
 PROBLEM = least_squares()
 

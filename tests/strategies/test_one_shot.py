@@ -2,7 +2,7 @@ import pytest
 
 from strategies.one_shot import one_shot
 from tests.oracles import one_shot as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 

@@ -4,9 +4,9 @@ import pytest
 from fedlocal import Clock
 from fedlocal.slots.compress import QSGD, Identity, TopK, error_feedback
 from strategies.overlap_local_sgd import overlap_local_sgd
-from tests.choices import every_pair
 from tests.oracles import overlap_local_sgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -5,7 +5,7 @@ from torch import nn
 from fedlocal.data.clients import Clients
 from strategies.fedavg import fedavg
 from strategies.per_fedavg import LookAhead, per_fedavg
-from tests.problems import (
+from tests.support.problems.least_squares import (
     RUNTIMES,
     distance,
     least_squares,
@@ -13,7 +13,7 @@ from tests.problems import (
     repeated_rows,
     simulate,
 )
-from tests.two_clients import of_each
+from tests.support.problems.two_clients import of_each
 
 PROBLEM = least_squares()
 ROUNDS = 3

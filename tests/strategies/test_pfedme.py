@@ -5,8 +5,8 @@ import pytest
 
 from strategies.fedavg import fedavg
 from strategies.pfedme import pfedme
-from tests.problems import RUNTIMES, distance, least_squares, simulate
-from tests.two_clients import TWO_CLIENTS
+from tests.support.problems.least_squares import RUNTIMES, distance, least_squares, simulate
+from tests.support.problems.two_clients import TWO_CLIENTS
 
 PROBLEM = least_squares()
 ROUNDS = 3

@@ -1,9 +1,9 @@
 import pytest
 
 from strategies.post_local_sgd import post_local_sgd
-from tests.choices import every_pair
 from tests.oracles import post_local_sgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 7

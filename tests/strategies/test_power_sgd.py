@@ -4,10 +4,10 @@ from fedlocal.slots.compress import ErrorFeedback, Identity, PowerSGD
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.minibatch_sgd import minibatch_sgd
 from strategies.power_sgd import power_sgd
-from tests.choices import every_pair
-from tests.matrices import SHAPES, many_outputs
 from tests.oracles import power_sgd as oracle
-from tests.problems import RUNTIMES, distance, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate
+from tests.support.problems.matrices import SHAPES, many_outputs
 
 PROBLEM = many_outputs()
 ROUNDS = 8

@@ -7,7 +7,13 @@ from strategies.fedavg import fedavg
 from strategies.qffl import FairMean, qffl
 from tests.oracles.fair import losses_of
 from tests.oracles.fair import qffl as oracle
-from tests.problems import RUNTIMES, distance, identical_clients, least_squares, simulate
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    identical_clients,
+    least_squares,
+    simulate,
+)
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

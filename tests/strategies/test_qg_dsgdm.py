@@ -5,10 +5,10 @@ from strategies import (
     d_psgd,
     qg_dsgdm,
 )
-from tests.decentralised import PROBLEM, RATE, RATES, ROUNDS, sent
-from tests.gaps import EXACT, client_gap
 from tests.oracles import tracking as oracle
-from tests.problems import distance, simulate
+from tests.support.problems.least_squares import distance, simulate
+from tests.support.strategies.decentralized import PROBLEM, RATE, RATES, ROUNDS, sent
+from tests.support.strategies.gaps import EXACT, client_gap
 
 
 @pytest.mark.parametrize("nesterov", [False, True])

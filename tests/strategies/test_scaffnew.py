@@ -4,8 +4,8 @@ import pytest
 from fedlocal.slots.period import GeometricPeriod
 from strategies.scaffnew import scaffnew
 from tests.oracles import scaffnew as oracle
-from tests.problems import distance, least_squares, simulate
-from tests.strategies_in_conf import strategy_of
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.strategies_in_conf import strategy_of
 
 PROBLEM = least_squares()
 

@@ -8,9 +8,9 @@ from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.inner.sgd import Momentum
 from fedlocal.slots.mixing import WeightedMean
 from strategies.scaffold import scaffold
-from tests.choices import every_pair
 from tests.oracles import scaffold as oracle
-from tests.problems import distance, least_squares, repeated_rows, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, repeated_rows, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6

@@ -10,9 +10,9 @@ from fedlocal.flower.user_app.optimiser import check_method
 from fedlocal.slots.correction import Chain, Proximal
 from fedlocal.slots.period import Epochs
 from strategies.scaffold import scaffold
-from tests.choices import every_pair
-from tests.large_cohorts import as_if_large
-from tests.problems import RUNTIMES, distance, repeated_rows, simulate
+from tests.support.choices import every_pair
+from tests.support.large_cohorts import as_if_large
+from tests.support.problems.least_squares import RUNTIMES, distance, repeated_rows, simulate
 
 PROBLEM = repeated_rows()
 

@@ -6,8 +6,8 @@ from fedlocal.slots.compress import (
 from strategies.scaffold import scaffold
 from strategies.scallion import scallion
 from tests.oracles import shifted as oracle
-from tests.problems import distance, simulate
-from tests.strategies.test_shifted import (
+from tests.support.problems.least_squares import distance, simulate
+from tests.support.strategies.shifted import (
     PROBLEM,
     RANDOM,
     RATE,

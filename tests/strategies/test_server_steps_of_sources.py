@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from strategies import fedadam, fednova, fedopt, fedyogi
-from tests.large_cohorts import as_if_large
-from tests.problems import distance, repeated_rows, simulate
+from tests.support.large_cohorts import as_if_large
+from tests.support.problems.least_squares import distance, repeated_rows, simulate
 
 PROBLEM = repeated_rows()
 

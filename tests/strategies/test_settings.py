@@ -4,8 +4,8 @@ import pytest
 
 from fedlocal.config.build import build
 from fedlocal.objective.losses import MOON
-from tests.runs import final
-from tests.strategies_in_conf import SETTINGS, composed
+from tests.support.runs import final
+from tests.support.strategies_in_conf import SETTINGS, composed
 
 SHARED = {
     "fedper": ["1.weight", "1.bias", "2.weight", "2.bias"],

@@ -5,9 +5,9 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.mixing import as_graph
 from strategies.sgp import sgp
-from tests.choices import every_pair
 from tests.oracles import sgp as oracle
-from tests.problems import (
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import (
     constant_gradients,
     distance,
     least_squares,

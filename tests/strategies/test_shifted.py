@@ -22,8 +22,6 @@ from fedlocal.slots.compress import (
 )
 from fedlocal.slots.compress.shifted import Shifted, ShiftedBroadcast, Tracked
 from fedlocal.slots.correction import NoCorrection
-from fedlocal.slots.inner.lr_schedules import StepRate
-from fedlocal.vectors.rng import Purpose, generator
 from strategies.diana import diana
 from strategies.ef21 import ef21
 from strategies.ef21_bc import ef21_bc
@@ -31,35 +29,19 @@ from strategies.local_sgd import local_sgd
 from strategies.marina import marina
 from strategies.minibatch_sgd import minibatch_sgd
 from strategies.scallion import scallion
-from tests.gaps import EXACT, gap
-from tests.problems import distance, least_squares, simulate
-from tests.ragged import simulation
-from tests.runs import final
-from tests.strategies_in_conf import strategy_of
-
-PROBLEM = least_squares()
-G, X0 = PROBLEM.gradients, PROBLEM.start
-# Shifts in the units of the model would differ from the papers after the drop.
-RATE, RATES = StepRate(0.05, {6: 0.3}), [0.05] * 6 + [0.015] * 6
-ROUNDS = len(RATES)
-# Three of seven coordinates: omega = 4 / 3.
-RANDOM = RandomK(0.3)
-
-
-def random_k(purpose=Purpose.UPLINK, scale=7 / 3):
-    def compress(v, t, i):
-        ranks = generator(0, purpose, i, t).random(7).argsort().argsort()
-        return np.where(ranks < 3, scale * v, 0.0)
-
-    return compress
-
-
-def always(compress):
-    return lambda v, t, i: compress(v)
-
-
-def end(strategy, **options):
-    return simulate(PROBLEM, strategy, ROUNDS, **options).params
+from tests.support.problems.least_squares import distance, least_squares, simulate
+from tests.support.problems.ragged import simulation
+from tests.support.runs import final
+from tests.support.strategies.gaps import EXACT, gap
+from tests.support.strategies.shifted import (
+    PROBLEM,
+    RANDOM,
+    ROUNDS,
+    X0,
+    G,
+    end,
+)
+from tests.support.strategies_in_conf import strategy_of
 
 
 @pytest.mark.parametrize(

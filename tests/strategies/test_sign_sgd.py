@@ -9,9 +9,9 @@ from fedlocal.slots.compress import Identity, ScaledSign, TernGrad
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.sign_sgd import sign_sgd
 from strategies.vrl_sgd import DriftCorrection
-from tests.choices import every_pair
 from tests.oracles import sign_sgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 EVEN = least_squares((6, 9, 4, 11))

@@ -11,10 +11,10 @@ from strategies import (
     slowmo,
     slowmo_sgp,
 )
-from tests.decentralised import PROBLEM, RATE, sent
-from tests.gaps import EXACT, client_gap, gap
 from tests.oracles import tracking as oracle
-from tests.problems import distance, simulate
+from tests.support.problems.least_squares import distance, simulate
+from tests.support.strategies.decentralized import PROBLEM, RATE, sent
+from tests.support.strategies.gaps import EXACT, client_gap, gap
 
 
 @pytest.mark.parametrize("graph", ["one_peer_exponential", "erdos_renyi:0.4:2:directed"])

@@ -12,7 +12,7 @@ import strategies
 from fedlocal.slots.compress import Identity, PowerSGD, TopK
 from fedlocal.slots.inner import ExponentialRate, StepRate
 from fedlocal.slots.sampling import RoundRobin
-from tests.source_results import CASES, GAPS, STORED, needs_results
+from tests.support.source_results import CASES, GAPS, STORED, needs_results
 
 pytestmark = needs_results
 

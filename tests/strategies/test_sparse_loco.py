@@ -8,8 +8,8 @@ from fedlocal.slots.compress import BinMeans, ChunkedTopK, DecayedFeedback, Iden
 from strategies import diloco, sparse_loco
 from tests.oracles.chunks import by_tensor, statistical, top_of_chunks
 from tests.oracles.low_communication import adam, compressed_diloco
-from tests.problems import RUNTIMES, distance, simulate, two_layers
-from tests.strategies_in_conf import composed
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
+from tests.support.strategies_in_conf import composed
 
 PROBLEM, SHAPES = two_layers(), [(3, 7), (1, 3)]
 

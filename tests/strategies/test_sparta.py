@@ -6,7 +6,7 @@ from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.slots.compress.masked import RandomMask
 from strategies import diloco, sparta
 from tests.oracles import streaming as oracle
-from tests.problems import RUNTIMES, distance, simulate, two_layers
+from tests.support.problems.least_squares import RUNTIMES, distance, simulate, two_layers
 
 PROBLEM = two_layers()
 

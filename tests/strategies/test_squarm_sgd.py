@@ -4,10 +4,10 @@ import pytest
 from fedlocal.slots.compress import ErrorFeedback, Identity, ScaledSign, TopK
 from fedlocal.slots.inner.lr_schedules import StepRate
 from strategies.squarm_sgd import squarm_sgd
-from tests.choices import every_pair
 from tests.oracles import squarm_sgd as oracle
 from tests.oracles.compressors import identity, scaled_sign, top_k
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 K = len(PROBLEM.sizes)

@@ -15,7 +15,13 @@ from fedlocal.slots.mixing.partial import PartialMean, in_parts
 from fedlocal.slots.period import ConstantPeriod
 from strategies import diloco, scaffold, streaming_diloco
 from tests.oracles import streaming as oracle
-from tests.problems import RUNTIMES, distance, least_squares, simulate, two_layers
+from tests.support.problems.least_squares import (
+    RUNTIMES,
+    distance,
+    least_squares,
+    simulate,
+    two_layers,
+)
 
 PROBLEM = least_squares()
 THIRDS = [[0, 1, 2], [3, 4, 5], [6]]

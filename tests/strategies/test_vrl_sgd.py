@@ -7,9 +7,9 @@ from fedlocal.slots.inner.lars import LARS
 from fedlocal.slots.inner.lr_schedules import StepRate
 from fedlocal.slots.inner.sgd import Momentum
 from strategies.vrl_sgd import vrl_sgd
-from tests.choices import every_pair
 from tests.oracles import vrl_sgd as oracle
-from tests.problems import distance, least_squares, simulate
+from tests.support.choices import every_pair
+from tests.support.problems.least_squares import distance, least_squares, simulate
 
 PROBLEM = least_squares()
 ROUNDS = 6

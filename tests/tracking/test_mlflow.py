@@ -9,7 +9,7 @@ import pytest
 from fedlocal.tracking import MlflowTracker
 from fedlocal.tracking.mlflow import _experiment
 from fedlocal.tracking.tracker import load_run_id
-from tests.tracking.rounds import write_rounds
+from tests.support.report.metrics_file import write_rounds
 
 # MLflow's store uses what SQLAlchemy is about to drop.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -6,7 +6,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.plugins.hparams.plugin_data_pb2 import HParamsPluginData
 
 from fedlocal.tracking import TensorBoardTracker
-from tests.tracking.rounds import write_rounds
+from tests.support.report.metrics_file import write_rounds
 
 CONFIG = {"K": 2, "partition": {"alpha": 0.1, "sizes": [1, 2]}, "period": None, "dtype": "float32"}
 

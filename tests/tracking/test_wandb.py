@@ -1,11 +1,11 @@
-"""What a resumed run sends to W&B's server, which stands in here; tests/cli has the real client."""
+"""The data that a resumed run sends to a mock of W&B; test_command.py has the real client."""
 
 from types import SimpleNamespace
 
 import pytest
 
 from fedlocal.tracking import TrackerGroup, WandbTracker
-from tests.tracking.rounds import write_rounds
+from tests.support.report.metrics_file import write_rounds
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

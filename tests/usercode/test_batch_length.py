@@ -12,7 +12,7 @@ from fedlocal.objective.checks.rowwise_check import is_rowwise
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd, mime
-from tests.usercode import plain
+from tests.support.usercode import plain
 
 torch.manual_seed(0)
 LIMITS = (2, 8, 12, 23, 27, 31, 40)

@@ -9,37 +9,23 @@ from torch.nn.utils import parametrizations
 from torchvision.models import resnet18
 
 from fedlocal import simulate
-from fedlocal.runtime import Vmapped
 from strategies import local_sgd
-from tests.choices import sample
-from tests.usercode import plain
+from tests.support.choices import sample
+from tests.support.usercode import plain
+from tests.support.usercode.layers import (
+    LOSS,
+    RUNTIMES,
+    Writes,
+    clients,
+    dense,
+    trained,
+)
 
 # torch says of some of its layers that it has no fast rule for many at once.
 pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")
 
-RUNTIMES = {
-    "loop": "loop",
-    "direct": Vmapped(program="direct"),
-    "recorded": Vmapped(program="recorded"),
-}
-LOSS = nn.CrossEntropyLoss()
 # Bytes of a message's header.
 HEADER = 32
-
-
-def clients(*shape: int, sizes: tuple[int, ...] = plain.SIZES) -> plain.Pairs:
-    rng = torch.Generator().manual_seed(5)
-    return [
-        (
-            torch.randn(n, *shape, generator=rng, dtype=torch.float64) * (1 + i) + 0.5 * i,
-            torch.randint(0, 3, (n,), generator=rng),
-        )
-        for i, n in enumerate(sizes)
-    ]
-
-
-def dense(*middle: nn.Module) -> nn.Module:
-    return nn.Sequential(nn.Linear(4, 6), *middle, nn.Tanh(), nn.Linear(6, 3))
 
 
 def images(*middle: nn.Module) -> nn.Module:
@@ -95,19 +81,6 @@ class Adapted(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         return self.layer(x) + x @ self.down.T @ self.up.T
-
-
-class Writes(nn.Module):
-    """Writes into what it is given."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.head = nn.Linear(4, 3)
-
-    def forward(self, x: Tensor) -> Tensor:
-        x.mul_(2).sub_(x.mean(1, keepdim=True))
-        x[:, 0] = 1.0
-        return self.head(x)
 
 
 def frozen_backbone() -> nn.Module:
@@ -174,17 +147,6 @@ ALONE = [
     (NORMS | OTHERS)[name][0]
     for name in ("batch_norm_cumulative", "batch_norm_2d_cumulative", "spectral_norm")
 ]
-
-
-def trained(model: nn.Module, pairs: plain.Pairs, runtime, **given):
-    return simulate(
-        model,
-        pairs,
-        local_sgd(plain.RATE, plain.STEPS),
-        **{"rounds": plain.ROUNDS, "batch_size": plain.BATCH, "loss": LOSS} | given,
-        runtime=runtime,
-        device="cpu",
-    )
 
 
 def apart(make, shape, buffers: str = "average") -> dict[str, float]:

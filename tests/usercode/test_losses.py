@@ -18,8 +18,8 @@ from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
-from tests.choices import sample
-from tests.usercode import plain
+from tests.support.choices import sample
+from tests.support.usercode import plain
 
 # torch says of some of its losses that it has no fast rule for many at once.
 pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")

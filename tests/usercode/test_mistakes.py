@@ -24,7 +24,7 @@ from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
 from fedlocal.objective.losses import MSE, CrossEntropy, squared_error
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
-from tests.choices import sample
+from tests.support.choices import sample
 from tests.usercode import mine
 
 FILE = "tests.usercode.mine"

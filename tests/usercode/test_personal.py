@@ -13,8 +13,8 @@ from fedlocal import simulate
 from fedlocal.runs.results.result import Result
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
-from tests.strategies_in_conf import CONF, one_of_each, strategy_of
-from tests.usercode import plain
+from tests.support.strategies_in_conf import CONF, one_of_each, strategy_of
+from tests.support.usercode import plain
 
 RUNTIMES = {
     "loop": "loop",

@@ -14,7 +14,7 @@ from fedlocal.slots import Period, Rate
 from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.period import Epochs
 from strategies import local_sgd, scaffold, vrl_sgd
-from tests.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
+from tests.support.strategies_in_conf import ANY_MODEL, one_of_each, strategy_of
 
 RUNTIMES = {
     "loop": "loop",

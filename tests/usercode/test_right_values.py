@@ -9,8 +9,8 @@ import fedlocal
 from fedlocal.objective.losses import squared_error
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from strategies import local_sgd
-from tests.usercode import plain
-from tests.usercode.test_layers import LOSS, RUNTIMES, Writes, clients, dense, trained
+from tests.support.usercode import plain
+from tests.support.usercode.layers import LOSS, RUNTIMES, Writes, clients, dense, trained
 
 
 class Branching(nn.Linear):

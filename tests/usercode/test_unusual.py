@@ -19,7 +19,8 @@ from fedlocal.runs import slot_trainer
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runtime import Vmapped
 from strategies import local_sgd
-from tests.usercode import mine, plain
+from tests.support.usercode import plain
+from tests.usercode import mine
 
 RUNTIMES = {
     "loop": "loop",

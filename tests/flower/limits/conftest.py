@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from tests.flower.limits.ruled_lab import RuledLab
+from tests.support.flower.ruled_lab import RuledLab
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -29,9 +28,10 @@ from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.objective import Objective
 from fedlocal.runs.results.model_privacy import read_guarantee
-from tests.flower.limits.ruled_lab import PRIVATE, PUBLIC, compute_filter_epsilon, write_budget
-from tests.flower.secure.traffic import SECURE, site_of
-from tests.privacy.test_restarts import is_epsilon_of
+from tests.support.flower.ruled_lab import PRIVATE, PUBLIC, compute_filter_epsilon, write_budget
+from tests.support.flower.traffic import SECURE, site_of
+from tests.support.paths import ROOT
+from tests.support.rounds.private_runs import is_epsilon_of
 
 
 @pytest.fixture
@@ -292,7 +292,7 @@ def test_doctor_warns_of_absent_limits(lab, monkeypatch):
 
 
 def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path):
-    docs = Path(__file__).parents[3] / "docs"
+    docs = ROOT / "docs"
     sections = re.findall(r"```toml(.*?)```", (docs / "site-rules.md").read_text(), re.S)
     rows = re.findall(r"\n\| (\d.*) \|", (docs / "reference/allow.md").read_text())
     assert (len(sections), len(rows)) == (3, 6)

@@ -12,8 +12,8 @@ from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node
 from fedlocal.flower.server import step_record
 from fedlocal.objective.steps.site_gradients import SiteGradients
-from tests.flower.limits.ruled_lab import compute_filter_epsilon, write_budget
-from tests.flower.secure.traffic import SECURE
+from tests.support.flower.ruled_lab import compute_filter_epsilon, write_budget
+from tests.support.flower.traffic import SECURE
 
 RUN = "privacy=example privacy.epsilon=8 H=3 rounds=3"
 

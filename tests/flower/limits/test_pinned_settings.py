@@ -10,8 +10,8 @@ from fedlocal.flower.deploy.allow.bundle import Bundle
 from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.records import checksum
 from fedlocal.flower.transport import NodesMissing
-from tests.flower.limits.ruled_lab import PRIVATE, write_budget
-from tests.flower.secure.traffic import SECURE, site_of
+from tests.support.flower.ruled_lab import PRIVATE, write_budget
+from tests.support.flower.traffic import SECURE, site_of
 
 SCORED = "evaluate.clients=true evaluate.client_fraction"
 METHOD = 'least_rows = 5\nsettings = ["strategy=fedlocal.Method"]'

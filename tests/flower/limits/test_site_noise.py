@@ -17,10 +17,10 @@ from fedlocal.objective.randomness import secret_random
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.results.model_privacy import read_guarantee
-from tests.flower.lab import NAMES, ROWS
-from tests.flower.limits.ruled_lab import PRIVATE, write_budget
-from tests.flower.secure.traffic import SECURE, site_of
-from tests.privacy.test_restarts import is_epsilon_of
+from tests.support.flower.lab import NAMES, ROWS
+from tests.support.flower.ruled_lab import PRIVATE, write_budget
+from tests.support.flower.traffic import SECURE, site_of
+from tests.support.rounds.private_runs import is_epsilon_of
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from fedlocal.flower.node import Node
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.vectors.trees import tree_map
-from tests.flower.secure.traffic import masked_payloads, payload, run, site_of, step_of
+from tests.support.flower.traffic import masked_payloads, payload, run, site_of, step_of
 
 # Both sides keep a state, and broadcasts are changes.
 RUN = "strategy=scaffold downlink=qsgd rounds=3"

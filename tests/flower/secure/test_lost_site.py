@@ -14,9 +14,9 @@ from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.server import masked_rounds, server_run
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.rounds.ledger import load_ledger
-from tests.flower.lab import ROWS, Lab
-from tests.flower.secure.test_methods import FIRST, NEEDS, OTHERS
-from tests.flower.secure.traffic import SECURE
+from tests.support.flower.lab import ROWS, Lab
+from tests.support.flower.maskable_methods import FIRST, NEEDS, OTHERS
+from tests.support.flower.traffic import SECURE
 
 RUN = f"{SECURE} runtime.patience_seconds=0"
 

@@ -10,18 +10,15 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower import FedLocal
 from fedlocal.flower.secure.maskable import check_maskable
 from fedlocal.report.runs import read_rows
-from tests.cli.conftest import cli, here  # noqa: F401
-from tests.flower.lab import ADAPTED
-from tests.flower.secure.traffic import SECURE, masked_payloads, run
-from tests.strategies_in_conf import FILES, OF_ADAPTERS
+from tests.support.flower.lab import ADAPTED
+from tests.support.flower.maskable_methods import (
+    FIRST,
+    NEEDS,
+    OTHERS,
+)
+from tests.support.flower.traffic import SECURE, masked_payloads, run
+from tests.support.strategies_in_conf import FILES, OF_ADAPTERS
 
-# These run in CI; the other supported methods send messages of the same kinds.
-FIRST = "fedavg fedprox fedopt scaffold vrl_sgd diloco adamw des_loc fedexp fedper mime".split()
-OTHERS = """adacomm anytime_minibatch apfl bmuf ditto fedacg fedadagrad fedadam fedala fedams
-    fedasam fedavgm fedbn fedcm feddyn fedlesam fedlin fednova fedrep fedsam fedsmoo fedspeed
-    fedyogi fine_tuned lg_fedavg local_adam local_sgd minibatch_sgd mofedsam moon one_shot
-    per_fedavg pfedme post_local_sgd ri_sgd scaffnew slowmo""".split()
-NEEDS = {"fedbn": "model.batch_norm=true", "fedrep": "H=8"}
 # `pooled` has one client.
 REFUSED = sorted({*FILES} - {*FIRST, *OTHERS, *OF_ADAPTERS, "own", "pooled"})
 
@@ -87,7 +84,7 @@ def test_gradients_are_weighted_by_their_numbers_of_targets(lab):
 
 @pytest.mark.slow
 @pytest.mark.integration
-def test_flowers_engine_masks_with_throwaway_keys(cli, here):  # noqa: F811
+def test_flowers_engine_masks_with_throwaway_keys(cli, here):
     words = "strategy=vrl_sgd K=4 rounds=2 device=cpu".split()
     engine = "runtime=flower", SECURE, "runtime.cpus=2"
     assert "runtime.supernodes=3" in cli(*words, *engine).err

@@ -9,8 +9,8 @@ from fedlocal.data.loaders.nodes import local_files
 from fedlocal.flower.node import Node
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.rounds.ledger import load_ledger
-from tests.flower.secure.site_numbers import find_numbers, record_numbers
-from tests.flower.secure.traffic import masked_payloads, payload, run, site_of, step_of
+from tests.support.flower.site_numbers import find_numbers, record_numbers
+from tests.support.flower.traffic import masked_payloads, payload, run, site_of, step_of
 
 GREETING = {
     "machine": {

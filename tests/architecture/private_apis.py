@@ -1,0 +1,443 @@
+"""For each row of decision 0012: a check that the API is there and does what is counted on."""
+
+import importlib
+import inspect
+import re
+import subprocess
+import sys
+from importlib.metadata import distribution
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import flwr
+import pytest
+import torch
+from torch import nn
+
+from fedlocal.flower import flower_internals
+from fedlocal.flower.deploy.manager import RAISED
+from fedlocal.flower.deploy.proxy import FOR_NODES
+from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.objective.network import uncompiled
+from fedlocal.objective.randomness import keyed_random
+from fedlocal.runtime.tracing.recorder import recorded
+from fedlocal.utils import torch_private
+
+FLOWER = Path(flwr.__file__).parent
+
+
+def step_hooks():
+    optimiser = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
+    assert not torch_private.has_step_post_hooks(optimiser)
+    optimiser.register_step_post_hook(lambda *_: None)
+    assert torch_private.has_step_post_hooks(optimiser)
+
+
+def traced():
+    held = torch.tensor([2.0])
+    graph = recorded(lambda x: [x * held], [torch.ones(1)])
+    assert graph(torch.tensor([3.0]))[0] == 6
+    with pytest.raises(Exception, match="_local_scalar_dense") as raised:
+        recorded(lambda x: [x if x.sum() > 0 else -x], [torch.ones(1)])
+    assert torch_private.is_untraceable(raised.value)
+    with pytest.raises(Exception, match="nonzero") as raised:
+        recorded(lambda x: [x.nonzero()], [torch.ones(1)])
+    assert torch_private.is_untraceable(raised.value)
+    assert not torch_private.is_untraceable(RuntimeError("of the user"))
+
+
+def normalised():
+    graph = recorded(lambda x: [x.log_softmax(0)], [torch.ones(2)])
+    (node,) = graph.graph.find_nodes(op="call_function", target=torch_private.LOG_SOFTMAX)
+    assert node.args[1:] == (0, False)
+
+
+def does_without_compiler():
+    """In a process of its own, since others have imported the compiler."""
+    program = """
+import sys, torch
+from fedlocal.runtime.tracing.recorder import recorded
+
+def relu(x):
+    return [torch.func.grad(lambda x: torch.relu(x).sum())(x)]
+
+def needs_more(x):
+    return [x + torch._dynamo.config.cache_size_limit * torch._dynamo.is_compiling()]
+
+assert recorded(relu, [torch.ones(2)])(torch.ones(2))[0].tolist() == [1, 1]
+assert "torch._dynamo" not in sys.modules
+assert recorded(needs_more, [torch.ones(2)])(torch.ones(2))[0].tolist() == [1, 1]
+assert "torch._dynamo" in sys.modules
+assert torch.compile(torch.relu, backend="eager")(torch.ones(2)).tolist() == [1, 1]
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def dispatched():
+    class Seen(torch_private.OperationMode):
+        def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+            names.append(str(operation.overloadpacket))
+            return operation(*args, **(kwargs or {}))
+
+    names = []
+    with Seen():
+        torch.ones(2).add_(1)
+    assert "aten.add_" in names
+
+
+def skipped():
+    parent = torch_private.OperationMode.__mro__[1]
+    found = inspect.getattr_static(parent, "_should_skip_dynamo", None)
+    # Earlier versions import nothing.
+    assert isinstance(found, classmethod) or torch.__version__ < "2.15"
+
+
+def switched_off():
+    assert torch._dynamo.compiled_autograd._disable
+    module = importlib.import_module("torch._dynamo")
+    assert torch._dynamo is module
+    with module.compiled_autograd._disable():
+        assert not module.compiled_autograd.compiled_autograd_enabled
+
+
+def schemas():
+    assert torch_private.writes(torch.ops.aten.add_.Tensor)
+    assert not torch_private.writes(torch.ops.aten.add.Tensor)
+    assert torch_private.returns_new(torch.ops.aten.add.Tensor)
+    assert not torch_private.returns_new(torch.ops.aten.select.int)
+
+
+def at_work():
+    assert not torch_private.in_transform()
+    torch.vmap(lambda x: [x, torch_private.in_transform() or 1 / 0][0])(torch.ones(2))
+
+
+def held():
+    model = nn.BatchNorm1d(2)
+    parameters, buffers = torch_private.tensor_dicts(model)
+    assert {*parameters} == {"weight", "bias"} and "running_mean" in buffers
+    parameters["weight"] = torch.full((2,), 7.0)
+    assert model.weight[0] == 7
+
+
+def hooks():
+    step_hooks()
+    plain, hooked, later = (nn.Parameter(torch.ones(1)) for _ in range(3))
+    hooked.register_hook(lambda grad: grad)
+    later.register_post_accumulate_grad_hook(lambda p: None)
+    for _ in range(2):
+        assert [torch_private.has_gradient_hook(p) for p in (plain, hooked, later)] == [0, 1, 1]
+    layers = [nn.Identity() for _ in range(3)]
+    layers[1].register_forward_pre_hook(lambda *_: None)
+    layers[2].register_forward_hook(lambda *_: None)
+    assert [torch_private.has_forward_hook(layer) for layer in layers] == [0, 1, 1]
+
+
+def leave_contexts():
+    settings = torch_private.list_context_settings()
+    outer = [get() for get, _ in settings]
+    with torch.device("meta"), torch.autograd.graph.save_on_cpu():
+        for (get, put), value in zip(settings, outer, strict=True):
+            inner = get()
+            put(value)
+            assert get() == value
+            put(inner)
+        assert torch.zeros(1).is_meta
+
+
+def removed_hooks():
+    parameter = nn.Parameter(torch.ones(1))
+    parameter.register_hook(lambda grad: 2 * grad)
+    parameter.register_post_accumulate_grad_hook(lambda p: p.grad.add_(5))
+    for hooks in torch_private.get_gradient_hooks(parameter):
+        hooks.clear()
+    parameter.sum().backward()
+    assert parameter.grad == 1
+
+
+def viewed():
+    assert str(torch_private.UNSAFE_VIEW) == "aten._unsafe_view.default"
+    graph = recorded(lambda x: [x.double()], [torch.ones(2)])
+    assert torch_private.TO_COPY in {node.target for node in graph.graph.nodes}
+
+
+def compiles():
+    from torch._inductor import standalone_compile
+
+    assert {"gm", "example_inputs", "dynamic_shapes"} <= {
+        *inspect.signature(standalone_compile).parameters
+    }
+
+
+def without_memory():
+    class Sevens(torch_private.TensorWithoutMemory):
+        @classmethod
+        def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
+            if torch.Tag.inplace_view in func.tags:
+                return torch_private.change_layout(func, args, kwargs or {})
+            return func(torch.full(args[0].shape, 7), *args[1:], **kwargs or {})
+
+    huge = Sevens.laid_out_like(torch.empty(1 << 40, 2, device="meta"), torch.device("cpu"))
+    small = Sevens.laid_out_like(torch.empty(1, 2), torch.device("cpu"))
+    assert huge.t_().shape == (2, 1 << 40) and (small + 1).tolist() == [[8, 8]]
+
+
+def decomposed():
+    aten, x = torch.ops.aten, torch.ones(2, 3)
+    assert torch_private.in_simpler_operations(aten.reshape.default, (x, [6]), {}).shape == (6,)
+    assert torch_private.in_simpler_operations(aten.amax.default, (x,), {}) is NotImplemented
+    assert torch_private.is_view(aten.slice.Tensor) and not torch_private.is_view(aten.t_.default)
+
+
+def functional():
+    names = {name for name in vars(nn.functional) if name.startswith("has_torch")}
+    assert {"has_torch_function_unary", "has_torch_function_variadic"} <= names
+    assert callable(keyed_random._copy_without_override_check(nn.functional.dropout))
+
+
+def inside():
+    model = nn.Linear(1, 1)
+    compiled = torch.compile(model, backend="eager")
+    assert uncompiled.is_compiled(compiled) and getattr(compiled, uncompiled.INSIDE) is model
+    assert [*compiled.state_dict()] == [*uncompiled.unwrap_compiled(compiled).state_dict()]
+
+
+def attempts():
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+
+    with TemporaryDirectory() as logs:
+        specs, files = DefaultLogsSpecs(log_dir=logs), []
+        for count in "01":
+            env = {"TORCHELASTIC_RUN_ID": "none", "TORCHELASTIC_RESTART_COUNT": count}
+            specs.reify({0: env})
+            files.append(Path(env["TORCHELASTIC_ERROR_FILE"]))
+    assert [file.parents[1].name for file in files] == ["attempt_0", "attempt_1"]
+    assert files[0].parents[2] == files[1].parents[2] != Path(logs)
+
+
+def meeting():
+    from datetime import timedelta
+
+    import torch.distributed as dist
+
+    env = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
+    module, store = sys.modules["torch.distributed.rendezvous"], dist.HashStore()
+    with patch.dict("os.environ", env), patch.object(module, "TCPStore", return_value=store):
+        assert next(dist.rendezvous("env://", timeout=timedelta(seconds=1))) == (store, 1, 2)
+
+
+def bootstrapped():
+    """Flower pins Ray's version. What the file does is in tests/flower/test_isolation.py."""
+    ray = Path(distribution("ray").locate_file("ray"))
+    head = (ray / "dashboard/modules/usage_stats/usage_stats_head.py").read_text()
+    assert 'os.path.expanduser("~/ray_bootstrap_config.yaml")' in head
+    # It runs in the dashboard's own process.
+    assert "class UsageStatsHead(dashboard_utils.DashboardHeadModule)" in head
+    assert '"dashboard.py"' in (ray / "_private/services.py").read_text()
+
+
+def message(run_id=5):
+    from flwr.app import Message, RecordDict
+
+    with flower_internals.server_identity(run_id):
+        return Message(RecordDict(), 9, "train")
+
+
+def identity():
+    assert message().metadata.run_id == 5
+    assert message().metadata.src_node_id == SUPERLINK_NODE_ID
+
+
+def named():
+    one = flower_internals.name_by_content(message())
+    assert one.metadata.message_id == one.object_id != ""
+
+
+def registered():
+    handlers = FLOWER / "superlink/servicer/control/control_handlers.py"
+    assert "Public key already in use" in handlers.read_text()
+
+
+def controlled():
+    from flwr.proto import control_pb2
+    from flwr.supercore.control import ControlHttpClient
+
+    client = ControlHttpClient.from_server_address("127.0.0.1:1", True, None, [])
+    assert all(
+        map(callable, (client.ListNodes, client.ListRuns, client.StopRun, client.StreamLogs))
+    )
+    client.close()
+    run, node = control_pb2.ListRunsResponse().run_dict[1], control_pb2.ListNodesResponse()
+    assert run.override_config["folder"].string == run.status.sub_status == run.status.details == ""
+    assert node.nodes_info.add(status="online").public_key == b""
+
+
+def raised():
+    assert RAISED in (FLOWER / "superlink/runtime/run_serverapp.py").read_text()
+
+
+def fleet():
+    text = (FLOWER / "superlink/routers/fleet/router.py").read_text()
+    assert 'prefix="/v1/fleet"' in text
+    names = re.findall(r'@router\.\w+\(\s*"([^"]+)"', text)
+    assert "/pull-messages" in names
+    assert all(FOR_NODES.fullmatch(f"/v1/fleet{name}".encode()) for name in names)
+
+
+def bundled():
+    assert "fab_bytes = build_fab_from_disk(app)" in (FLOWER / "cli/run/run.py").read_text()
+
+
+def claimed():
+    """tests/flower/deploy/allow/test_deployment.py checks what the calls do."""
+    from fedlocal.flower.deploy.allow import runtime_api
+    from fedlocal.flower.deploy.allow.admission import CLIENT_TASK
+
+    request = runtime_api.AcquireTaskRequest(supported_task_types=[*runtime_api.TaskType])
+    assert CLIENT_TASK in request.supported_task_types
+    assert callable(runtime_api.RuntimeHttpClient.AcquireTask)
+    assert "install_from_fab" not in (FLOWER / "supernode/start_client_internal.py").read_text()
+
+
+def downloaded():
+    from flwr.supernode import start_client_internal as node
+
+    loop = inspect.getsource(node.start_client_internal)
+    for name in ("receive", "pull_object", "confirm_message_received"):
+        assert f"{name}={name}," in loop
+    step = inspect.getsource(node._pull_and_store_message)
+    assert step.index("create_task(") < step.index("pull_objects("), (
+        "Flower downloads first, so message_download.py is unnecessary"
+    )
+
+
+def pulled():
+    from fedlocal.flower.deploy.allow import runtime_api
+
+    source = inspect.getsource(runtime_api.pull_task_input)
+    assert "client.PullMessages(" in source and "install" not in source
+    assert "return message, context, run, fab" in source
+    inspect.signature(runtime_api.push_message).bind("client", "message", "context")
+    inspect.signature(runtime_api.push_task_output).bind("client", "context", "completed", "")
+
+
+def launching():
+    from hydra.core.utils import JobReturn, run_job, setup_globals
+
+    given = {"task_function", "config", "job_dir_key", "job_subdir_key", "hydra_context"}
+    assert given <= {*inspect.signature(run_job).parameters}
+    assert hasattr(JobReturn(), "overrides") and not inspect.signature(setup_globals).parameters
+
+
+def returned():
+    from hydra.core.utils import JobReturn, JobStatus
+
+    assert JobReturn(status=JobStatus.COMPLETED).return_value is None
+
+
+def sweeping():
+    from hydra._internal.core_plugins.basic_launcher import BasicLauncher
+    from hydra._internal.core_plugins.basic_sweeper import BasicSweeper
+
+    setup = {"hydra_context", "task_function", "config"}
+    assert setup <= {*inspect.signature(BasicSweeper.setup).parameters}
+    # It calls what the plugin replaces, and the launcher calls the function that it replaces.
+    assert "self.validate_batch_is_legal(batch)" in inspect.getsource(BasicSweeper.sweep)
+    assert "task_function=self.task_function" in inspect.getsource(BasicLauncher.launch)
+
+
+def sources():
+    from fedlocal.config.hydra_state import borrow_hydra
+    from fedlocal.config.yaml_files import ReadOnce
+
+    with borrow_hydra() as loader:
+        (main,) = [source for source in loader.get_sources() if source.provider == "main"]
+    assert isinstance(main, ReadOnce) and main.is_config("config")
+
+
+def loading():
+    from fedlocal.config.hydra_state import borrow_hydra
+    from fedlocal.config.loader import Loader
+    from fedlocal.config.users_names import UsersFirst
+
+    with borrow_hydra() as loader:
+        assert isinstance(loader, Loader) and isinstance(loader.repository, UsersFirst)
+
+
+def counted():
+    value = torch.ones(1)
+    before = value._version
+    value.relu_()
+    assert value._version == before + 1
+
+
+def parsed() -> None:
+    from hydra.core.override_parser.overrides_parser import OverridesParser
+    from hydra.core.override_parser.types import ChoiceSweep, Override
+
+    one, several = OverridesParser.create().parse_overrides(["a=choice(1)", "b=1,2"])
+    assert isinstance(one, Override)
+    assert one.get_key_element() == "a"
+    assert several.is_sweep_override()
+    value = one.value()
+    assert isinstance(value, ChoiceSweep)
+    assert len(value.list) == 1
+
+
+def lazy_help():
+    from hydra._internal.utils import get_args_parser
+
+    from fedlocal.cli.lazy_help import lazy_help_allowed
+
+    with lazy_help_allowed():
+        assert get_args_parser().parse_args(["-sc"]).shell_completion
+
+
+CHECKS = {
+    "ArgumentParser._check_help": lazy_help,
+    "torch._C._functorch.maybe_current_level": at_work,
+    "Tensor._version": counted,
+    "torch.utils._python_dispatch.TorchDispatchMode": dispatched,
+    "TorchDispatchMode._should_skip_dynamo": skipped,
+    "torch._dynamo.compiled_autograd._disable": switched_off,
+    "OpOverload._schema": schemas,
+    "Module._parameters": held,
+    "RemovableHandle.hooks_dict_ref": hooks,
+    "_get_current_function_mode_stack": leave_contexts,
+    "Tensor._backward_hooks": removed_hooks,
+    "torch._subclasses.FakeTensorMode": traced,
+    "torch._dynamo.config": does_without_compiler,
+    "torch.ops.aten._unsafe_view": viewed,
+    "torch.ops.aten._to_copy": viewed,
+    "torch.ops.aten._log_softmax": normalised,
+    "torch._inductor.standalone_compile": compiles,
+    "Tensor._make_wrapper_subclass": without_memory,
+    "OpOverload.decompose": decomposed,
+    "has_torch_function": functional,
+    "OptimizedModule": inside,
+    "TORCHELASTIC_ERROR_FILE": attempts,
+    "torch.distributed.rendezvous": meeting,
+    "ray_bootstrap_config.yaml": bootstrapped,
+    "flwr.supercore.task_identity.TaskIdentity": identity,
+    'Metadata.__dict__["_message_id"]': named,
+    "already in use": registered,
+    "flwr.supercore.control.ControlHttpClient": controlled,
+    "ServerApp failed with exception: ": raised,
+    "/v1/fleet/": fleet,
+    "flwr.cli.build.build_fab_from_disk": bundled,
+    "flwr.supercore.runtime.RuntimeHttpClient": claimed,
+    "flwr-clientapp": claimed,
+    "flwr.supernode.runtime.run_clientapp.pull_task_input": pulled,
+    "flwr.supernode.start_client_internal._pull_and_store_message": downloaded,
+    "hydra.core.utils.run_job": launching,
+    "hydra.core.utils.JobReturn": returned,
+    "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": sweeping,
+    "hydra.core.override_parser.overrides_parser.OverridesParser": parsed,
+    "hydra._internal.config_loader_impl.ConfigLoaderImpl": loading,
+    "hydra._internal.config_repository.ConfigRepository": loading,
+    "hydra._internal.hydra": loading,
+    "hydra.core.global_hydra.GlobalHydra": loading,
+    "ConfigSource._normalize_file_name": sources,
+    "hydra._internal.core_plugins.file_config_source.FileConfigSource": sources,
+}

@@ -1,0 +1,80 @@
+"""Steps of docs/contributing/checklists.md whose neglect would silently give wrong results."""
+
+import ast
+
+import pytest
+
+from fedlocal.cli.stacked_sweep import MAY_DIFFER, SAME
+from fedlocal.config.known_keys import top_level
+from tests.support.paths import ROOT
+
+DATA = ROOT / "fedlocal/data"
+# It wraps the arrays of a user's loader, whose origin the privacy accounting treats as unknown.
+USERS_LOADER = ("loaders/custom.py", "loaders/custom_arrays.py")
+# Each of these has one call that copies all fields of another dataset.
+COPYING = [
+    "dataset.py",
+    "loaders/nodes/site_function.py",
+    "loaders/vision/scaling.py",
+    "tables/unprepared.py",
+]
+
+
+def test_every_top_level_key_is_classified_for_stacked_sweeps():
+    keys, groups = top_level()
+    unclassified = {*keys, *groups} - {*SAME, *MAY_DIFFER}
+    assert not unclassified, f"add {unclassified} to SAME or MAY_DIFFER in stacked_sweep.py"
+    assert sorted([*SAME, *MAY_DIFFER]) == sorted({*keys, *groups})
+
+
+def get_last_name(node):
+    return ast.unparse(node).rpartition(".")[2]
+
+
+def list_constructions(sources):
+    """Yield the file of each call that creates a dataset, and the fields that it omits."""
+    nodes = [(file, node) for file, text in sources.items() for node in ast.walk(ast.parse(text))]
+    bases = {
+        node.name: set(map(get_last_name, node.bases))
+        for _, node in nodes
+        if isinstance(node, ast.ClassDef)
+    }
+    aliases = (node for _, node in nodes if isinstance(node, ast.alias) and node.asname)
+    bases |= {alias.asname: {alias.name} for alias in aliases}
+    classes = {"Dataset"}
+    while subclasses := {name for name in bases if bases[name] & classes} - classes:
+        classes |= subclasses
+    of_hugging_face = {
+        (file, alias.asname or alias.name)
+        for file, node in nodes
+        if isinstance(node, ast.ImportFrom) and node.module == "datasets"
+        for alias in node.names
+    }
+    for file, node in nodes:
+        name = get_last_name(node.func) if isinstance(node, ast.Call) else None
+        if name in classes and (file, name) not in of_hugging_face:
+            yield file, {"learnt", "set_aside"} - {keyword.arg for keyword in node.keywords}
+
+
+def test_every_builtin_loader_states_what_it_sets_aside_and_learns():
+    sources = {path.relative_to(DATA).as_posix(): path.read_text() for path in DATA.rglob("*.py")}
+    for file in USERS_LOADER:
+        del sources[file]
+    incomplete = [(file, omitted) for file, omitted in list_constructions(sources) if omitted]
+    for file, omitted in incomplete:
+        assert file in COPYING, f"{file} must give {omitted}; see docs/contributing/checklists.md"
+    assert len(incomplete) == len(COPYING)
+
+
+@pytest.mark.parametrize(
+    ("source", "omitted"),
+    [
+        ("Dataset(*parts, learnt=(), set_aside=())", set()),
+        ("Dataset(*parts, learnt=())", {"set_aside"}),
+        ("data.Dataset(*parts)", {"learnt", "set_aside"}),
+        ("from fedlocal.data import Dataset as D\nD(*parts)", {"learnt", "set_aside"}),
+        ("class A(B): ...\nclass B(Dataset): ...\nA(*parts, set_aside=())", {"learnt"}),
+    ],
+)
+def test_an_omitted_field_is_found(source, omitted):
+    assert [*list_constructions({"new.py": source})] == [("new.py", omitted)]

@@ -1,0 +1,61 @@
+"""`stop_at_steps` and `max_steps` end a run with the round that reaches its local steps."""
+
+import pytest
+import torch
+
+import fedlocal
+import strategies
+from fedlocal.report.runs import read_rows
+from tests.support.problems import ragged
+
+SMALL = "K=2", "H=5", "steps=30", "model=logistic", "dataset.limit=200"
+
+
+def run(cli, *overrides):
+    outcome = cli(*SMALL, *overrides, "hydra.run.dir=run")
+    assert outcome.code == 0, outcome.err
+    return outcome.out + outcome.err
+
+
+def test_adacomm_warns_and_resumes_to_its_steps(cli, summary, here):
+    assert "fewer local steps than steps=30; stop_at_steps=true" in run(cli, "strategy=adacomm")
+    assert read_rows(here / "run")[-1]["local_steps"] < 30
+    assert "fewer" not in run(cli, "strategy=adacomm", "stop_at_steps=true")
+    whole = summary(*SMALL, "strategy=adacomm", "stop_at_steps=true", name="whole")
+    last = read_rows(here / "run")[-1]
+    assert (last["local_steps"], last["train_loss"]) == (30, whole["train_loss"])
+    assert "finished before" in run(cli, "strategy=adacomm", "stop_at_steps=true")
+
+
+@pytest.mark.parametrize(
+    "method",
+    ["strategy=fedavg strategy.epochs=2", "strategy=fedlocal.Method strategy.period=4",
+     "strategy.period=2", "strategy=fedbuff strategy.buffer_size=1", "strategy=scaffnew"],
+)  # fmt: skip
+def test_the_last_round_reaches_the_steps_and_is_evaluated(cli, here, method):
+    run(cli, *method.split(), "stop_at_steps=true", "evaluate.every=100")
+    *_, before, last = read_rows(here / "run")
+    assert before["local_steps"] < 30 <= last["local_steps"]
+    assert before["test_accuracy"] is None and last["test_accuracy"] is not None
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("rounds=3", "its limit of rounds=3, after 6 of 30 local steps"),
+        ("privacy=client", "its limit of rounds=6, after 12 of 30 local steps"),
+        ("rate=cosine", "the schedule of rate is planned for 6 rounds"),
+    ],
+)
+def test_settings_that_count_rounds_are_reported(cli, setting, message):
+    assert message in run(cli, "strategy.period=2", "stop_at_steps=true", setting)
+
+
+@pytest.mark.parametrize("method", [strategies.fedavg, fedlocal.Method])
+def test_max_steps_equals_the_run_of_as_many_rounds(method):
+    given = ragged.small_model(), ragged.ragged_clients(), method(lr=0.1, period=3)
+    result = fedlocal.simulate(*given, max_steps=7, progress=False)
+    assert result.is_finished
+    assert torch.equal(result.params, fedlocal.simulate(*given, 3, progress=False).params)
+    with pytest.raises(ValueError, match="max_steps must be"):
+        fedlocal.simulate(*given, max_steps=0)

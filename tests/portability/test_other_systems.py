@@ -1,0 +1,37 @@
+"""What Windows lacks, left out here: the command and `simulate` run without it."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.paths import ROOT
+
+PROGRAM = """
+import os, psutil, signal, sys, torch
+for name in ("fcntl", "resource", "pwd", "grp", "termios"):
+    sys.modules[name] = None
+for name in ("SIGUSR1", "SIGUSR2", "SIGKILL", "SIGHUP"):
+    delattr(signal, name)
+for name in ("fork", "getuid", "killpg", "setsid", "sched_getaffinity"):
+    delattr(os, name)
+import fedlocal
+from strategies import fedavg
+clients = [(torch.randn(20, 4), torch.arange(20) % 2) for _ in range(3)]
+result = fedlocal.simulate(torch.nn.Linear(4, 2), clients, fedavg(0.1, 2), rounds=2, resume="own")
+assert result.is_finished
+from fedlocal.cli.main import main
+main()
+"""
+GIVEN = "K=2 H=1 rounds=2 dataset=synthetic model=logistic hydra.run.dir=run"
+
+
+@pytest.mark.integration
+def test_a_run_without_what_windows_lacks(tmp_path):
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, *GIVEN.split()], cwd=tmp_path, text=True, check=False,
+        env={"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"},
+        capture_output=True,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stderr
+    assert (tmp_path / "run/summary.json").exists()

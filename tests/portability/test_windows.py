@@ -1,0 +1,122 @@
+"""Calls that only Unix has are guarded, or are in code that Windows never reaches."""
+
+import ctypes
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+import fedlocal
+from fedlocal.cli.check.peak_memory import peak_memory
+from fedlocal.flower.deploy.command import main as deploy
+from fedlocal.runs import loop
+from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.utils import memory, systems
+from strategies import fedavg
+from tests.support.paths import ROOT
+
+UNIX_ONLY = re.compile(
+    r"(?:import|from) (?:fcntl|resource|pwd|grp|termios|pty)\b|CDLL\(None\)\.|= ctypes\.CDLL"
+    r"|\bos\.(?:fork|killpg|setsid|get[eu]*[ug]id|getpg\w+|sched_\w+|nice|uname|sysconf|statvfs"
+    r"|p(?:read|write)v?|posix_f\w+|f?chown|mkfifo|fdatasync|register_at_fork|WNOHANG)\b"
+    r"|\bsignal\.(?:SIG(?:KILL|HUP|USR\d|ALRM|CHLD|PIPE|QUIT)|alarm|pause|setitimer|pthread_\w+)"
+    r"|\bmmap\.(?:MAP|MADV|PROT)_|AF_UNIX|\"fork(?:server)?\"\)|pass_fds=|preexec_fn=|mmap=True"
+    r"|return ctypes\.CDLL"
+)
+# The files with such calls, and why Windows does not make them.
+GUARDED = {
+    "fedlocal/flower/deploy/demo.py": "fedlocal-deploy demo is refused",
+    "fedlocal/flower/limits/budget.py": "fedlocal-deploy supernode is refused",
+    "fedlocal/cli/processes.py": "hydra.launcher.n_jobs is refused",
+    "hydra_plugins/fedlocal_sweeps.py": "hydra.launcher.n_jobs is refused",
+    "fedlocal/flower/engine.py": "check_system",
+    "fedlocal/flower/process_groups.py": "runtime=flower is refused",
+    "fedlocal/flower/client/worker.py": "no worker starts without /proc",
+    "fedlocal/flower/client/worker_process.py": "no worker starts without /proc",
+    "fedlocal/flower/deploy/allow/launcher.py": "fedlocal-deploy supernode is refused",
+    "fedlocal/flower/deploy/processes.py": "fedlocal-deploy starts no program",
+    "fedlocal/flower/deploy/watchdog.py": "fedlocal-deploy supernode is refused",
+    "fedlocal/data/lazy/prefetch.py": "hasattr",
+    "fedlocal/data/lazy/worker.py": "hasattr",
+    "fedlocal/data/windows/token_stream.py": "hasattr",
+    "fedlocal/rounds/ranks/state_file.py": "hasattr",
+    "fedlocal/tracking/mlflow.py": "hasattr",
+    "fedlocal/utils/folder_lock.py": "ImportError",
+    "fedlocal/utils/memory.py": "ImportError, and the test for glibc",
+}
+
+
+def test_every_file_with_a_unix_call_is_known():
+    packages = "fedlocal", "hydra_plugins", "partitions", "strategies"
+    files = (path for package in packages for path in (ROOT / package).rglob("*.py"))
+    found = {
+        path.relative_to(ROOT).as_posix()
+        for path in files
+        if UNIX_ONLY.search(path.read_text(encoding="utf-8"))
+    }
+    assert found == GUARDED.keys(), "guard the call for Windows, and list its file in GUARDED"
+
+
+@pytest.fixture
+def windows(monkeypatch):
+    """Give Windows' answers; return the names of the libraries that were refused."""
+    refused, load = [], ctypes.CDLL
+
+    def load_by_name(name, *others, **named):
+        if name is None:
+            refused.append(name)
+            raise TypeError("argument of type 'NoneType' is not iterable")
+        return load(name, *others, **named)
+
+    monkeypatch.setattr(ctypes, "CDLL", load_by_name)
+    monkeypatch.setattr(memory, "libc_ver", lambda: ("", ""))
+    monkeypatch.setattr(systems, "system", lambda: "Windows")
+    return refused
+
+
+def train(rounds, method=None, **given):
+    clients = [(torch.ones(8, 4), torch.arange(8) % 2)] * 2
+    model, method = torch.nn.Linear(4, 2), method or fedavg(0.1, 1)
+    return fedlocal.simulate(model, clients, method, rounds, device="cpu", progress=False, **given)
+
+
+def test_memory_is_managed_without_glibc(windows):
+    for call in (memory.return_freed, memory.keep_one_heap, memory.keep_large_blocks.__wrapped__):
+        call()
+    with peak_memory(torch.device("cpu")) as peak:
+        assert peak() >= 0 and not windows
+
+
+def test_a_run_passes_the_round_that_returns_memory(windows, monkeypatch):
+    monkeypatch.setattr(loop, "ROUNDS_PER_TRIM", 2)
+    assert len(train(3).history) == 3 and not windows
+
+
+class Counting(fedlocal.Method):
+    def train(self, client, message):
+        client.state["seen"] = client.state.get("seen", torch.zeros(3)) + 1
+        return {}
+
+    def aggregate(self, server, replies):
+        pass
+
+
+@pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="reads the mapped files")
+def test_a_loaded_checkpoint_can_be_replaced(windows, tmp_path):
+    train(1, Counting(), resume=tmp_path, checkpoint=fedlocal.Checkpointing(every=1))
+    saved = load_checkpoint(tmp_path / "checkpoint", torch.device("cpu"))
+    assert saved.progress.history and str(tmp_path) not in Path("/proc/self/maps").read_text()
+
+
+def test_spill_is_refused(windows, tmp_path):
+    with pytest.raises(ValueError, match="spill needs Linux or macOS; on Windows use WSL 2"):
+        train(1, spill=tmp_path)
+
+
+@pytest.mark.parametrize("command", ["superlink", "supernode", "run"])
+def test_a_deployment_is_refused(windows, capsys, tmp_path, command):
+    with pytest.raises(SystemExit) as stop:
+        deploy([command, str(tmp_path)])
+    line = f"fedlocal-deploy: {command} needs Linux; on Windows run it in WSL 2\n"
+    assert (stop.value.code, capsys.readouterr().err) == (2, line)

@@ -1,0 +1,50 @@
+"""A report measures the cost of the runs' own goal, also if that is no accuracy."""
+
+import pytest
+
+from fedlocal.report.command import main
+from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.runs import read_runs
+from fedlocal.report.webpage.page_tables import target_tables
+from tests.support.report.folders import run_folder
+
+# By accuracy the second method is ahead, and by perplexity the first.
+RUNS = {
+    "fedavg": ((0.1, 0.2, 0.3), (20.0, 7.5, 7.0)),
+    "diloco": ((0.5, 0.6, 0.7), (12.0, 9.0, 8.5)),
+}
+
+
+def sweep(folder, *goal):
+    for name, (accuracies, perplexities) in RUNS.items():
+        given = "goal.metric=test_perplexity", "goal.target=8", *goal, f"name={name}"
+        columns = {"test_perplexity": perplexities}
+        run_folder(folder / name, *given, accuracies=accuracies, columns=columns)
+    return read_runs([folder])
+
+
+def rounds_of(report):
+    return dict(zip(report.target_table["name"], report.target_table["rounds"], strict=True))
+
+
+@pytest.mark.parametrize(
+    ("mode", "rounds"),
+    [("auto", {"fedavg": 2, "diloco": None}), ("max", {"fedavg": 1, "diloco": 1})],
+)
+def test_the_goal_of_the_runs_is_the_target(tmp_path, mode, rounds):
+    report = report_on(sweep(tmp_path, f"goal.mode={mode}"), ReportOptions())
+    assert report.target == 8 and rounds_of(report) == rounds
+    assert {*report.target_table["target metric"]} == {"test_perplexity"}
+    assert "perplexity" in target_tables(report).accuracy
+
+
+def test_a_given_target_is_an_accuracy(tmp_path):
+    report = report_on(sweep(tmp_path), ReportOptions(target=0.6))
+    assert rounds_of(report) == {"fedavg": None, "diloco": 2}
+
+
+def test_the_column_of_a_paper_names_the_metric(tmp_path):
+    sweep(tmp_path / "runs")
+    main([str(tmp_path / "runs"), "--columns", "rounds", "--table", str(tmp_path / "t.md")])
+    table = (tmp_path / "t.md").read_text()
+    assert "perplexity 8" in table and "0 of 1" in table

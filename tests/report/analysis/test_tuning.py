@@ -1,0 +1,69 @@
+"""--best: chosen on validation examples, reported on the test set."""
+
+import pytest
+
+from fedlocal.report.command import main as report
+from tests.support.report.folders import amended, cells, method_folder
+
+
+def tried(folder, method, lr, validation, test, *more):
+    columns = {"validation_accuracy": (validation,)}
+    return method_folder(folder, method, f"lr={lr}", *more, accuracies=(test,), columns=columns)
+
+
+def table(folder, *options):
+    given = ["--best", "lr", "--table", str(folder / "t.md"), "--columns", "test_accuracy"]
+    report([str(folder), *given, *options])
+    return cells(folder / "t.md")
+
+
+def test_the_test_set_has_no_say(tmp_path, capsys):
+    for lr, validation, test in ((0.1, 0.6, 0.99), (0.2, 0.7, 0.5), (0.3, 0.5, 0.9)):
+        tried(tmp_path, "a", lr, validation, test)
+        tried(tmp_path, "b", lr, 1 - validation, test - 0.1)
+    assert table(tmp_path)[1:] == [["a", "0.2", "0.5"], ["b", "0.3", "**0.8**"]]
+    assert "at the edge of the searched range for strategy=b: lr=0.3\n" in capsys.readouterr().err
+    assert table(tmp_path, "--by", "test_accuracy")[1] == ["a", "0.1", "**0.99**"]
+    assert "selects on test examples" in capsys.readouterr().err
+
+
+def test_each_setting_chooses_by_the_seeds_that_all_values_have(tmp_path):
+    for steps, good in ((5, 0.1), (20, 0.2)):
+        for lr in (0.1, 0.2):
+            tried(tmp_path, "a", lr, 0.5 + 0.1 * (lr == good), lr, f"H={steps}")
+    tried(tmp_path, "a", 0.2, 0.99, 0.2, "H=5", "seed=1")
+    assert table(tmp_path, "--across", "H") == [["H = 5", "H = 20"], ["0.1", "**0.2**"]]
+
+
+def test_a_value_that_diverges_is_not_chosen(tmp_path):
+    for seed in (0, 1):
+        tried(tmp_path, "a", 0.1, 0.5, 0.5, f"seed={seed}")
+        folder = tried(tmp_path, "a", 1, 0.9, 0.9, f"seed={seed}")
+    amended(folder, divergence="lr")
+    assert table(tmp_path)[1] == ["0.1", "0.5"]
+
+
+def test_each_fold_chooses_for_itself(tmp_path):
+    for fold, good in enumerate((0.1, 0.3)):
+        for lr in (0.1, 0.3):
+            validation = 0.5 + (0.1 + fold / 4) * (lr == good)
+            folder = tried(tmp_path, "a", lr, validation, lr, f"dataset.fold={fold}")
+            amended(folder, cross_validation={"fold": fold, "train": 9, "test": 9})
+    assert table(tmp_path)[1] == ["0.1 or 0.3", "0.2 ± 0.1"]
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (["--best", "lr"], "dataset.validation_fraction"),
+        (["--best", "H"], "--best must be"),
+        (["--best", "lr", "--by", "charm"], "--by must be"),
+        (["--by", "train_loss"], "give both"),
+    ],
+)
+def test_refusals(tmp_path, capsys, options, words):
+    for lr in (0.1, 0.2):
+        method_folder(tmp_path, "a", f"lr={lr}")
+    with pytest.raises(SystemExit):
+        report([str(tmp_path), *options])
+    assert words in capsys.readouterr().err

@@ -1,0 +1,172 @@
+"""Tables separate unequal conditions, and name the differences between protocols."""
+
+import pickle
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from omegaconf import OmegaConf
+
+import fedlocal
+import strategies
+from fedlocal.config.components import strategy_of
+from fedlocal.report import write
+from fedlocal.report.analysis.protocols import UNKNOWN, read_protocol
+from fedlocal.report.command import main
+from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.runs import FinishedRun, read_runs
+from fedlocal.report.tabular.for_paper import build_paper_tables
+from fedlocal.runs.results.training_protocol import describe_protocol
+from tests.support.problems import ragged
+from tests.support.report.folders import amended, method_folder
+from tests.support.strategies_in_conf import NAMES, with_strategy
+
+ATTACK = {"config": {"attack": {"share": 0.2}}, "choices": {"attack": "sign_flip"}}
+
+
+def write_sweep(folder, config=None, choices=None, typed=(), named=False):
+    """Two methods, of which only FedAvg has these settings."""
+    usual = {"participation": 1.0, "faults": {"probability": 0.0}, "dataset": {"root": "a"}}
+    usual |= {"sampling": {"bound": None}}
+    for seed in (0, 1):
+        base = usual | {"partition": {"seed": seed}}
+        own = OmegaConf.merge(base, {"strategy": {"_target_": "strategies.fedavg"}}, config or {})
+        given = [f"seed={seed}", *["name=A"] * named]
+        run = method_folder(folder, "fedavg", *given, config=own, accuracies=(0.5,))
+        chosen = {"strategy": "fedavg", "partition": "dirichlet"} | (choices or {})
+        amended(run, choices=chosen, overrides=["strategy=fedavg", *given, *typed])
+        method_folder(
+            folder, "fedprox", given[0], *["name=B"] * named, config=base, accuracies=(0.9,)
+        )
+
+
+def build_tables(folder, *compared):
+    return build_paper_tables(report_on(read_runs([folder]), ReportOptions(compared=compared)))
+
+
+@pytest.mark.parametrize(
+    ("key", "settings"),
+    [
+        ("attack", ATTACK),
+        (
+            "attack",
+            ATTACK | {"typed": ["attack=sign_flip", "+per_strategy.fedavg.attack=sign_flip"]},
+        ),
+        ("attack", ATTACK | {"typed": ["attack=sign_flip"], "named": True}),
+        ("privacy", {"choices": {"privacy": "client"}}),
+        ("participation", {"config": {"participation": 0.5}}),
+        ("sampling.bound", {"config": {"sampling": {"bound": 1}}}),
+        ("faults.probability", {"config": {"faults": {"probability": 0.1}}}),
+        ("partition.alpha", {"config": {"partition": {"alpha": 9}}}),
+        ("partition.seed", {"config": {"partition": {"seed": 0}}}),
+    ],
+)
+def test_a_condition_separates_rows_wherever_it_was_set(tmp_path, key, settings):
+    write_sweep(tmp_path, **settings)
+    paper = build_tables(tmp_path)
+    assert paper.contest.conditions == [key] and not paper.results.best.any(axis=None)
+    assert f"not compared where they differ in {key}: " in paper.results.notes[-1]
+    with pytest.raises(ValueError, match=f"agree in {key}"):
+        build_tables(tmp_path, "strategy")
+    assert len(build_tables(tmp_path, "strategy", key).differences) == 1
+
+
+def test_compared_names_show_the_conditions_that_they_select(tmp_path):
+    write_sweep(tmp_path, **ATTACK, named=True)
+    assert [*build_tables(tmp_path, "name").comparison.texts["b"]] == ["A, attack = sign_flip"]
+
+
+def test_equal_conditions_in_another_spelling_are_compared(tmp_path):
+    write_sweep(tmp_path, {"dataset": {"root": "b", "later": 1}}, {"privacy": "none"})
+    paper = build_tables(tmp_path, "strategy")
+    assert paper.contest.conditions == [] and "differ in" not in paper.results.markdown()
+
+
+def test_a_copy_of_the_data_is_equal_but_another_split_is_not(tmp_path):
+    for method, fraction in (("a", 0.1), ("b", 0.2)):
+        config = {"dataset": {"path": method, "test_fraction": fraction}}
+        amended(method_folder(tmp_path, method, config=config), data_sha256="same")
+    assert build_tables(tmp_path).contest.conditions == ["dataset.test_fraction"]
+
+
+def test_every_form_of_table_has_the_note(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(write, "draw", lambda groups, path, *_: path.touch())
+    config = {"clip_norm": 2, "strategy": {"momentum": 0.9}, "rate": {"factor": 0.5}, "H": 3}
+    write_sweep(tmp_path, config, {"rate": "exponential"})
+    main([str(tmp_path), "--html", "--compare", "strategy", "--table", str(tmp_path / "t.tex")])
+    note = (
+        "The methods also differ in client optimizer: SGD with momentum 0.9 (FedAvg), SGD"
+        " (FedProx); schedule: exponential factor=0.5 (FedAvg), constant (FedProx); clipping: 2"
+        " (FedAvg), none (FedProx); H: 3 (FedAvg), 10 (FedProx); local steps: 3 (FedAvg), 10"
+        " (FedProx)."
+    )
+    files = [*tmp_path.glob("*.md"), *tmp_path.glob("*.tex"), tmp_path / "report.html"]
+    assert len(files) == 10 and note in capsys.readouterr().out
+    assert [one.name for one in files if note not in one.read_text(encoding="utf-8")] == []
+
+
+def test_the_note_names_the_keys_of_a_shared_option(tmp_path):
+    for method, l2, downlink in (("fedavg", 1.0, "qsgd"), ("fedprox", 0.0, "topk")):
+        config = {"model": {"l2": l2, "bias": True}, "downlink": {"error_feedback": l2 > 0}}
+        choices = {"strategy": method, "model": "logistic", "downlink": downlink}
+        amended(method_folder(tmp_path, method, config=config), choices=choices)
+    assert build_tables(tmp_path).results.notes[-1] == (
+        "The methods also differ in downlink: qsgd (FedAvg), topk (FedProx); model.l2 of logistic:"
+        " 1 (FedAvg), 0 (FedProx)."
+    )
+
+
+def test_a_difference_with_a_column_needs_no_note(tmp_path):
+    typed = ["clip_norm=2", "+per_strategy.fedavg.clip_norm=2"]
+    write_sweep(tmp_path, {"clip_norm": 2}, typed=typed)
+    table = build_tables(tmp_path).results
+    assert "clip_norm" in table.texts and "differ in" not in table.markdown()
+
+
+class Own(fedlocal.Method):
+    def train(self, *arguments):
+        return super().train(*arguments)
+
+    def aggregate(self, *arguments):
+        return super().aggregate(*arguments)
+
+
+def test_results_from_python_state_only_what_is_known(tmp_path):
+    methods = {"a": strategies.local_sgd(0.1, 2, momentum=0.5), "b": fedlocal.Method(0.1, 2)}
+    for name, method in (methods | {"c": Own(0.1, 2)}).items():
+        given = ragged.small_model(), ragged.ragged_clients(), method, 1
+        result = fedlocal.simulate(*given, progress=False)
+        pickle.loads(pickle.dumps(result)).save(tmp_path / name, strategy=name)
+    assert build_tables(tmp_path).results.notes[-1] == (
+        "The methods also differ in client optimizer: SGD with momentum 0.5 (a), SGD (b), unknown"
+        " (c); client weights: uniform (a), examples (b), unknown (c)."
+    )
+
+
+def test_a_setting_that_an_own_train_had_to_use_is_known(tmp_path):
+    given = ragged.small_model(), ragged.ragged_clients(), Own(0.1, 2), 1
+    fedlocal.simulate(*given, clip_norm=2, progress=False).save(tmp_path)
+    protocol = read_protocol(*read_runs([tmp_path]))
+    assert (protocol["clipping"], protocol["client weights"]) == ("2", UNKNOWN)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_settings_of_an_earlier_run_give_the_stored_protocol(name):
+    cfg = with_strategy(name, "H=4", "rounds=4")
+    cfg.strategy.weight_decay = 0.01
+    key = "local_momentum" if name == "bmuf" else "momentum"
+    usual, cfg.strategy[key] = cfg.strategy[key], 0.5
+    try:
+        strategy = strategy_of(cfg)
+    except ValueError:
+        # The method takes no momentum.
+        cfg.strategy[key] = usual
+        strategy = strategy_of(cfg)
+    sim = SimpleNamespace(strategy=strategy, objective=SimpleNamespace(clip_norm=None))
+    summary = {"config": {"strategy": OmegaConf.to_container(cfg.strategy, resolve=True)}}
+    earlier, stored = (
+        read_protocol(FinishedRun(Path(), "", [], summary | more))
+        for more in ({}, {"protocol": describe_protocol(sim)})
+    )
+    known = {key: value for key, value in earlier.items() if value not in ("", UNKNOWN)}
+    assert "client optimizer" in known and known == {key: stored[key] for key in known}

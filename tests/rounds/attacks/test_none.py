@@ -1,0 +1,88 @@
+"""The option `none`: all clients are honest, and as many count as under an attack."""
+
+import json
+
+import pytest
+import torch
+from torch.nn.utils import parameters_to_vector
+
+import fedlocal
+from fedlocal.jobs.provenance import load_origin, save_origin
+from fedlocal.rounds.attacks import LabelFlip, NoAttack
+from fedlocal.slots.mixing import Krum
+from strategies import d_psgd, local_sgd
+from tests.support.problems.ragged import ragged_clients, small_model
+
+GIVEN = {"rounds": 2, "batch_size": 6, "seed": 3, "device": "cpu", "dtype": torch.float64}
+COLUMNS = ("train_loss", "local_loss", "client_loss_mean", "drift_norm", "gradient_variance")
+RUN = ("dataset=synthetic", "model=logistic", "K=5", "H=2", "device=cpu", "evaluate.clients=true")
+
+
+@pytest.mark.parametrize("method", [local_sgd, d_psgd])
+def test_columns_are_those_of_a_run_whose_attack_never_begins(method):
+    # Clients whose examples are all of one class have other losses.
+    pairs = enumerate(ragged_clients())
+    clients = [(x, y if k > 1 else torch.zeros_like(y)) for k, (x, y) in pairs]
+    more = {"diagnostics": True, "evaluate": fedlocal.Evaluate(clients=True)}
+    everyone, none, later = (
+        fedlocal.simulate(small_model(), clients, method(0.2), **GIVEN, **more, attack=attack)
+        for attack in (None, NoAttack((0, 1)), LabelFlip((0, 1), from_round=2))
+    )
+    for column in COLUMNS:
+        honest, of_all = none.history[-1][column], everyone.history[-1][column]
+        assert honest == later.history[-1][column] != of_all, column
+    assert [one["client"] for one in none.client_scores] == [2, 3, 4]
+    for k in range(5):
+        trained = (one.client_model(k).parameters() for one in (none, everyone))
+        assert torch.equal(*map(parameters_to_vector, trained))
+
+
+@pytest.mark.parametrize(
+    "settings", [{"clients": [7]}, {"clients": [0], "share": 0.2}, {"share": 2}]
+)
+def test_settings_that_an_attack_refuses_leave_nobody_out(settings, caplog):
+    given = small_model(), ragged_clients(), local_sgd(0.2, 3)
+    plain, none = (
+        fedlocal.simulate(*given, **GIVEN, attack=attack) for attack in (None, NoAttack(**settings))
+    )
+    assert none.history[-1]["train_loss"] == plain.history[-1]["train_loss"]
+    assert (
+        "attack=none counts all clients, since these settings are invalid for an attack: attack"
+        in caplog.text
+    )
+
+
+def test_a_rule_stands_clients_that_are_honest():
+    # An attack by three of five is refused.
+    fedlocal.simulate(
+        small_model(), ragged_clients(), local_sgd(0.2, 3), **GIVEN,
+        mixing=Krum(), attack=NoAttack((0, 1, 2)),
+    )  # fmt: skip
+
+
+def test_a_sweep_compares_the_same_clients(cli, here):
+    keys = "attack.clients=[0,3]", "attack.z=2", "attack.from_round=9", "hydra.sweep.dir=sweep"
+    assert cli("-m", *RUN, "rounds=2", "attack=none,alie", *keys).code == 0
+    none, alie = (json.loads((here / f"sweep/{n}/summary.json").read_text()) for n in range(2))
+    assert none["params_sha256"] == alie["params_sha256"]
+    for column in ("train_loss", "local_loss", "client_accuracy_mean", "client_accuracy_n"):
+        assert none[column] == alie[column], column
+    assert none["client_accuracy_n"] == 3
+
+
+def test_a_run_that_began_with_all_clients_goes_on_so(cli, here):
+    former = "attack._target_=fedlocal.config.components.nothing"
+    run = (*RUN, "attack=none", "checkpoint.keep=true")
+    assert cli(*run, "rounds=2", former, "hydra.run.dir=run").code == 0
+    # As 0.3 has stored it, where this was the function of the option.
+    origin = load_origin(here / "run")
+    overrides = [one for one in origin.overrides if one != former]
+    versions = origin.versions | {"fedlocal": "0.3.0"}
+    stored = origin.config["attack"]["_target_"] = "fedlocal.config.nothing.nothing"
+    save_origin(here / "run", origin._replace(overrides=overrides, versions=versions))
+    outcome = cli("resume=run", "rounds=3")
+    assert outcome.code == 0
+    assert f"keeps attack._target_={stored}, as it did at its start" in outcome.out
+    assert cli(*RUN, "rounds=3", "hydra.run.dir=whole").code == 0
+    ends = [json.loads((here / name / "summary.json").read_text()) for name in ("run", "whole")]
+    assert ends[0]["train_loss"] == ends[1]["train_loss"] and ends[0]["client_accuracy_n"] == 5

@@ -1,0 +1,96 @@
+"""The layouts and the order of a traced step's convolutions and poolings keep its results right.
+
+Only float32 runs oneDNN's kernels, so it is compared with float64.
+"""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+from fedlocal import simulate
+from fedlocal.runtime import Loop, Vmapped
+from strategies import fedavg
+from tests.support.runtime.convolutions import measure_errors, optimize, with_gradients
+from tests.support.usercode import plain
+
+aten = torch.ops.aten
+FIRST, LAST = torch.contiguous_format, torch.channels_last
+
+
+def layouts_of(nodes):
+    """Return the layout of the images that each convolution and each gradient receives."""
+    places = {aten.convolution.default: 0, aten.convolution_backward.default: 1}
+    images = [node.args[places[node.target]] for node in nodes if node.target in places]
+    return [one.kwargs["memory_format"] for one in images]
+
+
+@pytest.mark.parametrize(
+    ("channels", "kernel", "stride", "layouts"),
+    [
+        # With channels last, such gradients of fewer channels than a vector holds may crash.
+        (1, 1, 2, [LAST, FIRST]),
+        (3, 1, 2, [LAST, FIRST]),
+        (4, 1, (1, 2), [LAST, FIRST]),
+        (15, 1, 2, [LAST, FIRST]),
+        (17, 1, 2, [LAST, LAST]),
+        (3, 3, 2, [LAST, LAST]),
+        (6, 5, 1, [LAST, FIRST]),
+        (32, 5, 2, [FIRST, FIRST]),
+    ],
+)
+def test_a_convolution_is_right_in_its_layout(channels, kernel, stride, layouts):
+    torch.manual_seed(0)
+    weight = torch.randn(8, channels, kernel, kernel) / (kernel * channels)
+    tensors = [torch.randn(8, channels, 32, 32), weight, torch.randn(8)]
+    function = with_gradients(lambda *at: F.conv2d(*at, stride=stride))
+    step, nodes = optimize(function, tensors)
+    assert layouts_of(nodes) == layouts
+    assert max(measure_errors(function, step, tensors)) < 1e-5
+    assert all(images.is_contiguous(memory_format=LAST) for images in step(*tensors)[:2])
+
+
+def test_a_convolution_and_its_gradient_share_a_copy_of_the_images():
+    function = with_gradients(F.conv2d, [False, True])
+    _, nodes = optimize(function, [torch.empty(2, 3, 8, 8), torch.empty(4, 3, 5, 5)])
+    assert layouts_of(nodes) == [LAST, LAST]
+    assert len(nodes[0].users) == 1
+
+
+def test_group_normalization_keeps_its_precision_at_a_large_mean():
+    # With channels last, its error would be above 1e-3.
+    torch.manual_seed(0)
+    tensors = [torch.randn(4, 3, 32, 32), torch.randn(16, 3, 3, 3) / 5, torch.full((16,), 100.0)]
+    function = with_gradients(lambda *at: F.group_norm(F.conv2d(*at), 2), [True, True, False])
+    assert max(measure_errors(function, optimize(function, tensors)[0], tensors)) < 1e-4
+
+
+class Viewing(nn.Module):
+    """Needs contiguous images after convolutions in either layout."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = nn.Conv2d(3, 32, 1, 2), nn.Conv2d(32, 4, 5)
+        self.last = nn.Linear(16, 3)
+
+    def forward(self, x):
+        x = self.first(x)
+        x = x.view(len(x), -1).tanh().view(x.shape)
+        return self.last(F.max_pool2d(self.second(x).relu(), 2).view(len(x), -1))
+
+
+@pytest.mark.parametrize("clients_per_batch", [1, 2])
+def test_a_model_that_views_its_images_equals_the_plain_runtime(clients_per_batch):
+    torch.manual_seed(0)
+    clients = [(torch.randn(12, 3, 16, 16), torch.arange(12) % 3) for _ in range(2)]
+    model = plain.seeded(Viewing).float()
+    exact, recorded = (
+        simulate(
+            model, clients, fedavg(0.1, 3), 2, 4, runtime=runtime, device="cpu", dtype=dtype
+        ).params
+        for runtime, dtype in [
+            (Loop(), torch.float64),
+            (Vmapped(clients_per_batch, program="recorded"), torch.float32),
+        ]
+    )
+    assert (recorded - exact).abs().max() < 1e-6

@@ -1,0 +1,6 @@
+"""The groups of conf/."""
+
+from tests.support.paths import ROOT
+
+CONF = ROOT / "conf"
+GROUPS = sorted(path.name for path in CONF.iterdir() if path.is_dir() and path.name[0] != "_")

@@ -1,0 +1,140 @@
+"""Named sites with tables of their own, on an in-process grid where nodes come and go."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from safetensors.torch import load_file
+
+from fedlocal.data.tables.machines.description import describe
+from fedlocal.data.tables.machines.joining import join
+from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.deploy.folders import create_deployment
+from fedlocal.flower.deploy.machine_settings import load_node
+from fedlocal.flower.deploy.membership import admit_sites, create_site, pin_roster
+from fedlocal.flower.inprocess import InProcessGrid
+from fedlocal.flower.inprocess_node import new_context
+from fedlocal.flower.server_app import app as server_app
+from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.report.runs import read_rows
+
+ROWS = {"north": 40, "south": 30, "west": 20}
+NAMES = [*ROWS]
+ADAPTED = "model=own model._target_=tests.support.problems.adapted.classifier"
+
+
+def write_table(path: Path, rows: int, seed: int) -> None:
+    rng = np.random.default_rng(seed)
+    table = pd.DataFrame({"age": rng.normal(50, 9, rows), "dose": rng.normal(1, 0.3, rows)})
+    table["outcome"] = np.where(table["age"] + rng.normal(0, 5, rows) > 50, "ill", "well")
+    table.to_csv(path, index=False)
+
+
+class Lab:
+    """A deployment whose ServerApp can be run several times.
+
+    Attributes:
+        down: Names of the sites that are not connected.
+        events: By a number of completed rounds, a function that is called once they are completed.
+        waiting: Called whenever the server looks for its nodes.
+        assigned: Names of the sites in the order in which the server assigns partitions.
+        carry: Returns the messages that arrive in place of a sent one.
+        messages: Every message so far, in both directions.
+    """
+
+    def __init__(self, home: Path, sizes: dict[str, int] = ROWS) -> None:
+        self.names, self.app = [*sizes], client_app
+        self.home, self.folder = home, home / "runs" / "first"
+        self.down, self.events, self.waiting, self.messages = set(), {}, lambda: None, []
+        self.assigned, self.model = self.names, "model=mlp model.hidden=[3]"
+        self.carry = lambda message: (message,)
+        for seed, (name, rows) in enumerate(sizes.items()):
+            (home / name).mkdir(parents=True)
+            write_table(self.table(name), rows, seed)
+        columns = join({name: describe(self.table(name), "outcome") for name in self.names})
+        (home / "columns.json").write_text(columns.to_json())
+        self.configs = {
+            name: {
+                "data": str(self.table(name)),
+                "columns": str(home / "columns.json"),
+                "state": str(home / name / "state"),
+                "site-name": name,
+                "site-folder": str(home / name),
+            }
+            for name in self.names
+        }
+        self.data = f"dataset=on_nodes dataset.columns={home}/columns.json K={len(sizes)}"
+
+    def table(self, name: str) -> Path:
+        return self.home / name / "train.csv"
+
+    def model_at(self, name: str) -> Path:
+        return self.home / name / "models" / self.folder.name
+
+    def replace_data(self, name: str, rows: int, seed: int = 9) -> None:
+        """Give a site other rows, and restart its node."""
+        write_table(self.table(name), rows, seed)
+        forget_nodes()
+
+    def pin_keys(self) -> None:
+        """Let each site make its key and pin the roster."""
+        superlink = self.home / "deployment/superlink"
+        create_deployment(superlink.parent, ["127.0.0.1"], None, 8000, 1)
+        for name in self.names:
+            create_site(self.home / name, name)
+        admit_sites(superlink, [self.home / name / "request.json" for name in self.names])
+        for name in self.names:
+            pin_roster(self.home / name, superlink / "roster.json")
+            self.configs[name] |= load_node(self.home / name).node_config
+
+    def share_data(self, data: str) -> None:
+        """Use a dataset that all machines have, in place of the sites' tables."""
+        self.data = data
+        for config in self.configs.values():
+            del config["data"], config["columns"]
+
+    def run(self, overrides: str = "", runtime: str = "runtime=flower") -> None:
+        common = f"H=2 rounds=6 batch_size=8 dtype=float64 {self.model}"
+        line = f"{self.data} {common} strategy=fedavg {runtime} {overrides}"
+        config = {"overrides": line, "folder": str(self.folder), "sites": " ".join(self.assigned)}
+        grid = InProcessGrid(
+            self.app, len(self.names), config, [*self.configs.values()], self._carry
+        )
+        self.grid, nodes = grid, grid.get_node_ids()
+
+        def connected() -> list[int]:
+            self.waiting()
+            self.events.pop(self.rounds_done(), lambda: None)()
+            return [
+                node for node, name in zip(nodes, self.names, strict=True) if name not in self.down
+            ]
+
+        grid.get_node_ids = connected
+        with grid.running():
+            server_app(grid, new_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, config))
+
+    def _carry(self, message):
+        self.messages.append(message)
+        return self.carry(message)
+
+    def rounds_done(self) -> int:
+        file = self.folder / "metrics.csv"
+        return max(0, len(file.read_text().splitlines()) - 1) if file.exists() else 0
+
+    def answered(self) -> list[int]:
+        return [row["answered"] for row in read_rows(self.folder)]
+
+    def summary(self) -> dict:
+        return json.loads((self.folder / "summary.json").read_text())
+
+    def weights(self) -> dict:
+        tensors = load_file(self.folder / "model.safetensors")
+        return {name: tensor.tolist() for name, tensor in tensors.items()}
+
+    def undisturbed(self, overrides: str = "") -> dict:
+        """Return the weights of the same run without any fault."""
+        other = Lab(self.home / "undisturbed")
+        other.run(overrides)
+        return other.weights()

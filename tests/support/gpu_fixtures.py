@@ -1,0 +1,49 @@
+"""Fixtures that replace a CUDA device and Flower's simulation engine."""
+
+import tomllib
+
+import pytest
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.hydra_config import HydraConfig
+
+from fedlocal.flower import runtime
+from fedlocal.flower.client.node_build import forget_nodes
+from fedlocal.flower.client_app import app as client_app
+from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.server_app import app as server_app
+from fedlocal.utils.outputs import Notices
+from tests.support import fake_cuda
+
+
+@pytest.fixture
+def gpu():
+    """The stand-in for a CUDA device, named `gpu`, with its counters."""
+    with fake_cuda.present() as device:
+        yield device
+
+
+@pytest.fixture
+def engine_in_process(monkeypatch, capsys):
+    """The command's Flower app runs in this process; returns the engines that it asked for."""
+    engines = []
+
+    def run_here(app, engine, on_line):
+        engines.append(engine)
+        config = tomllib.loads((app / "pyproject.toml").read_text())["tool"]["flwr"]["app"][
+            "config"
+        ]
+        before = capsys.readouterr().out
+        with monkeypatch.context() as apart:
+            # The server is another process, which knows nothing of the command's.
+            apart.setattr("fedlocal.config.run_banner.NOTICES", Notices())
+            apart.setattr(HydraConfig.instance(), "cfg", None)
+            apart.setattr(GlobalHydra.instance(), "hydra", None)
+            run_in_process(server_app, client_app, engine.supernodes, config)
+        log = capsys.readouterr().out
+        print(before, end="")
+        for line in log.splitlines():
+            on_line(line)
+
+    monkeypatch.setattr(runtime, "run_app", run_here)
+    yield engines
+    forget_nodes()

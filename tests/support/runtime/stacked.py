@@ -1,0 +1,40 @@
+"""Run simulations stacked and alone, and compare their states."""
+
+from dataclasses import replace
+from functools import partial
+
+from fedlocal.rounds.progress import initial_progress
+from fedlocal.runs.slot_trainer import run
+from fedlocal.runtime import Vmapped
+from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
+from fedlocal.runtime.stacked.batcher import SweepBatcher
+from fedlocal.runtime.stacked.scheduling import in_turns
+from tests.support.problems import ragged
+from tests.support.runs import largest_difference
+
+
+def batched(sim, name="0", **group_key):
+    return replace(sim, runtime=BatchedRuntime(sim.runtime, sim.objective, group_key, name))
+
+
+def stack(sims):
+    """The runs' final states, and what trained them together."""
+    batcher = SweepBatcher()
+    courses = in_turns([partial(run, sim, initial_progress(sim)) for sim in sims], batcher.train)
+    return [progress.state for progress in courses], batcher
+
+
+def alone(sims):
+    return [run(sim, initial_progress(sim)).state for sim in sims]
+
+
+def simulation(strategy, seed=3, **options):
+    return replace(ragged.simulation(strategy, Vmapped(), **options), seed=seed)
+
+
+def assert_same(sims):
+    """Run end stacked as they end alone; returns what trained them together."""
+    outcomes, batcher = stack([batched(sim) for sim in sims])
+    for one, other in zip(outcomes, alone(sims), strict=True):
+        assert largest_difference(one, other) < 1e-12
+    return batcher
