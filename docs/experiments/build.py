@@ -53,7 +53,7 @@ def part(name: str, results: pd.DataFrame) -> str:
             f"![{name_of(experiment.y)} by {COSTS[cost]}](figures/{name}_{cost}.svg)\n"
             for cost in experiment.against
         ),
-        f"Means and deviations over {results.seeds.max()} seeds, at the end of the runs:\n",
+        experiment.caption.format(results.seeds.max()) + "\n",
         tabled(experiment, best),
         *(["| finding | seen | |\n|---|---|---|"] if experiment.findings else []),
         *(f"| {one.finding.text} | {' and '.join(map(format_value, one.values))} | {one.verdict} |"

@@ -2,7 +2,7 @@
 
 from diversity import measure_diversity
 from experiment import Experiment, Finding
-from round_growth import EXPONENTS, derive_growth, draw_growth
+from round_growth import EXPONENTS, LENGTHS, derive_growth, draw_growth
 
 SECONDS, BYTES, ROUNDS = "sim_seconds_to_target", "bytes_to_target", "rounds_to_target"
 DATA = {"iid": "IID", "label_blocks": "non-IID"}
@@ -33,6 +33,8 @@ COMPARISONS = {
         derive=derive_growth,
         sweeps=("", "strategy=local_sgd H=1"),
         unmeasured=("fewest_rounds", "bound", *EXPONENTS),
+        points=LENGTHS,
+        caption=f"From mean losses over {{}} seeds; the fewest rounds are at T={LENGTHS[-1]:,}:",
         draw=draw_growth,
     ),
     "squarm_trigger": Experiment(

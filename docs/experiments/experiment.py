@@ -50,6 +50,8 @@ class Experiment(NamedTuple):
         unmeasured: Columns of the table that have no best row, such as those from theory.
         page: Name of the page that it shares with another experiment; empty for its own page.
         measures: Further metrics, each with the function that computes it from a run's folder.
+        points: Values of x that the results keep, in place of evenly spaced ones.
+        caption: Line above the table, with a field for the number of seeds.
         draw: Function that draws the figure from the results, in place of the usual curves.
     """
 
@@ -72,4 +74,6 @@ class Experiment(NamedTuple):
     unmeasured: tuple[str, ...] = ()
     page: str = ""
     measures: tuple[tuple[str, Callable[[FinishedRun], float]], ...] = ()
+    points: tuple[int, ...] = ()
+    caption: str = "Means and deviations over {} seeds, at the end of the runs:"
     draw: Callable[[pd.DataFrame, Path], None] | None = None

@@ -44,8 +44,9 @@ def collect(folder: Path) -> pd.DataFrame:
             if experiment.x in AXIS and metric not in TO_TARGET:
                 x, mean, deviation = series(group, metric, AXIS[experiment.x])
                 points = list(zip(x, mean, deviation or [0.0] * len(x), strict=True))
-                # Every n-th, and the last one.
-                kept = points[:: -(-len(points) // MOST)]
+                # The chosen points or every n-th, and the last one.
+                kept = [point for point in points if point[0] in experiment.points]
+                kept = kept or points[:: -(-len(points) // MOST)]
                 points = kept if kept[-1] == points[-1] else [*kept, points[-1]]
             end = points.pop()[0] if points else float(settings.get(experiment.x, nan))
             value = (

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-LENGTHS = (64, 128, 256, 512, 1024)
+LENGTHS = (64, 128, 256, 512, 1024, 2048, 4096)
 # A period keeps the loss if its mean loss is at most this multiple of the synchronous one.
 TOLERANCE = 1.2
 # Other tolerances show how much the exponent depends on this choice.
