@@ -24,7 +24,7 @@ def fedadagrad(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedAdagrad, which is `fedopt` with `optimiser="adagrad"`.
+    """Return FedAdagrad, which is `fedopt` with `optimizer="adagrad"`.
 
     Args:
         lr: Learning rate of the clients, or a schedule of it.

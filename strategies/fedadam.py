@@ -26,7 +26,7 @@ def fedadam(
     weight_decay: float = 0.0,
     bias_correction: bool = False,
 ) -> Strategy:
-    """Return FedAdam, which is `fedopt` with `optimiser="adam"`.
+    """Return FedAdam, which is `fedopt` with `optimizer="adam"`.
 
     Args:
         lr: Learning rate of the clients, or a schedule of it.

@@ -22,7 +22,7 @@ def fedavgm(
     nesterov: bool = False,
     weight_decay: float = 0.0,
 ) -> Strategy:
-    """Return FedAvgM, which is `fedopt` with `optimiser="sgd"`.
+    """Return FedAvgM, which is `fedopt` with `optimizer="sgd"`.
 
     Args:
         lr: Learning rate of the clients, or a schedule of it.

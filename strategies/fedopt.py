@@ -30,6 +30,7 @@ from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.trees import Tree
 
 Rule = Literal["adam", "yogi", "adagrad"]
@@ -68,7 +69,7 @@ class Adaptive(OuterOptimiser):
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown rule or a value outside its range."""
         if self.rule not in ("adam", "yogi", "adagrad"):
-            raise ValueError(f"optimiser must be sgd, adam, yogi or adagrad, got {self.rule!r}")
+            raise ValueError(f"optimizer must be sgd, adam, yogi or adagrad, got {self.rule!r}")
         check_momentum("beta1", self.beta1)
         check_momentum("beta2", self.beta2)
         check_number("tau", self.tau, above=0)
@@ -124,6 +125,7 @@ class BiasCorrectedAdaptive(Adaptive):
         return move * (second.sqrt() / first), BiasCorrectedState(*moments, first, second)
 
 
+@accept_aliases
 def fedopt(
     lr: float | Rate = 0.1,
     period: int | Period = 20,
@@ -178,7 +180,7 @@ def fedopt(
     accumulator = tau**2 if initial_accumulator is None else initial_accumulator
     is_corrected = bias_correction and optimiser not in ("sgd", "adagrad")
     if bias_correction and not is_corrected:
-        warnings.warn(f"bias_correction has no effect with optimiser={optimiser}", stacklevel=2)
+        warnings.warn(f"bias_correction has no effect with optimizer={optimiser}", stacklevel=3)
     adaptive = BiasCorrectedAdaptive if is_corrected else Adaptive
     outer = (
         OuterSGD(server_lr, beta1)

@@ -26,7 +26,7 @@ def fedyogi(
     weight_decay: float = 0.0,
     bias_correction: bool = False,
 ) -> Strategy:
-    """Return FedYogi, which is `fedopt` with `optimiser="yogi"`.
+    """Return FedYogi, which is `fedopt` with `optimizer="yogi"`.
 
     Args:
         lr: Learning rate of the clients, or a schedule of it.

@@ -26,6 +26,7 @@ from fedlocal.slots.adapters import Adapters, Optimiser, local_optimiser
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.lora import Adapter
 
 
@@ -43,6 +44,7 @@ class FrozenA(Adapters):
         return (adapter.b,)
 
 
+@accept_aliases
 def ffa_lora(
     lr: float | Rate = 0.1,
     period: int | Period = 20,

@@ -27,6 +27,7 @@ from fedlocal.slots.adapters.products import MeanOfProducts
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 
@@ -73,6 +74,7 @@ def _best_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
     return pad(signs * down, (0, 0, 0, lacking)), pad(up * signs.T, (0, lacking))
 
 
+@accept_aliases
 def flex_lora(
     lr: float | Rate = 0.1,
     period: int | Period = 20,

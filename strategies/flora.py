@@ -36,6 +36,7 @@ from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
+from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.lora import Adapter, tied_names
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
@@ -145,6 +146,7 @@ class MergedProducts(MeanOfProducts):
         return move[None], state
 
 
+@accept_aliases
 def flora(
     lr: float | Rate = 0.1,
     period: int | Period = 20,

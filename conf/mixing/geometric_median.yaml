@@ -1,6 +1,6 @@
 _target_: fedlocal.slots.mixing.GeometricMedian
 f: null           # Byzantine clients to tolerate per round; null: the most that the rule tolerates
-before: []        # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3
+before: []        # pre-aggregation steps: nearest_neighbor_mixing, bucketing or bucketing:3
 weights: uniform  # uniform, or examples to weight by the example counts that clients report
 smoothing: 0      # lower bound on the distances; a very large value gives the mean
 iterations: null  # maximum number of Weiszfeld iterations; null iterates until convergence

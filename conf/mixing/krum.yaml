@@ -1,5 +1,5 @@
 _target_: fedlocal.slots.mixing.Krum
 f: null           # Byzantine clients to tolerate per round; null: the most that the rule tolerates
-before: []        # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3
+before: []        # pre-aggregation steps: nearest_neighbor_mixing, bucketing or bucketing:3
 weights: uniform  # uniform, or examples to weight by the example counts that clients report
 power: 2          # exponent of the distances; 4 is the form used for published tables

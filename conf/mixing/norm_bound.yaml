@@ -1,5 +1,5 @@
 _target_: fedlocal.slots.mixing.NormBound
 f: null           # Byzantine clients to tolerate per round; null: the most that the rule tolerates
-before: []        # pre-aggregation steps: nearest_neighbour_mixing, bucketing or bucketing:3
+before: []        # pre-aggregation steps: nearest_neighbor_mixing, bucketing or bucketing:3
 weights: uniform  # uniform, or examples to weight by the example counts that clients report
 norm: null        # maximum norm of an update; null uses the median norm of the round

@@ -1,5 +1,5 @@
 _target_: fedlocal.runtime.Vmapped
-# auto, vectorised (the whole cohort at once), chunked (groups of clients that fit in memory) or
+# auto, vectorized (the whole cohort at once), chunked (groups of clients that fit in memory) or
 # sequential.
 executor: auto
 clients_per_batch: null # number of clients that are computed together; overrides executor

@@ -1,4 +1,4 @@
-# FedAdagrad: strategy=fedopt strategy.optimiser=adagrad
+# FedAdagrad: strategy=fedopt strategy.optimizer=adagrad
 _target_: strategies.fedadagrad
 lr: ${lr}
 period: ${H}

@@ -1,4 +1,4 @@
-# FedAdam: strategy=fedopt strategy.optimiser=adam
+# FedAdam: strategy=fedopt strategy.optimizer=adam
 _target_: strategies.fedadam
 lr: ${lr}
 period: ${H}

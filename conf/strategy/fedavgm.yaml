@@ -1,4 +1,4 @@
-# FedAvgM: strategy=fedopt strategy.optimiser=sgd
+# FedAvgM: strategy=fedopt strategy.optimizer=sgd
 _target_: strategies.fedavgm
 lr: ${lr}
 period: ${H}

@@ -1,4 +1,4 @@
-# FedYogi: strategy=fedopt strategy.optimiser=yogi
+# FedYogi: strategy=fedopt strategy.optimizer=yogi
 _target_: strategies.fedyogi
 lr: ${lr}
 period: ${H}

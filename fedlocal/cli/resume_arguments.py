@@ -6,6 +6,7 @@ from typing import Any
 
 from omegaconf import OmegaConf
 
+from fedlocal.config.aliases import Aliases
 from fedlocal.config.arguments import quoted, users_folders
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
@@ -13,11 +14,12 @@ from fedlocal.config.stored_conf import USE_STORED
 from fedlocal.config.users_names import namespace_user_keys, users_groups
 from fedlocal.jobs.kept_settings import LENGTH
 from fedlocal.jobs.provenance import FREE, is_free, load_origin
-from fedlocal.utils.flat_config import chooses_gpu
+from fedlocal.utils.flat_config import chooses_gpu, flatten
 from fedlocal.utils.formats import check_format
 from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import HYDRA_RECORDS, STORED_CONF, SWEEP
 from fedlocal.utils.run_layout import ORIGIN as ORIGIN
+from fedlocal.utils.spelling import ALIAS
 
 KEY = "resume="
 # Settings that are given again: folders, and whether it is a sweep.
@@ -38,6 +40,8 @@ def resume_arguments(arguments: list[str]) -> list[str]:
         return arguments
     added = [argument for argument in arguments if argument not in given]
     folder = Path(given[-1].removeprefix(KEY)).absolute()
+    if (folder / ORIGIN).is_file() and any(map(ALIAS.search, added)):
+        added = Aliases(flatten(load_origin(folder).config)).resolve_overrides(added)
     for argument in added:
         _check(argument, folder)
     if (folder / SWEEP).is_file():

@@ -169,7 +169,7 @@ def _from_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffe
     if type(own) is LayeredAdamW and own.decayed != "all":
         raise _refusal(cfg, f"only AdamW supports decayed={own.decayed}", "strategy.decayed=all")
     if "optimiser" in cfg.strategy:
-        raise _refusal(cfg, "strategy.optimiser has chosen AdamW", "its default")
+        raise _refusal(cfg, "strategy.optimizer has chosen AdamW", "its default")
     shared = {"lr": own.lr, "buffers": own.buffers, "weight_decay": own.weight_decay}
     if choice.func is not plain_or_momentum:
         return choice(**shared, **{"betas": own.betas, "eps": own.eps} | choice.keywords)

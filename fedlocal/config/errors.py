@@ -27,6 +27,7 @@ from fedlocal.config.arguments import OF_EVERY_DATASET, OF_SEVERAL
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.users_names import OWN
 from fedlocal.config.usual_names import hint_for
+from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, suggest
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
@@ -202,7 +203,7 @@ def suggestion(group: Any, place: str, key: str, known: Sequence[str]) -> str:
     inside: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     names = [name for name in flatten(inside) if not name.startswith("hydra.")]
     same = [f"{place}.{name}".lstrip(".") for name in names if name.endswith(f".{key}")]
-    # Released keys have the British spelling.
+    # A user's target has no aliases.
     same = same[:3] or [name for name in known if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.
     hint = hint_for(key) if place in ("", "strategy") and not _is_users(group) else ""
@@ -217,12 +218,18 @@ def _lines(error: BaseException) -> list[str]:
     return [part for part in parts if part and not part.startswith(("full_key:", "object_type="))]
 
 
+def list_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    """Return an error's frames without the wrapper for aliases, in which wrong calls fail."""
+    frames = traceback.extract_tb(error.__traceback__)
+    return [frame for frame in frames if frame.filename != spelling.__file__]
+
+
 def own_failure(error: BaseException) -> str | None:
     """Return file, line and error in a line if user code raised it, None if fedlocal did.
 
     An error that a library raises is attributed to the library's caller.
     """
-    frames = traceback.extract_tb(error.__traceback__)
+    frames = list_frames(error)
     # Where fedlocal is installed it lies among the libraries.
     callers = [
         frame

@@ -1,8 +1,8 @@
 """Hydra's configuration loader with fedlocal's additions.
 
-It gives precedence to the user's own names, lets named clients choose the partition, applies the
-settings of the run's strategy, removes those of replaced parts, and records the run's published
-results.
+It gives precedence to the user's own names, resolves aliases, lets named clients choose the
+partition, applies the settings of the run's strategy, removes those of replaced parts, and records
+the run's published results.
 """
 
 import logging
@@ -20,6 +20,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal._compat.added_keys import is_added
 from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
 from fedlocal._compat.recipes_v5 import CHANGED_IN
+from fedlocal.config.aliases import Aliases, resolve_composition
 from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
@@ -38,6 +39,7 @@ from fedlocal.config.users_names import CONF, OWN, UsersFirst, namespace_user_ke
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
+from fedlocal.utils.spelling import ALIAS
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +89,12 @@ class Loader(ConfigLoaderImpl):
         if run_mode != RunMode.RUN:
             return with_method_settings(load, overrides, strategies, is_sweep=True)
         cfg = with_method_settings(load, overrides, strategies)
+        if any(map(ALIAS.search, [*overrides, *loaded[-1]])):
+            aliases = Aliases.from_config(cfg)
+            if (resolved := aliases.resolve_overrides(overrides)) != [*overrides]:
+                # The precedence of settings and the run's records depend on the overrides' text.
+                return self.load_configuration(config_name, resolved, run_mode, *more, **named)
+            loaded.append(aliases.resolve_overrides(loaded[-1]))
         if LEGACY not in overrides and (layer := find_legacy_layer(cfg)):
             log.warning(
                 "the run uses experiment=legacy/%s, not the published protocol, because only the"
@@ -151,7 +159,9 @@ class Loader(ConfigLoaderImpl):
         """Return the files of a composition in the order of merging, without those of Hydra."""
         files: list[ConfigFile] = []
         _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
-        for entry in self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults:
+        defaults = self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults
+        resolve_composition(defaults, repo)
+        for entry in defaults:
             path = str(entry.config_path)
             if path.startswith("hydra/") or (file := repo.load_config(path)) is None:
                 continue
@@ -163,6 +173,10 @@ class Loader(ConfigLoaderImpl):
             placed = {entry.package: written} if entry.package else written
             files.append(ConfigFile(path, flatten(placed), choices))
         return files
+
+    def _compose_config_from_defaults_list(self, defaults: list[Any], repo: Any) -> DictConfig:
+        resolve_composition(defaults, repo)
+        return super()._compose_config_from_defaults_list(defaults, repo)
 
     def _parse_overrides_and_create_caching_repo(
         self, config_name: str | None, overrides: list[str]
@@ -188,6 +202,7 @@ class Loader(ConfigLoaderImpl):
             for one, line in zip(parsed, led, strict=True):
                 # Runs store what was given.
                 one.input_line = re.sub(rf"^(\++){OWN}\.", r"\1", line)
+        repo.delegate.overrides = parsed
         return parsed, repo
 
 

@@ -12,6 +12,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import OURS
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.spelling import AMERICAN
 
 if TYPE_CHECKING:
     from fedlocal.methods.simulation import AnySimulation
@@ -135,7 +136,8 @@ def _tell_alone(cfg: DictConfig, key: str) -> None:
     if (now := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
         log.warning(
             "%s=%s has no effect with %s.%s=%s; it applies only to %s", key,
-            OmegaConf.select(cfg, key), group, other, now, " and ".join(values),
+            OmegaConf.select(cfg, key), group, AMERICAN.get(other, other), now,
+            " and ".join(values),
         )  # fmt: skip
 
 

@@ -16,6 +16,7 @@ from fedlocal.data.arrays import as_tensor, check_finite, short
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.terms import Term
+from fedlocal.utils.spelling import accept_field_aliases
 
 if TYPE_CHECKING:
     from fedlocal.data.tables.overview import Overview
@@ -41,6 +42,7 @@ def are_masks(x: Tensor, y: Tensor) -> bool:
     return not y.is_floating_point() and y.dim() == 3 <= x.dim() and x.shape[-2:] == y.shape[1:]
 
 
+@accept_field_aliases
 @dataclass(frozen=True, eq=False, repr=False)
 class Dataset:
     """A training set, with optional test and validation sets.

@@ -11,6 +11,7 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.per_strategy import method_setting, ordinary
 from fedlocal.utils.run_layout import SWEEP
+from fedlocal.utils.spelling import respell
 from fedlocal.utils.used_settings import with_used
 
 
@@ -50,7 +51,9 @@ def _shared_keys(file: Path, written: int) -> set[str]:
     added = ["partition"]
     if record.get("baselines") is True:
         added, swept = [*added, "evaluate.clients"], swept | {"strategy"}
-    return {*(one.get_key_element() for one in parsed), *added} - swept
+    shared = {*(one.get_key_element() for one in parsed), *added} - swept
+    # The sweep records its aliases as they were typed.
+    return {*shared, *map(respell, shared)} - swept
 
 
 def _has_one_value(given: Override) -> bool:

@@ -6,10 +6,9 @@ predicted classes as the run's loss defines them: see `fedlocal.objective.accura
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Any, ClassVar, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 import torch
@@ -26,7 +25,6 @@ from fedlocal.objective.accuracy import (
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import in_float64
 
-OwnMetric = Callable[[Tensor, Tensor], Any]
 # scikit-learn refuses infinite scores; scores are clamped to this magnitude.
 LARGEST = 1e300
 NO_TARGET = "it needs a target that the loss does not ignore"

@@ -1,15 +1,19 @@
 """Command `fedlocal-report DIR...`: tables, curves and a page of runs."""
 
 import argparse
+import re
 import sys
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.units import bytes_per_second, seconds
 from fedlocal.utils.escaping import is_number, visible
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.spelling import ALIAS, match_spelling
 
 # Option, key of the clock, parser, help.
 CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
@@ -53,6 +57,7 @@ CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
     ),
 )
 WIDTHS = {"column": 3.3, "page": 7.0}
+_NAME = re.compile(r"[\w.]+")
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -84,6 +89,7 @@ def main(arguments: list[str] | None = None) -> None:
 
             check_plotly()
         runs, notes = read_all_runs(options.folders)
+        _resolve_aliases(options, runs)
         runs = declare_directions(select(runs, options.only), options.maximize, options.minimize)
         into = _place(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
@@ -124,6 +130,23 @@ def main(arguments: list[str] | None = None) -> None:
         print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {into}"))
     else:
         show(report, into)
+
+
+def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
+    """Give the settings in the options the spelling that the runs have stored."""
+    if not ALIAS.search(str(options)):
+        return
+    configs = (flatten(run.summary.get("config", {})) for run in runs)
+    names = {name for config in configs for name in _NAME.findall(str(config))}
+    names |= {name.rpartition(".")[2] for name in names}
+    resolve = partial(_NAME.sub, lambda found: match_spelling(found[0], names))
+    for flag in ("only", "compare", "best", "panel", "across", "heat", "against"):
+        if given := getattr(options, flag):
+            setattr(
+                options, flag, resolve(given) if isinstance(given, str) else [*map(resolve, given)]
+            )
+    labels = (label.partition("=") for label in options.label)
+    options.label = [resolve(name) + equals + text for name, equals, text in labels]
 
 
 def _tell(lines: list[str]) -> None:

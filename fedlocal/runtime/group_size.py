@@ -15,8 +15,8 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import device_memory
 from fedlocal.utils.plurals import count_of
 
-Executor = Literal["auto", "vectorised", "chunked", "sequential"]
-EXECUTORS = ("auto", "vectorised", "chunked", "sequential")
+Executor = Literal["auto", "vectorized", "vectorised", "chunked", "sequential"]
+EXECUTORS = ("auto", "vectorized", "chunked", "sequential")
 # Those that take as many clients as fit into memory.
 FITTING = ("auto", "chunked")
 

@@ -58,6 +58,7 @@ HYDRA = (
     "fedlocal/cli/main.py",
     "fedlocal/cli/slurm.py",
     "fedlocal/cli/sweep_size.py",
+    "fedlocal/config/aliases.py",
     "fedlocal/config/build.py",
     "fedlocal/config/components.py",
     "fedlocal/config/compose.py",

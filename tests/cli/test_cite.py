@@ -40,7 +40,7 @@ def sources(name: str) -> str:
     target = locate(targets()[name])
     if "attacks" in targets()[name] or "losses" in targets()[name]:
         return plain(inspect.getdoc(target))
-    text = Path(inspect.getfile(target)).read_text()
+    text = Path(inspect.getfile(inspect.unwrap(target))).read_text()
     lines = (ast.get_docstring(ast.parse(text)) or "").splitlines()
     # Those set in, if there are others.
     return plain("\n".join([line for line in lines if line.startswith("    ")] or lines))

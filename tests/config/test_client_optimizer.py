@@ -156,7 +156,7 @@ def test_a_companion_keeps_the_weight_decay_that_it_is_given():
         ("diloco inner=adam strategy.decayed=matrices", "only AdamW supports decayed=matrices"),
         ("diloco inner=adam inner.betas=[0.5,0.7] inner.eps=0.01 lr=0.05", "set strategy.betas"),
         ("fedavg inner=sgd inner.momentum=0.5", "set strategy.momentum"),
-        ("flora inner=sgd strategy.optimiser=adamw", "strategy.optimiser has chosen AdamW"),
+        ("flora inner=sgd strategy.optimiser=adamw", "strategy.optimizer has chosen AdamW"),
         ("des_loc inner=sgd", "it averages Adam's two moments"),
         ("fedavg inner=adam inner.betas=[0.9]", "betas must be two numbers"),
     ],

@@ -33,7 +33,7 @@ def test_the_error_names_the_key_and_no_others(cli, typed, right):
     ("typed", "right"),
     [
         ("strategy.learning_rate=0.1", "for example lr="),
-        ("strategy=fedopt strategy.optimizer=yogi", "did you mean optimiser?"),
+        ("strategy=fedopt strategy.optimzer=yogi", "did you mean optimiser?"),
     ],
 )
 def test_keys_of_a_strategy(cli, typed, right):

@@ -78,5 +78,5 @@ def test_each_optimiser_has_a_step_size_of_its_own(optimiser, server_lr):
 
 
 def test_an_unknown_optimiser_is_refused():
-    with pytest.raises(ValueError, match="optimiser must be sgd, adam, yogi or adagrad, got 'ada'"):
+    with pytest.raises(ValueError, match="optimizer must be sgd, adam, yogi or adagrad, got 'ada'"):
         fedopt(0.05, optimiser="ada")  # type: ignore[arg-type]

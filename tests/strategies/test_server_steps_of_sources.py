@@ -47,5 +47,5 @@ def test_bias_correction_scales_the_learning_rate(method):
 def test_an_unknown_form_is_refused_and_an_unused_correction_warns():
     with pytest.raises(ValueError, match="form must be paper or flower, got 'code'"):
         fednova(form="code")  # type: ignore[arg-type]
-    with pytest.warns(UserWarning, match="bias_correction has no effect with optimiser=adagrad"):
+    with pytest.warns(UserWarning, match="bias_correction has no effect with optimizer=adagrad"):
         assert fedopt(optimiser="adagrad", bias_correction=True) == fedopt(optimiser="adagrad")

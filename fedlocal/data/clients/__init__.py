@@ -24,6 +24,7 @@ from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.spelling import accept_field_aliases
 from fedlocal.vectors.rng import Purpose, generators
 
 
@@ -42,6 +43,7 @@ class PreparedClients(list[Any]):
         self.learnt, self.ties = learnt, ties
 
 
+@accept_field_aliases
 @dataclass(frozen=True, eq=False)
 class Clients:
     """The training examples of all clients: one shared pool, and each client's indices into it.

@@ -4,10 +4,21 @@ import json
 import shlex
 from pathlib import Path
 
+from fedlocal.config.aliases import Aliases
 from fedlocal.config.compose import compose
 from fedlocal.utils.reading import read_json
+from fedlocal.utils.spelling import ALIAS
 
 KEY = "dataset.preparation="
+
+
+def resolve_aliases(overrides: str) -> str:
+    """Return overrides with the stored keys, which are those that the sites' rules check."""
+    if not ALIAS.search(overrides):
+        return overrides
+    given = shlex.split(overrides)
+    stored = Aliases.from_config(compose(overrides).cfg).resolve_overrides(given)
+    return overrides if stored == given else shlex.join(stored)
 
 
 def with_preparation(overrides: str) -> str:

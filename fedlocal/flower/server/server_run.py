@@ -23,6 +23,7 @@ from fedlocal.flower.server.continuation import check_continuation, mark_lost_si
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
+from fedlocal.flower.server.node_overrides import resolve_aliases
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import (
     create_registry,
@@ -100,7 +101,7 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     composed, folder = compose(line), place.folder
     # Nodes have no folder of the run, so their line gives the settings that it keeps.
     kept = keep_settings(composed.cfg, composed.overrides, folder)
-    line = " ".join([line, *(shlex.quote(f"++{one}") for one in kept)])
+    line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in kept)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     warn_of_limits(job)

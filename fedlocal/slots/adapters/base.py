@@ -10,6 +10,7 @@ from fedlocal.slots.inner.adamw import AdamW
 from fedlocal.slots.inner.base import Buffered, Rate
 from fedlocal.slots.inner.sgd import check_without, sgd
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.lora import Adapter, adapters_of
 from fedlocal.vectors.trees import ParamSpec
 
@@ -66,6 +67,7 @@ class Adapters(Component):
         return rows
 
 
+@accept_aliases
 def local_optimiser(
     optimiser: Optimiser, lr: float | Rate, momentum: float, nesterov: bool, weight_decay: float
 ) -> Buffered:
@@ -79,10 +81,10 @@ def local_optimiser(
         weight_decay: Weight decay: an L2 term with SGD, and decoupled with AdamW.
     """
     if optimiser not in get_args(Optimiser):
-        raise ValueError(f"optimiser must be sgd or adamw, got {optimiser!r}")
+        raise ValueError(f"optimizer must be sgd or adamw, got {optimiser!r}")
     if optimiser == "sgd":
         return sgd(lr, "reset", momentum, nesterov, weight_decay)
     check_without(
-        "optimiser=adamw", "AdamW has its own momentum", momentum=momentum, nesterov=nesterov
+        "optimizer=adamw", "AdamW has its own momentum", momentum=momentum, nesterov=nesterov
     )
     return AdamW(lr, "reset", weight_decay=weight_decay)

@@ -11,6 +11,7 @@ from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.compress.sparse import Sparse, TopK, break_ties
 from fedlocal.slots.compress.wrappers import CompressorWrapper, QuantisedTopK, has_error_feedback
 from fedlocal.utils.checks import check_whole
+from fedlocal.utils.spelling import accept_field_aliases
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 Shapes = tuple[tuple[int, ...], ...]
@@ -94,6 +95,7 @@ class _TopKOfEach(TopK):
         return Sparse(Field(kept), Field(kept, bits, self._area))  # type: ignore[arg-type]
 
 
+@accept_field_aliases
 @dataclass(frozen=True)
 class ChunkedTopK(Compressor):
     """Top-k sparsification within each chunk. An index takes 12 bits in a chunk of 64 x 64.

@@ -11,6 +11,7 @@ from fedlocal.slots.compress.quantise import QSGD, Natural, ScaledSign, TernGrad
 from fedlocal.slots.compress.sparse import Sparse, Sparsifier, TopK, break_ties, keep_largest
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
+from fedlocal.utils.spelling import accept_field_aliases
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 
@@ -181,6 +182,7 @@ class SparseCodes(NamedTuple):
     indices: Tensor
 
 
+@accept_field_aliases
 @dataclass(frozen=True)
 class QuantisedTopK(Compressor):
     """Top-k sparsification, then quantization of the kept values: QTop_k of Qsparse-local-SGD.

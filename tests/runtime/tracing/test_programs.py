@@ -231,7 +231,7 @@ def test_a_piece_that_cannot_be_recorded_runs_as_long_as_others():
 
 
 def test_words_that_mean_nothing_are_refused():
-    with pytest.raises(ValueError, match="executor must be one of auto, vectorised, chunked"):
+    with pytest.raises(ValueError, match="executor must be one of auto, vectorized, chunked"):
         Vmapped(executor="fast")
     with pytest.raises(ValueError, match="program must be one of auto, direct, recorded"):
         Vmapped(program="fast")

@@ -37,8 +37,10 @@ from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.utils.checks import check_whole
+from fedlocal.utils.spelling import accept_aliases
 
 
+@accept_aliases
 def on_nodes(
     num_clients: int,
     input_shape: Sequence[int] | None = None,

@@ -8,6 +8,7 @@ from fedlocal.config.dotted_strategy import find_dotted_target
 from fedlocal.flower.deploy.allow.literals import Setting, parts_of, refusal
 from fedlocal.flower.deploy.allow.targets import is_defined
 from fedlocal.utils.reading import read_toml
+from fedlocal.utils.spelling import respell
 
 _LISTS = read_toml(Path(__file__).with_name("accepted.toml"))
 
@@ -38,6 +39,7 @@ def check_overrides(
     """
     last = {setting.key: setting for setting in settings}
     datasets = {setting.text for setting in settings if setting.key == "dataset"}
+    further = {*further, *(_resolve_rule(rule, last) for rule in further)}
     for setting in settings:
         if setting.text.lstrip("+") in further:
             continue
@@ -51,6 +53,19 @@ def check_overrides(
             _check_target(setting, files)
         elif setting.key not in further:
             _check_value(setting, last[setting.key], datasets == {"dataset=on_nodes"})
+
+
+def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
+    """Return a rule on a built-in compressor's quantizer with the key that the server sends.
+
+    The stored keys of all other aliases need no rule.
+    """
+    if not (found := re.match(r"((?:up|down)link)\.compressor\.quantizer\b", rule)):
+        return rule
+    option = given.get(found[1])
+    is_builtin = option is not None and option.value in OPTIONS[found[1]]
+    is_replaced = f"{found[1]}.compressor._target_" in given
+    return respell(found[0]) + rule[found.end() :] if is_builtin and not is_replaced else rule
 
 
 def _names_forward(setting: Setting) -> bool:

@@ -14,6 +14,7 @@ from fedlocal.slots.mixing.robust.coordinates import weighted_median
 from fedlocal.slots.mixing.robust.nearest_neighbour_mixing import NearestNeighbourMixing
 from fedlocal.slots.mixing.screening import Screening
 from fedlocal.utils.checks import check_whole, did_you_mean
+from fedlocal.utils.spelling import respell
 from fedlocal.vectors.trees import Tree
 
 
@@ -113,14 +114,14 @@ def as_blend(given: Any) -> Blend:
     """
     if isinstance(given, Blend):
         return given
-    match str(given).split(":"):
+    match respell(str(given)).split(":"):
         case ["nearest_neighbour_mixing"]:
             return NearestNeighbourMixing()
         case ["bucketing"]:
             return Bucketing()
         case ["bucketing", size] if size.isdecimal():
             return Bucketing(int(size))
-    names = ("nearest_neighbour_mixing", "bucketing", "bucketing:3")
+    names = ("nearest_neighbor_mixing", "bucketing", "bucketing:3")
     raise ValueError(
         f"mixing.before must hold {', '.join(names[:2])} or, with its size, {names[2]}; got"
         f" {given!r}{did_you_mean(str(given), names)}"

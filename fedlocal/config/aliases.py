@@ -1,0 +1,130 @@
+"""Resolve American spellings in overrides and files to the keys that runs store.
+
+A key is an alias only if the `_target_` next to it is fedlocal's own and accepts that alias.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Self
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.config.arguments import override_text
+from fedlocal.config.baselines import override_key
+from fedlocal.config.errors import OURS
+from fedlocal.config.per_strategy import method_setting
+from fedlocal.config.target_lookup import locate
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.spelling import ACCEPTED, ALIAS, STORED, describe_clash, respell
+
+# Keys whose values have aliases.
+_OF_VALUES = ("before", "executor")
+_REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{))[\w.]+")
+
+
+@dataclass(frozen=True)
+class Aliases:
+    """The aliases of a run, whose `settings` have each `_target_` under its dotted key."""
+
+    settings: Mapping[str, Any]
+
+    @classmethod
+    def from_config(cls, cfg: DictConfig) -> Self:
+        """Return the aliases of a composed configuration."""
+        written: Any = OmegaConf.to_container(cfg)
+        return cls(flatten(written))
+
+    def resolve_overrides(self, overrides: Sequence[str]) -> list[str]:
+        """Return overrides in the stored spelling; raise ValueError for a key in both spellings."""
+        self._resolve_keys([*map(override_key, overrides)])
+        return [*map(self.resolve_override, overrides)]
+
+    def resolve_override(self, override: str) -> str:
+        """Return an override in the stored spelling."""
+        if not ALIAS.search(override):
+            return override
+        head, equals, text = override.partition("=")
+        key = self._resolve_key(override_key(override))
+        if text.startswith("{"):
+            value = OverridesParser.create().parse_override(override).value()
+            stored = self.resolve_value(key, value)
+            text = text if stored == value else override_text(stored)
+        else:
+            text = self.resolve_value(key, text)
+        return head.replace(override_key(override), key) + equals + text
+
+    def resolve_value(self, key: str, value: Any) -> Any:
+        """Return the value of a key with its nested keys and references in the stored spelling."""
+        if not ALIAS.search(str(value)):
+            return value
+        if isinstance(value, list):
+            return [one if isinstance(one, dict) else self.resolve_value(key, one) for one in value]
+        if isinstance(value, dict):
+            prefix = key and f"{key}."
+            keys = self._resolve_keys([f"{prefix}{name}" for name in value])
+            return {
+                full[len(prefix) :] if isinstance(name, str) else name: self.resolve_value(full, x)
+                for full, (name, x) in zip(keys, value.items(), strict=True)
+            }
+        if not isinstance(value, str):
+            return value
+        group, _, name = key.rpartition(".")
+        if name in _OF_VALUES and "${" not in value and self._find_target(group):
+            return respell(value)
+        return _REFERENCE.sub(lambda found: self._resolve_key(found[0]), value)
+
+    def _resolve_keys(self, keys: Sequence[str]) -> list[str]:
+        stored = [*map(self._resolve_key, keys)]
+        for key, other in zip(keys, stored, strict=True):
+            if key != other and other in keys:
+                raise ValueError(describe_clash(key, other))
+        return stored
+
+    def _resolve_key(self, key: str) -> str:
+        parts = key.split(".")
+        for at, part in enumerate(parts):
+            if part in STORED and part in ACCEPTED.get(self._find_target(".".join(parts[:at])), ()):
+                parts[at] = STORED[part]
+        return ".".join(parts)
+
+    def _find_target(self, group: str) -> object:
+        """Return the function or class of a group; None if it is not in fedlocal's packages."""
+        key = f"{group}._target_"
+        if key not in self.settings and (setting := method_setting(f"{key}=")):
+            key = setting.key
+        paths = [str(path) for one, path in self.settings.items() if key in (one, respell(one))]
+        try:
+            return locate(group, paths[-1]) if paths and paths[-1].startswith(OURS) else None
+        except ValueError:
+            # Building the run reports it.
+            return None
+
+
+def resolve_composition(defaults: Sequence[Any], repo: Any) -> None:
+    """Resolve the aliases in the cached files and parsed overrides that Hydra is about to merge.
+
+    Overrides keep their recorded text, because the jobs of a sweep may have other targets.
+    """
+    files: list[tuple[str, Any, Any]] = [
+        (entry.package, file, OmegaConf.to_container(file.config))
+        for entry in defaults
+        if not entry.config_path.startswith("hydra/")
+        and (file := repo.load_config(entry.config_path))
+    ]
+    overrides = [one for one in repo.delegate.overrides if not one.is_sweep_override()]
+    layers = [{package: written} if package else written for package, _, written in files]
+    layers += [{one.key_or_group: one.value()} for one in overrides]
+    if not ALIAS.search(str(layers)):
+        return
+    aliases = Aliases({key: value for layer in layers for key, value in flatten(layer).items()})
+    for package, file, written in files:
+        if (stored := aliases.resolve_value(package, written)) != written:
+            file.config = OmegaConf.create(stored)
+    for one in overrides:
+        if (line := aliases.resolve_override(one.input_line)) != one.input_line:
+            # The loader composes a run again from the resolved text, which checks its plus signs.
+            line = line if one.is_delete() else f"++{line.lstrip('+')}"
+            parsed = OverridesParser.create().parse_override(line)
+            vars(one).update(vars(parsed), input_line=one.input_line)

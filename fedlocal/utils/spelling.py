@@ -1,0 +1,69 @@
+"""American aliases of the keys, arguments and values that are stored with a British spelling."""
+
+import re
+from collections.abc import Callable, Collection
+from functools import wraps
+from inspect import signature
+from typing import Any, ParamSpec, Protocol, TypeVar, overload
+
+# The stored word of each alias.
+STORED = {
+    "learned": "learnt",
+    "nearest_neighbor_mixing": "nearest_neighbour_mixing",
+    "optimizer": "optimiser",
+    "quantizer": "quantiser",
+    "vectorized": "vectorised",
+}
+AMERICAN = {stored: alias for alias, stored in STORED.items()}
+ALIAS = re.compile(rf"\b({'|'.join(STORED)})\b")
+# The aliases of each decorated function or class; a user's subclass or wrapper is not listed.
+ACCEPTED: dict[object, list[str]] = {}
+
+P = ParamSpec("P")
+R = TypeVar("R", covariant=True)
+T = TypeVar("T")
+
+
+class _AliasedFunction(Protocol[P, R]):
+    @overload
+    def __call__(self, *args: Any, optimizer: str, **named: Any) -> R: ...
+    @overload
+    def __call__(self, *args: P.args, **named: P.kwargs) -> R: ...
+
+
+def accept_aliases(function: Callable[P, R]) -> _AliasedFunction[P, R]:
+    """Let a function also take its British keyword arguments in the American spelling."""
+    aliases = [alias for alias in STORED if STORED[alias] in signature(function).parameters]
+
+    @wraps(function)
+    def call(*args: Any, **named: Any) -> R:
+        for alias in named.keys() & aliases:
+            if STORED[alias] in named:
+                raise TypeError(describe_clash(alias, STORED[alias]))
+            named[STORED[alias]] = named.pop(alias)
+        return function(*args, **named)
+
+    ACCEPTED[call] = aliases
+    return call
+
+
+def accept_field_aliases(kind: type[T]) -> type[T]:
+    """Apply `accept_aliases` to the constructor of a dataclass."""
+    kind.__init__ = accept_aliases(kind.__init__)  # pyright: ignore[reportAttributeAccessIssue]
+    ACCEPTED[kind] = ACCEPTED[kind.__init__]
+    return kind
+
+
+def describe_clash(first: str, second: str) -> str:
+    """Return the error message for a setting that is given in both spellings."""
+    return f"{first} and {second} are two spellings of one setting; give only one"
+
+
+def respell(text: str) -> str:
+    """Replace every alias in a text by its stored word."""
+    return ALIAS.sub(lambda found: STORED[found[0]], text)
+
+
+def match_spelling(name: str, known: Collection[str]) -> str:
+    """Return the stored spelling of a name if only that is known, and otherwise the name."""
+    return respell(name) if name not in known and respell(name) in known else name
