@@ -83,18 +83,13 @@ class ClientTable:
         """Whether each state should be a separate block, so that it can be freed independently."""
         return self.state_nbytes >= LARGE_STATE
 
-    @property
-    def rows_held(self) -> int:
-        """Number of stored rows, at most twice the number of clients that have participated."""
-        return sum(block.size for block in self.blocks)
-
     def take(self, ids: IntArray) -> Tree:
         """Return the states of these clients, every tensor [S, ...]. Read only: they may be shared.
 
         >>> table = ClientTable.of(torch.zeros(2), num_clients=1000)
         >>> table = table.put(np.array([7, 9]), torch.ones(2, 2))
-        >>> table.take(np.array([9, 8])).tolist(), table.rows_held
-        ([[1.0, 1.0], [0.0, 0.0]], 2)
+        >>> table.take(np.array([9, 8])).tolist()
+        [[1.0, 1.0], [0.0, 0.0]]
         """
         if self.is_empty:
             return self.fresh

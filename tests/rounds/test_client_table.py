@@ -43,6 +43,10 @@ COHORTS = st.lists(
 )
 
 
+def count_rows(table: ClientTable) -> int:
+    return sum(block.size for block in table.blocks)
+
+
 def of_round(number: int, ids: np.ndarray) -> State:
     """States that tell round and client."""
     clients = torch.from_numpy(ids)
@@ -82,7 +86,7 @@ def test_a_dictionary_of_rows(most, cohorts, asked):
     for table, rows_then in zip(tables, known, strict=True):
         check(table, rows_then, range(POPULATION))
         check(table, rows_then, asked)
-        assert table.rows_held <= 2 * len(rows_then)
+        assert count_rows(table) <= 2 * len(rows_then)
         assert len(table.blocks) <= most
 
 
@@ -91,7 +95,7 @@ def test_spilled_or_pickled_it_is_the_same(cohorts, tmp_path_factory):
     folder = tmp_path_factory.mktemp("spill")
     plain, known = filled(cohorts)
     spilled, _ = filled(cohorts, str(folder))
-    assert spilled[-1].rows_held == plain[-1].rows_held
+    assert count_rows(spilled[-1]) == count_rows(plain[-1])
     for table in (spilled[-1], pickle.loads(pickle.dumps(spilled[-1])), plain[-1].to(CPU)):
         check(table, known[-1], range(POPULATION))
 
@@ -103,7 +107,7 @@ def test_all_in_order_are_handed_out_as_they_are():
     assert all(a is b for a, b in zip(leaves(table.everyone()), leaves(states), strict=True))
     assert table.take(everyone[::-1]).count.tolist() == everyone[::-1].tolist()
     again = table.put(everyone, of_round(1, everyone))
-    assert len(again.blocks) == 1 and again.rows_held == POPULATION
+    assert len(again.blocks) == 1 and count_rows(again) == POPULATION
 
 
 def test_no_state_costs_nothing():
@@ -119,7 +123,7 @@ def test_memory_grows_with_those_who_have_taken_part():
         table = table.put(ids, torch.full((20, 4), float(number)))
         met |= set(ids.tolist())
         stored = sum(len(block.states) for block in table.blocks)
-        assert len(met) <= stored == table.rows_held <= 2 * len(met)
+        assert len(met) <= stored == count_rows(table) <= 2 * len(met)
     # Nothing but the rows themselves is of the population's size.
     assert len(met) < 5000
     assert len(table.blocks) < 2 * len(met) / 20

@@ -8,9 +8,9 @@ import pytest
 
 from fedlocal import data
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.rounds.extensions.availability_trace import read_trace
 from fedlocal.utils.reading import read_json, read_numbers, read_text, read_toml
+from tests.support.data.frames import read_frame
 
 # The byte order mark, and the codec.
 MARKED = [("\ufeff", name) for name in ("utf-8", "utf-16-le", "utf-16-be")]

@@ -11,10 +11,10 @@ from fedlocal.config.compose import compose
 from fedlocal.data import csv, heart_disease, leaf, read_table, text, text_csv
 from fedlocal.data.loaders.heart_disease import COLUMNS, HOSPITALS
 from fedlocal.data.loaders.nodes.local_files import read_local
-from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.data.tables.public_file import read_public
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run
+from tests.support.data.frames import read_frame
 
 KNOWN = {
     "columns": {

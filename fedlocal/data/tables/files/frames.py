@@ -109,14 +109,6 @@ def say_odd(path: Path, odd: Mapping[str, str]) -> None:
         log.warning("%s: %s%s", path, "; ".join(told[:5]), more)
 
 
-def read_frame(path: Path, *given: Any, **named: Any) -> Any:
-    """Return the frame of `read_sheet`, whose `attrs["read_as"]` are its notes."""
-    sheet = read_sheet(path, *given, **named)
-    say_odd(path, sheet.odd)
-    sheet.frame.attrs["read_as"] = sheet.notes
-    return sheet.frame
-
-
 def _parquet(path: Path, given: Choices) -> Sheet:
     frame = read_parquet(path)
     frame.columns = names = unique(map(str, frame.columns))

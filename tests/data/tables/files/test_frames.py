@@ -9,12 +9,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.files.frames import read_frame
 from fedlocal.data.tables.files.layout import SAMPLE
 from fedlocal.data.tables.inputs import Category
 from tests.support.data.files import (
     written,
 )
+from tests.support.data.frames import read_frame
 
 NAN = math.nan
 PATIENTS = {"age": [54, 61, 47], "dose": [5.8, NAN, 4.25], "town": ["Bern", "Genève", "Bern"]}

@@ -5,7 +5,7 @@ import math
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.files.frames import read_frame
+from tests.support.data.frames import read_frame
 
 DOSES = {"dose": [20, 40, 5] * 10, "sex": ["m", "f", "f"] * 10, "outcome": ["ill", "well"] * 15}
 

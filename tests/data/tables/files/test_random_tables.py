@@ -10,7 +10,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.data.tables.files.frames import read_frame
+from tests.support.data.frames import read_frame
 
 TOWNS = ["Bern", "Genève", "Zürich", "São Paulo", "Malmö, west", 'the "old" town']
 # Separator and decimal sign.

@@ -1,0 +1,14 @@
+"""Read a table file as one data frame."""
+
+from pathlib import Path
+from typing import Any
+
+from fedlocal.data.tables.files.frames import read_sheet, say_odd
+
+
+def read_frame(path: Path, *given: Any, **named: Any) -> Any:
+    """Return the frame of `read_sheet`, whose `attrs["read_as"]` are its notes."""
+    sheet = read_sheet(path, *given, **named)
+    say_odd(path, sheet.odd)
+    sheet.frame.attrs["read_as"] = sheet.notes
+    return sheet.frame
