@@ -9,7 +9,6 @@ methods take turns, round by round; the ratio is the median over the turns.
 
 import argparse
 import statistics
-from functools import partial
 
 import strategies
 from benchmarks.problems import Cell
@@ -29,9 +28,6 @@ def one_round(name: str, cell: Cell) -> OneRound:
     runtime = Vmapped(program="recorded")
     if name in LOSSES:
         return ours(fedavg, runtime, cell, LOSSES[name]())
-    if name == "fedala":
-        # Its default passes over all examples, which is no cost of a local step.
-        return ours(partial(strategies.fedala, weight_steps=1), runtime, cell)
     return ours(getattr(strategies, name), runtime, cell)
 
 
