@@ -71,8 +71,8 @@ class Aliases:
         if not isinstance(value, str):
             return value
         group, _, name = key.rpartition(".")
-        if name in _OF_VALUES and "${" not in value and self._find_target(group):
-            return respell(value)
+        if name in _OF_VALUES and self._find_target(group):
+            value = ALIAS.sub(_respell_outside_braces, value)
         return _REFERENCE.sub(lambda found: self._resolve_key(found[0]), value)
 
     def _resolve_keys(self, keys: Sequence[str]) -> list[str]:
@@ -100,6 +100,12 @@ class Aliases:
         except ValueError:
             # Building the run reports it.
             return None
+
+
+def _respell_outside_braces(found: re.Match[str]) -> str:
+    """Return the stored word, except in a reference or a mapping, which may be a user's."""
+    before = found.string[: found.start()]
+    return found[0] if before.count("{") > before.count("}") else STORED[found[0]]
 
 
 def resolve_composition(defaults: Sequence[Any], repo: Any) -> None:

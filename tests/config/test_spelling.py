@@ -81,6 +81,15 @@ def test_calls_take_either_spelling():
         fedopt(0.1, 2, optimizer="yogi", optimiser="yogi")
 
 
+def test_a_users_target_in_a_list_keeps_its_words():
+    own = "{_target_:mine.learned,inner:{a:1},optimizer:vectorized}"
+    cfg = compose(f"mixing=krum mixing.before=[{own},nearest_neighbor_mixing]")
+    assert cfg.mixing.before == [
+        {"_target_": "mine.learned", "inner": {"a": 1}, "optimizer": "vectorized"},
+        "nearest_neighbour_mixing",
+    ]
+
+
 def test_a_subclass_keeps_its_own_field():
     @dataclass(frozen=True)
     class Mine(ChunkedTopK):
