@@ -1,0 +1,45 @@
+# This workflow passes actionlint, but has not run on GitHub.
+# Tests that need the datasets and stored results in ../shared are skipped there.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    name: ${{ matrix.resolution }} versions
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - resolution: highest
+            command: .ci/run
+          # Both tiers. Lint and types are checked with the newest tools only.
+          - resolution: lowest-direct
+            command: uv run pytest && uv run pytest -m "extended and not integration and not slow"
+    env:
+      # Set for the whole job, because each `uv run` without it would install the newest versions.
+      UV_RESOLUTION: ${{ matrix.resolution }}
+    steps:
+      - name: Free disk space for torch's CUDA libraries
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v7
+        with:
+          # Some of the lowest versions have no wheels for newer Pythons.
+          python-version: "3.11"
+          enable-cache: false
+      - run: ${{ matrix.command }}
