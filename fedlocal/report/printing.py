@@ -201,7 +201,7 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
     return [
         "-"
         if isnan(mean)
-        else f"{mean:{forms[0]}}" + f" ± {one:{forms[1]}}" * (varies and one >= 0)
+        else f"{mean:{forms[0]}}" + f" ± {one:{forms[1]}}" * bool(varies and one >= 0)
         for mean, one in clean
     ]
 
