@@ -6,7 +6,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from fedlocal._compat.import_hooks import forward_former_names
-from fedlocal._compat.package_shadowing import find_own_packages
+from fedlocal._compat.package_shadowing import PACKAGES, find_own_packages
 from fedlocal.utils.lazy_imports import lazy
 
 if TYPE_CHECKING:
@@ -263,7 +263,7 @@ _load, __dir__ = lazy(__name__, HOMES)
 def __getattr__(name: str) -> Any:
     if name in RENAMED:
         return getattr(import_module(f"{__name__}.{HOMES[name]}"), RENAMED[name])
-    return _load(name)
+    return import_module(f"{__name__}.{name}") if name in PACKAGES else _load(name)
 
 
 class _Package(ModuleType):

@@ -149,7 +149,7 @@ def test_rooms_import_those_above():
 
 
 def test_every_room_has_its_line_and_they_are_few():
-    entries = {path.stem for path in (ROOT / "fedlocal").glob("[!_]*")} | {"_compat"}
+    entries = {path.name for path in ROOT.glob("fedlocal/[!_]*")} - {"py.typed"} | {"_compat"}
     assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 19
 
 
