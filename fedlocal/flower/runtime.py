@@ -4,6 +4,7 @@ import re
 import shlex
 from dataclasses import dataclass, field
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -81,10 +82,15 @@ class FlowerEngine(Engine, PlansDevices):
         `fedlocal.jobs.run.run_job`.
 
         Raises:
-            ConfigError: The machine lacks the given GPUs, or is too busy for the engine to start,
-                or the run cannot use secure aggregation, or a hook of its method fails on a node.
+            ConfigError: The machine lacks Ray or the given GPUs, or is too busy for the engine to
+                start, or the run cannot use secure aggregation, or a method's hook fails on a node.
             EngineError: The run failed; the message contains the end of its log.
         """
+        if find_spec("ray") is None:
+            raise ConfigError(
+                "runtime=flower needs Ray, which is not installed; flwr[simulation] installs it"
+                " only on Python 3.11 to 3.14, and runtime=vmapped runs without it"
+            )
         if self.secure_aggregation:
             check_maskable(job.slots)
             check_sites(job.slots, self.supernodes, self.min_nodes)
