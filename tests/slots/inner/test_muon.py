@@ -40,7 +40,11 @@ def by_torch(model, clients, layers, dtype=torch.float64, **options):
         model.zero_grad()
         F.cross_entropy(model(x), y).backward()
         adamw.step()
-        with patch.object(torch, "bfloat16", dtype):
+        with (
+            patch.object(torch, "bfloat16", dtype),
+            # torch 2.11 converts with this method.
+            patch.object(torch.Tensor, "bfloat16", lambda grad: grad.to(dtype, copy=True)),
+        ):
             muon.step()
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
