@@ -13,7 +13,7 @@ exclude_docs: |
   experiments/results
   quickstart.ipynb
 hooks: [docs/hooks.py]
-watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, fedlocal, strategies, partitions]
+watch: [README.md, CONTRIBUTING.md, CHANGELOG.md, SECURITY.md, benchmarks, examples, fedlocal, strategies, partitions]
 
 theme:
   name: material
@@ -53,6 +53,8 @@ markdown_extensions:
   - toc: {permalink: true}
   - pymdownx.highlight
   - pymdownx.magiclink
+  # Name the language of an included file as { .python }, or ruff reformats the line that includes it.
+  - pymdownx.snippets: {base_path: !relative $config_dir, check_paths: true}
   - pymdownx.superfences
 
 validation:
@@ -72,6 +74,7 @@ nav:
   - Home: index.md
   - Getting started:
       - quickstart.md
+      - examples/README.md
       - coming-from.md
       - reproduce.md
       - data.md

@@ -18,6 +18,8 @@ TOP = {
     "CHANGELOG.md": "changelog.md",
     "SECURITY.md": "security.md",
 }
+# Files outside docs/ that keep their paths in the site.
+OUTSIDE = ("benchmarks/*.md", "examples/*.md", "examples/*.py", "examples/*/*.yaml")
 
 FINDINGS = "Findings of the papers"
 REFERENCE = "Python reference"
@@ -52,8 +54,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def _pages() -> Iterator[tuple[str, str]]:
     for name, page in TOP.items():
         yield _moved((ROOT / name).read_text()), page
-    for path in sorted(ROOT.glob("benchmarks/*.md")):
-        yield path.read_text().replace("](../docs/", "](../"), f"benchmarks/{path.name}"
+    for pattern in OUTSIDE:
+        for path in sorted(ROOT.glob(pattern)):
+            text = path.read_text().replace("](../docs/", "](../")
+            yield _renamed(text, "../", "../"), path.relative_to(ROOT).as_posix()
     yield _page(json.loads((ROOT / "docs/quickstart.ipynb").read_text())), "quickstart.md"
     for _, page, text in family_pages():
         yield text, page
@@ -67,7 +71,7 @@ def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
         markdown = expanded(markdown)
     top = "../" * page.file.src_uri.count("/")
     text = _renamed(markdown, f"{top}../", top)
-    return re.sub(rf"\]\({re.escape(top)}\.\./(?=benchmarks/)", f"]({top}", text)
+    return re.sub(rf"\]\({re.escape(top)}\.\./(?=benchmarks/|examples/)", f"]({top}", text)
 
 
 def _moved(text: str) -> str:

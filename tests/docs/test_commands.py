@@ -12,8 +12,6 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedlocal.report import command, listing
-
 DOCS = Path(__file__).parents[2] / "docs"
 ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
@@ -27,40 +25,30 @@ PAGES = [
     if page.name not in ELSEWHERE and COMMAND.search(page.read_text())
 ]
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.slow
 
 
 def write_files(page, folder):
     rng = np.random.default_rng(0)
     choices = {"hospital": [*"ABCD"], "sex": ["f", "m"], "outcome": ["well", "ill"]}
     columns = {name: rng.choice(values, 200) for name, values in choices.items()}
-    pd.DataFrame({"age": rng.normal(50, 9, 200), **columns}).to_csv("patients.csv", index=False)
+    patients = pd.DataFrame({"age": rng.normal(50, 9, 200), **columns})
+    patients.to_csv(folder / "patients.csv", index=False)
     for block, name in re.findall(r"```python\n(# (\w+\.py)\n.*?)```", page, re.S):
         (folder / name).write_text(block)
     (folder / "mine.py").write_text(
         "\n".join(b for b in re.findall(r"```python\n(.*?)```", page, re.S) if "def " in b)
     )
     (folder / "input.txt").write_text(page * 2)
-    (folder / "chats.jsonl").write_text(
-        "".join(re.findall(r'^    (\{"site".*\n)', page, re.M)) * 20
-    )
     (folder / "public.json").write_text("".join(re.findall(r'^    (\{"target".*)', page, re.M)))
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
-def test_page(path, cli, here):
+def test_page(path, run_as_user, tmp_path):
     page = path.read_text()
-    write_files(page, here)
+    write_files(page, tmp_path)
     for line in COMMAND.findall(page):
-        name, *words = shlex.split(line.replace("\\\n", " "), comments=True)
-        if name != "fedlocal":
-            {"fedlocal-report": command, "fedlocal-runs": listing}[name].main(words)
-            continue
-        short = [] if re.search("rounds=|resume=", line) else ["rounds=2"]
-        words = [word.replace("n_trials=30", "n_trials=2") for word in words]
-        outcome = cli(*(words if "--cfg" in words else words + short))
-        assert outcome.code == 0, (line, outcome.err)
-    if path.stem == "adapters":
-        names = {}
-        exec(re.findall(r"```python\n(.*?)```", page, re.S)[0], names)
-        assert all(p.any() for name, p in names["model"].named_parameters() if "lora_B" in name)
+        words = shlex.split(line.replace("\\\n", " "), comments=True)
+        if words[0] == "fedlocal" and not re.search("rounds=|resume=|--cfg", line):
+            words.append("rounds=2")
+        run_as_user(shlex.join(words).replace("n_trials=30", "n_trials=2"), offline=False)

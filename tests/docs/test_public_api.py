@@ -28,6 +28,7 @@ FILE = re.compile(r"\.(py|md|bib|yaml|html|git)$")
 MANUAL = [
     ROOT / "README.md",
     DOCS / "quickstart.ipynb",
+    *sorted(ROOT.glob("examples/*.py")),
     *(page for page in sorted(DOCS.rglob("*.md")) if "decisions" not in page.parts),
 ]
 

@@ -155,6 +155,12 @@ def test_arguments_from_an_internal_base_class_are_shown(site):
     assert "From the base class" in (site / "reference/privacy.html").read_text()
 
 
+def test_examples_are_included_and_can_be_downloaded(site, searched):
+    assert '<span class="nc">HeteroFL</span>' in (site / "gallery.html").read_text()
+    assert [page for page, text in searched.items() if "--8&lt;--" in text] == []
+    assert (site / "examples/lora.py").read_text() == (ROOT / "examples/lora.py").read_text()
+
+
 def test_every_guarantee_is_explained(site):
     page = (site / "reference/pieces.html").read_text()
     assert [one.name for one in Guarantee if f">{one.name}<" not in page] == []

@@ -1,9 +1,11 @@
 """Sites whose data come from functions of their own."""
 
 import sys
+from itertools import product
 from types import ModuleType
 
 import numpy as np
+import pandas as pd
 import pytest
 from flwr.app import RecordDict
 
@@ -232,6 +234,20 @@ def test_an_error_that_is_its_own_cause_is_reported(lab):
     with pytest.raises(NodesMissing, match="cannot read its data: it failed with ValueError"):
         lab.run()
     assert "Jane" in (lab.home / "west/events.log").read_text()
+
+
+def test_sites_train_with_the_example_loader(lab):
+    give_functions(lab, "arrays")
+    source = (ROOT / "examples/site_loader.py").read_text()
+    for name in lab.names:
+        scans = lab.home / name / "scans"
+        (scans.parent / "loader.py").write_text(source.replace("data/toy/scans", scans.as_posix()))
+        for part, sign, size in product(("train", "test"), (-1, 1), range(1, 11)):
+            (folder := scans / part / str(sign)).mkdir(parents=True, exist_ok=True)
+            np.save(folder / f"{size}.npy", np.full(3, sign * size, np.float32))
+    lab.model = "model=logistic"
+    lab.run("rounds=3 evaluate.clients=true")
+    assert [*pd.read_csv(lab.folder / "clients.csv").accuracy[-3:]] == [1, 1, 1]
 
 
 def test_the_manual_rebuilds_the_delivered_model(lab):

@@ -8,7 +8,6 @@ import fedlocal
 import strategies
 from tests.support.methods.problem import (
     BATCH,
-    GALLERY,
     SEED,
     SIZES,
     TEST,
@@ -73,11 +72,6 @@ def descend(loss, w, batches):
 def average(models, weights):
     stacks = zip(*models, strict=True)
     return [sum(n * a for n, a in zip(weights, s, strict=True)) / sum(weights) for s in stacks]
-
-
-def test_the_files_are_short():
-    assert len(GALLERY) == 7
-    assert all(len(text.splitlines()) <= 60 for text in GALLERY.values())
 
 
 @pytest.mark.parametrize("is_default", [True, False])

@@ -1,29 +1,17 @@
 """A small classification problem in float64, and the files of the manual's gallery."""
 
-import re
-import sys
-from functools import cache
-from types import ModuleType
+from importlib import import_module
 
 import torch
 from torch import nn
 
 import fedlocal
-from tests.support.paths import ROOT
 
 SIZES, BATCH, SEED = (11, 30, 17, 24), 6, 3
-PAGE = ROOT / "docs/gallery.md"
-GALLERY = {
-    match[2]: match[1]
-    for match in re.finditer(r"(?ms)^```python\n(# (\w+)\.py\n.*?)^```$", PAGE.read_text())
-}
 
 
-@cache
 def load_example(name):
-    module = sys.modules[f"gallery_{name}"] = ModuleType(f"gallery_{name}")
-    exec(compile(GALLERY[name], f"{name}.py", "exec"), vars(module))
-    return module
+    return import_module(f"examples.{name}")
 
 
 def draw_examples(count, seed, shape=(5,)):

@@ -1,0 +1,116 @@
+"""Each file in examples/ runs by the commands at its top, and the manual includes it."""
+
+import re
+import shutil
+
+import pandas as pd
+import pytest
+
+from tests.support.paths import ROOT
+
+FOLDER = ROOT / "examples"
+NAMES = sorted(
+    path.relative_to(FOLDER).as_posix()
+    for path in FOLDER.rglob("*")
+    if path.suffix in (".py", ".yaml") and path.name != "toy_data.py"
+)
+
+
+def read_commands(name):
+    lines = re.findall(r"(?m)^#   (.*\n)", (FOLDER / name).read_text())
+    return "".join(lines).replace("\\\n", "").splitlines()
+
+
+def read_last_rows(folder):
+    """Return the last metrics of each run, in the order of the sweep's jobs."""
+    paths = sorted(folder.rglob("metrics.csv"), key=lambda path: path.parent.name.zfill(3))
+    return pd.DataFrame([pd.read_csv(path).iloc[-1] for path in paths]).reset_index(drop=True)
+
+
+def check_accuracy(runs, output, least=0.7):
+    assert (runs.test_accuracy > least).all()
+    assert f"{runs.test_accuracy.iloc[-1]:.4f}" in output
+
+
+def check_fedavg(runs, output, uploads=1):
+    check_accuracy(runs, output)
+    assert runs.train_loss[1] == pytest.approx(runs.train_loss[0], rel=1e-3)
+    # A message has one header, whatever its size.
+    assert round(runs.uplink_bytes[1] / runs.uplink_bytes[0], 2) == uploads
+
+
+def check_fd(runs, output):
+    assert runs.client_accuracy_mean[1] > 0.8 and "mean client acc" in output
+    assert runs.uplink_bytes[1] < runs.uplink_bytes[0] / 100
+
+
+def check_feddf(runs, output):
+    check_accuracy(runs, output)
+    assert runs.distill_loss[1] > 0
+
+
+def check_fedgkd(runs, output):
+    check_accuracy(runs, output)
+    assert runs.downlink_bytes[1] > 1.8 * runs.downlink_bytes[0]
+
+
+def check_two_inputs(runs, output):
+    assert float(re.search(r"test accuracy: (\S+)", output)[1]) > 0.75
+
+
+def check_client_drift(runs, output):
+    check_accuracy(runs, output, 0.8)
+    # The axes are K, H, alpha and the strategy.
+    losses = runs.train_loss.to_numpy().reshape(2, 2, 2, 2)
+    drift = losses[..., 0] - losses[..., 1]
+    assert (drift[:, 1, 0] > drift[:, 0, 0]).all()
+    assert drift[..., 0].min() > 0.03 > abs(drift[..., 1]).max()
+
+
+def check_lora(runs, output):
+    assert runs.test_accuracy[0] > 0.9
+    assert "Norway. Oslo\n" in output and "Peru. Lima\n" in output
+
+
+def check_own_method(runs, output):
+    fedavg, own = runs.train_loss.to_numpy().reshape(3, 2).T
+    assert (own < fedavg).all() and (runs.test_accuracy > 0.75).all()
+    assert re.search(r"Extrapolate +0\.\d+ ±", output) and "changed: dataset=digits" in output
+
+
+CHECKS = {
+    "experiment/client_drift.yaml": check_client_drift,
+    "fd.py": check_fd,
+    "fedavg_method.py": check_fedavg,
+    "feddf.py": check_feddf,
+    "fedgkd.py": check_fedgkd,
+    "lora.py": check_lora,
+    "own_method.py": check_own_method,
+    "scaffold_method.py": lambda runs, output: check_fedavg(runs, output, uploads=2),
+    "text_classifier.py": lambda runs, output: check_accuracy(runs, output, 0.9),
+    "two_inputs.py": check_two_inputs,
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", NAMES)
+def test_an_example_learns(name, run_as_user, tmp_path):
+    shutil.copytree(FOLDER, tmp_path / "examples")
+    output = "".join(run_as_user(line).stdout for line in read_commands(name))
+    CHECKS.get(name, check_accuracy)(read_last_rows(tmp_path), output)
+    written = {f"/{path.name}/" for path in tmp_path.iterdir()} - {"/examples/"}
+    assert written <= {*(ROOT / ".gitignore").read_text().splitlines()}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_an_example_is_short_listed_and_included(name):
+    lines = (FOLDER / name).read_text().splitlines()
+    assert read_commands(name) and sum(not line.startswith("#") for line in lines) <= 60
+    assert f"]({name})" in (FOLDER / "README.md").read_text()
+    pages = (path.read_text() for path in ROOT.glob("docs/*.md"))
+    (page,) = (page for page in pages if f'--8<-- "examples/{name}"' in page)
+    assert f"](../examples/{name})" in page
+
+
+def test_every_check_has_its_example():
+    assert CHECKS.keys() <= {*NAMES}
