@@ -83,7 +83,7 @@ def test_calls_take_either_spelling():
 
 def test_a_users_target_in_a_list_keeps_its_words():
     own = "{_target_:mine.learned,inner:{a:1},optimizer:vectorized}"
-    cfg = compose(f"mixing=krum mixing.before=[{own},nearest_neighbor_mixing]")
+    cfg = compose(f"mixing=krum mixing.before=[{own},nearest_neighbor_mixing]").cfg
     assert cfg.mixing.before == [
         {"_target_": "mine.learned", "inner": {"a": 1}, "optimizer": "vectorized"},
         "nearest_neighbour_mixing",
