@@ -33,26 +33,30 @@ def note_conditions(groups: list[Group], contest: ComparisonKeys, names: Names) 
 
 
 def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
-    """Return a note on the differences between compared methods that no column explains."""
+    """Return notes on the differences between compared methods that no column explains."""
     rows = [group.settings for group in groups]
     blocks = [block for block in contest.blocks(rows) if len(block) > 1]
     protocols = {at: _merge_protocols(groups[at]) for block in blocks for at in block}
     methods = {at: names.title(rows[at], contest.contenders, "") for at in protocols}
-    parts = list[str]()
+    parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
     for aspect in _list_aspects(protocols.values()):
         keys = list_columns(aspect)
         values = {at: protocol.get(aspect, "") for at, protocol in protocols.items()}
         shown = [key for key in contest.contenders if {key, key.split(".")[0]} & {*keys}]
         # The first condition with each difference; "" stands for no difference.
-        found = dict[str, str]()
+        found, verb = dict[str, str](), "may differ"
         for block in blocks:
             alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
-            differs = any(_differ({values[block[i]] for i in some}) for some in alike)
+            sets = [{values[block[i]] for i in some} for some in alike]
+            differs = any(map(_differ, sets))
+            if any(len(one - {"", UNKNOWN}) > 1 for one in sets):
+                verb = "also differ"
             text = _list_values([methods[at] for at in block], (values[at] for at in block))
             found.setdefault(text * differs, names.title(rows[block[0]], contest.conditions))
         if text := next(filter(None, found), ""):
-            parts.append(f"{aspect}{f', for example at {found[text]}' * (len(found) > 1)}: {text}")
-    return [f"The methods also differ in {'; '.join(parts)}."] if parts else []
+            place = f", for example at {found[text]}" * (len(found) > 1)
+            parts[verb].append(f"{aspect}{place}: {text}")
+    return [f"The methods {verb} in {'; '.join(some)}." for verb, some in parts.items() if some]
 
 
 def _differ(values: set[str]) -> bool:

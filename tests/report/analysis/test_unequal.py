@@ -143,6 +143,16 @@ def test_results_from_python_state_only_what_is_known(tmp_path):
     )
 
 
+def test_an_unknown_protocol_is_no_certain_difference(tmp_path):
+    for name, kind in {"a": fedlocal.Method, "b": Own}.items():
+        given = ragged.small_model(), ragged.ragged_clients(), kind(0.1, 2), 1
+        fedlocal.simulate(*given, progress=False).save(tmp_path / name, strategy=name)
+    assert build_tables(tmp_path).results.notes[-1] == (
+        "The methods may differ in client optimizer: SGD (a), unknown (b); client weights: examples"
+        " (a), unknown (b)."
+    )
+
+
 def test_a_setting_that_an_own_train_had_to_use_is_known(tmp_path):
     given = ragged.small_model(), ragged.ragged_clients(), Own(0.1, 2), 1
     fedlocal.simulate(*given, clip_norm=2, progress=False).save(tmp_path)
