@@ -202,7 +202,8 @@ def suggestion(group: Any, place: str, key: str, known: Sequence[str]) -> str:
     """
     inside: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     names = [name for name in flatten(inside) if not name.startswith("hydra.")]
-    same = [f"{place}.{name}".lstrip(".") for name in names if name.endswith(f".{key}")]
+    endings = f".{key}", f".{spelling.respell(key)}"
+    same = [f"{place}.{name}".lstrip(".") for name in names if name.endswith(endings)]
     # A user's target has no aliases.
     same = same[:3] or [name for name in known if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.

@@ -192,3 +192,8 @@ def test_a_run_stores_the_learning_rate_that_it_uses(line, lr, tmp_path):
 def test_the_usual_key_gets_a_hint():
     with pytest.raises(ConfigError, match="client optimizer: write for example inner=adam"):
         compose("optimizer=adam")
+
+
+def test_the_hint_names_the_optimizer_of_the_strategy():
+    with pytest.raises(ConfigError, match=r"did you mean strategy\.optimiser"):
+        compose("strategy=fedopt optimizer=yogi")
