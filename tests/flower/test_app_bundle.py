@@ -1,15 +1,20 @@
 import math
 import sys
 import tomllib
+from io import BytesIO
+from pathlib import Path
+from zipfile import ZipFile
 
 import numpy as np
 import pytest
 import tomli_w
+from flwr.cli.build import build_fab_from_files
 from flwr.common.config import get_fused_config_from_dir, validate_config
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fedlocal.flower.app_bundle import MARK, announce_end, plain_config, write_app
+from tests.support.paths import ROOT
 
 NASTY = [
     'say "yes"',
@@ -75,6 +80,16 @@ def test_flower_reads_the_app_as_it_was_meant(tmp_path):
     whole = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))
     assert validate_config(whole, project_dir=folder) == (True, [], [])
     assert whole["project"]["name"] == "tiny-2"
+
+
+@pytest.mark.filterwarnings("ignore:GitWildMatchPattern:DeprecationWarning")
+def test_the_repository_fits_into_an_app():
+    # Listing .venv would take long, and .gitignore excludes it anyway.
+    paths = filter(Path.is_file, [*ROOT.iterdir(), *ROOT.glob("[!.]*/**/*")])
+    bundle, _ = build_fab_from_files({path.relative_to(ROOT).as_posix(): path for path in paths})
+    names = {*ZipFile(BytesIO(bundle)).namelist()}
+    assert {"fedlocal/flower/server_app.py", "conf/config.yaml", "examples/fd.py"} <= names
+    assert not any(name.startswith("tests/") for name in names)
 
 
 def test_writing_again_replaces(tmp_path):
