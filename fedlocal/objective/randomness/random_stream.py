@@ -57,7 +57,10 @@ class Stream:
 
     def zeros_per_client(self, t: Tensor) -> Tensor:
         """Return zeros like `t`, to be filled in place, that vmap treats as one per client."""
-        return torch.zeros_like(t) + (self._key & 0).to(t.dtype)
+        if t.requires_grad and not t.numel():
+            # The placeholder of checkpointing in torch 2.11, which must keep `requires_grad`.
+            return t
+        return torch.zeros_like(t) + (self._key & 0).to(t.dtype).to(t.device)
 
     def _elements(self, shape: Shape) -> Tensor:
         """Return the flat index of each element of a draw, int64 [*shape]."""
