@@ -98,6 +98,14 @@ def test_a_message_that_is_not_what_its_layout_declares():
         f"uplink=Half(declared=16, short=1) encodes {size} values where its layout declares"
         f" {size - 1}; declare as many as are sent"
     )
+
+
+def test_declared_bits_are_counted():
+    try:
+        torch.vmap(lambda row: row.view(torch.int32))(torch.ones(1, 1))
+    except RuntimeError:
+        pytest.skip("this torch cannot view a tensor as another dtype under vmap")
+    size = sum(p.numel() for p in least_squares().model().parameters())
     full = simulate(strategies.local_sgd(lr=0.01, period=2), dtype=torch.float32).ledger
     half = simulate(with_uplink(Half(16)), dtype=torch.float32).ledger
     assert full.uplink_bytes - half.uplink_bytes == 2 * 5 * 2 * size

@@ -7,8 +7,8 @@ import pytest
 import sklearn.metrics as sk
 import torch
 from torch import nn
+from torchmetrics import SumMetric
 from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
-from torchmetrics.regression import PearsonCorrCoef
 
 import fedlocal
 from fedlocal.objective.losses import BinaryCrossEntropy
@@ -208,8 +208,12 @@ def test_states_that_sum_and_states_that_do_not(caplog):
 
 
 def test_a_larger_set_tells_whether_a_metric_sums():
-    metrics = OwnMetrics({"pearson": PearsonCorrCoef()})
+    class Mean(SumMetric):
+        def update(self, outputs, targets):
+            super().update(outputs.mean())
+
+    metrics = OwnMetrics({"mean": Mean()})
     # Means of 0 look like sums.
     one, more = (Evaluated(x, x, None) for x in (torch.zeros(1), torch.arange(3.0)))
-    assert metrics.states(one).keys() == {"pearson"}
+    assert metrics.states(one).keys() == {"mean"}
     assert metrics.states(more) == {} == metrics.states(one)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from torch import nn
 
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.extensions.deadline import Deadline
@@ -23,7 +24,7 @@ from tests.support.problems.adapted import (
     parts,
     simulate,
 )  # fmt: skip
-from tests.support.problems.ragged import simulation
+from tests.support.problems.ragged import model_for, simulation
 from tests.support.runs import final
 
 RANKS = [1, 3, 2, 1, 3]
@@ -88,7 +89,9 @@ def test_a_late_product_is_merged_a_round_later():
 
 
 def test_the_stacks_are_what_travels_between_nodes():
-    sim = simulation(flora(0.1, 3, [1, 2]), faults=DropOut(0.3))
+    model = model_for(strategy := flora(0.1, 3, [1, 2]))
+    # MKL 2024 rounds by the alignment of a client's row. With 776 values, all rows are aligned.
+    sim = simulation(strategy, faults=DropOut(0.3), model=model.append(nn.PReLU()))
     assert sim.messages.has_changes
     rig = Rig(sim, 5)
     _, state, _ = rig.run()

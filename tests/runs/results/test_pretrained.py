@@ -14,6 +14,9 @@ from tests.support.problems.ragged import ragged_clients, small_model
 
 X = torch.from_numpy(DATA[0][0])
 
+# In peft 0.17, `unload` leaves this attribute on the base models that the tests build.
+pytestmark = pytest.mark.filterwarnings("ignore:Already found a `peft_config`:UserWarning")
+
 
 @pytest.mark.parametrize("name", ["fedavg", "ffa_lora", "flex_lora", "flora"])
 @pytest.mark.parametrize("config", [{}, {"use_rslora": True, "rank_pattern": {"0": 2}}])

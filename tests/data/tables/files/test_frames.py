@@ -89,7 +89,7 @@ def test_one_table_in_many_habits(tmp_path, content, read_as):
         (["unknown", "known"], ["unknown", "known"]),
         (["unknown", "5"], [NAN, 5.0]),
         (["\uff15\uff0e\uff15", "7"], [5.5, 7.0]),
-        (["9007199254740993", ""], ["9007199254740993", NAN]),
+        (["9007199254740993", ""], ["9007199254740993", None]),
         (["1" * 30, "2" * 30], ["1" * 30, "2" * 30]),
     ],
 )
