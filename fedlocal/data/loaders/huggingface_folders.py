@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 _SAVED = ("state.json", "dataset_dict.json")
 # Files that describe a dataset or its images, by their names up to the first dot.
 _METADATA = ("state", "dataset_dict", "dataset_info", "dataset_infos", "config", "metadata")
-_INSTALL = "uv pip install 'datasets>=4.4'"
+_INSTALL = "uv pip install 'datasets>=4.8.4'"
 _FORMATS = "give Parquet, JSON Lines or CSV files, or write it with .save_to_disk(...) of datasets"
 
 

@@ -108,7 +108,7 @@ def test_no_cache_no_hub_and_no_package(hub, cli, monkeypatch, name):  # noqa: F
     assert "add dataset.download=true, or give a local copy" in cli(*given).refused
     assert "Hub cannot be reached" in cli(*given, "dataset.download=true").refused
     monkeypatch.setitem(sys.modules, "datasets", None)
-    assert "needs the package: uv pip install 'datasets>=4.4'" in cli(*given).refused
+    assert "needs the package: uv pip install 'datasets>=4.8.4'" in cli(*given).refused
 
 
 @pytest.mark.parametrize("given", ["dataset=femnist", "partition=flwr"])
@@ -117,12 +117,12 @@ def test_a_package_that_fails_on_python_3_14_is_refused(cli, monkeypatch, given)
     python = SimpleNamespace(version_info=(3, 14, 0))
     monkeypatch.setattr("fedlocal.data.loaders.huggingface_folders.sys", python)
     assert cli(given).refused.endswith(
-        f"{given}: datasets 4.1.1 does not work on Python 3.14; uv pip install 'datasets>=4.4'"
+        f"{given}: datasets 4.1.1 does not work on Python 3.14; uv pip install 'datasets>=4.8.4'"
     )
 
 
-def test_the_extra_excludes_the_packages_that_fail_on_python_3_14():
+def test_the_extra_excludes_the_packages_that_fail_on_python_3_14_or_with_torchvision():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     needed = map(Requirement, project["optional-dependencies"]["flwr-datasets"])
     (versions,) = (one.specifier for one in needed if one.name == "datasets" and not one.marker)
-    assert [*versions.filter(["4.1.1", "4.3.0", "4.4.0"])] == ["4.4.0"]
+    assert [*versions.filter(["4.3.0", "4.8.3", "4.8.4"])] == ["4.8.4"]
