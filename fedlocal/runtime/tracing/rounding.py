@@ -19,7 +19,7 @@ from fedlocal.vectors.trial_noise import draw_noise
 
 # Relative perturbations of the parameters, in units of their dtype's epsilon. Each is applied with
 # both signs, of which one moves a value near a threshold across it.
-_PERTURBATIONS = (16, 64, 256)
+_PERTURBATIONS = (256, 64, 16)
 # Multiple of a rounding error, or of a perturbation's effect, that a difference may reach.
 _MARGIN = 4
 # Entries of a row that are subtracted at once.
