@@ -24,6 +24,7 @@ from fedlocal.cli.hydra_job import add_import_path, attempt
 from fedlocal.cli.lazy_help import lazy_help_allowed
 from fedlocal.cli.ranks import resume_on_ranks
 from fedlocal.cli.restarts import note_folder, with_former_folder
+from fedlocal.cli.teardown import skip_teardown
 from fedlocal.cli.tracebacks import shorten_warnings
 from fedlocal.config.arguments import (
     check_spelling,
@@ -106,3 +107,4 @@ def main() -> None:
             remove_unused(SweepReport.folder)
     if any(codes):
         sys.exit(min(code for code in codes if code))
+    skip_teardown()

@@ -1,0 +1,57 @@
+"""End a successful command without destroying the objects of its libraries, which takes a second.
+
+Python first joins its threads and runs all exit handlers, as usual. Only finalizers are skipped, so
+the shortcut is not taken with a user's module or an open file, whose finalizers may save data.
+"""
+
+import gc
+import os
+import sys
+import sysconfig
+from contextlib import suppress
+from pathlib import Path
+
+from fedlocal._compat.package_shadowing import HOME
+from fedlocal.utils.source_code import OWN_PACKAGES
+
+
+def skip_teardown() -> None:
+    """Let the process exit early with code 0, if it is the command and has run no user's code."""
+    if not _is_command() or _has_user_modules():
+        return
+    import psutil
+
+    def exit_early(*_: object) -> None:
+        if not sys.is_finalizing():
+            return
+        gc.callbacks.remove(exit_early)
+        with suppress(OSError, ValueError, psutil.Error):
+            # Only Linux reports the mode.
+            files = psutil.Process().open_files()
+            if all(one.fd in (1, 2) or getattr(one, "mode", "") == "r" for one in files):
+                for stream in filter(None, (sys.stdout, sys.stderr, sys.__stdout__)):
+                    stream.flush()
+                os._exit(0)
+
+    # Python collects garbage after its exit handlers, and before it destroys any module.
+    gc.callbacks.append(exit_early)
+
+
+def _is_command() -> bool:
+    """Return whether the program is `fedlocal`; another caller may choose another exit code."""
+    program = Path(_get_file(sys.modules["__main__"]))
+    return program.name == "fedlocal" or program == HOME / "fedlocal" / "__main__.py"
+
+
+def _has_user_modules() -> bool:
+    """Return whether a module was imported from outside the environment and fedlocal."""
+    installed = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib", "scripts"))
+    own = (HOME / name for name in (*OWN_PACKAGES, "conf", "hydra_plugins"))
+    folders = tuple(f"{folder}{os.sep}" for folder in (*installed, *own))
+    files = map(_get_file, [*sys.modules.values()])
+    return any(os.path.isabs(file) and not file.startswith(folders) for file in files)
+
+
+def _get_file(module: object) -> str:
+    # A request for a missing attribute would import a lazy module.
+    return str(getattr(module, "__dict__", {}).get("__file__") or "")

@@ -1,0 +1,61 @@
+"""The command skips Python's teardown only where no data and no exit code can be lost."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+# Stands in for the installed script, and for a library with a finalizer and an exit handler.
+SCRIPT = """
+import atexit, os, sys
+from fedlocal.cli.teardown import skip_teardown
+
+class Finalized:
+    def __del__(self, write=os.write):
+        write(2, b"finalizer")
+
+kept = Finalized()
+atexit.register(print, "handler", end="")
+print("buffered", end=" ")
+{before}
+skip_teardown()
+{after}
+"""
+
+
+@pytest.fixture
+def run_script(tmp_path):
+    def run(name="fedlocal", before="", after=""):
+        # The installed script lies in the environment's folder of scripts.
+        before += "\nimport sysconfig\n"
+        before += f"__file__ = os.path.join(sysconfig.get_path('scripts'), {name!r})"
+        code = SCRIPT.format(before=before, after=after)
+        # The suite's startup module would count as a user's.
+        env = os.environ | {"PYTHONUNBUFFERED": "", "PYTHONPATH": ""}
+        done = subprocess.run(
+            [sys.executable, "-c", code], cwd=tmp_path, env=env, capture_output=True, text=True
+        )
+        assert done.stdout == "buffered handler", done
+        return done.returncode, done.stderr
+
+    return run
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems report no modes of open files")
+def test_the_command_runs_exit_handlers_and_flushes_but_skips_finalizers(run_script):
+    assert run_script() == (0, "")
+
+
+def test_an_unclosed_file_is_written(run_script, tmp_path):
+    assert run_script(before="log = open('log', 'w'); log.write('last')") == (0, "finalizer")
+    assert (tmp_path / "log").read_text() == "last"
+
+
+def test_finalizers_run_with_a_users_module(run_script, tmp_path):
+    (tmp_path / "mine.py").touch()
+    assert run_script(before="import mine") == (0, "finalizer")
+
+
+def test_another_program_keeps_its_exit_code(run_script):
+    assert run_script(name="other", after="sys.exit(3)") == (3, "finalizer")
