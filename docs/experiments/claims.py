@@ -62,7 +62,7 @@ CLAIMS = {
         Claim("It needs fewer bits than gossip and CHOCO-SGD", "squarm_trigger", (3, 5, 7),
               "{0} bytes against {1} and {3}, both without local steps"),
         Claim("The trigger saves communication", "squarm_trigger", (0, 1, 2),
-              "at best {0} bytes against {1}, a saving below a tenth"),
+              "{0} bytes with a threshold of 100 and {2} with 1,000, against {1} without one"),
     ),
     "Cooperative SGD": (
         Claim("Longer periods and sparser graphs raise the loss", "cooperative", (0, 1),
