@@ -67,8 +67,8 @@ def adacomm(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the clients' momentum buffers after each round: "keep" them,
             "reset" them to zero, or "average" them over the clients.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

@@ -61,8 +61,8 @@ def des_loc(
         weight_decay: Decoupled weight decay of the clients' Adam, as in AdamW.
         decayed: Parameters to which weight decay applies: "all", or "matrices" to exclude biases
             and the gains of normalization layers.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Must be 0. Set the first of `betas` instead.
         nesterov: Must be False, because the clients do not use SGD.
     """

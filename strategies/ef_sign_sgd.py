@@ -50,7 +50,7 @@ def ef_sign_sgd(
             "reset" them to zero, or "average" them over the clients.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     return qsparse_local_sgd(lr, period, uplink, momentum, buffers, nesterov, weight_decay, weights)

@@ -41,8 +41,8 @@ def fedavg(
             take `period` steps.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         nesterov: Whether the clients use Nesterov momentum.
 
     >>> fedavg(epochs=2).mixing

@@ -30,7 +30,8 @@ def fedavgm(
         server_lr: Learning rate of the server.
         beta1: Momentum of the server, in [0, 1).
         epochs: Number of local epochs per round, which overrides `period` unless it is None.
-        weights: Aggregation weights: "examples" or "uniform".
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD, which starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

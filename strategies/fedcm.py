@@ -100,8 +100,8 @@ def fedcm(
             has the weight 1 - alpha. With 1, the method is FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero. It
             applies in addition to the server's direction.
         nesterov: Whether the clients use Nesterov momentum.

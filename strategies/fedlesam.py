@@ -100,8 +100,8 @@ def fedlesam(
         rho: Radius of the perturbation, at least 0. With 0, the method is FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. With None, the clients
             take `period` steps.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD. The momentum buffer starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients. It is an L2 term of the loss, so its gradient is

@@ -139,8 +139,8 @@ def fednova(
         mu: Weight of the proximal term in the clients' loss, as in FedProx; 0 disables it.
         server_momentum: Momentum of the server, in [0, 1).
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: "uniform" weights the clients equally, and "examples" weights
-            them by their numbers of training examples.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         nesterov: Whether the clients use Nesterov momentum.
         form: The server's step. "paper" multiplies the mean normalized update by the mean amount of
             local work. "flower" scales the weights of the updates so that they sum to 1.

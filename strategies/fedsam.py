@@ -43,8 +43,8 @@ def fedsam(
         period: Number of local steps per round, or a schedule of them.
         rho: Radius of the SAM perturbation, >= 0. The papers try 0.01 to 0.5, and 0 gives FedAvg.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.

@@ -37,7 +37,8 @@ def fedyogi(
         tau: Positive term in the denominator that bounds the server's step, like Adam's epsilon.
         initial_accumulator: Initial value of the server's second moment. None means tau^2.
         epochs: Number of local epochs per round, which overrides `period` unless it is None.
-        weights: Aggregation weights: "examples" or "uniform".
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD, which starts every round at zero.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.

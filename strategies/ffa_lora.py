@@ -64,8 +64,8 @@ def ffa_lora(
         period: Number of local steps per round, or a schedule of them.
         optimiser: The clients' optimizer, `"sgd"` or `"adamw"`. Its state is reset in every round.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD. Must be 0 with AdamW.
         nesterov: Whether the clients' SGD uses Nesterov momentum. Must be False with AdamW.
         weight_decay: Weight decay of the clients' optimizer.

@@ -132,8 +132,8 @@ def hierarchical_fedavg(
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
         momentum: Momentum of the clients' SGD.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         nesterov: Whether the clients use Nesterov momentum.
     """
     flat = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)

@@ -70,8 +70,8 @@ def local_adam(
         weight_decay: Decoupled weight decay, as in AdamW.
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Must be 0. The clients' momentum is the first of `betas`.
         nesterov: Must be False: the clients use Adam.
         bias_correction: Whether to use Adam's bias correction, as PyTorch does. False uses the

@@ -42,8 +42,8 @@ def local_sgd(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
             each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         average_shift: Shift a >= 0, in local steps. If it is given, the evaluated model is the
             average of all local iterates, where step t has the weight (a + t)^2. This requires
             `weights="uniform"`. None evaluates the last iterate.

@@ -157,8 +157,8 @@ def mime(
             exchange per round and one gradient per step; Mime needs two of each.
         server_lr: Learning rate of the server, which scales the mean client update. 1 applies the
             mean update unchanged.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """

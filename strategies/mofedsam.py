@@ -43,8 +43,8 @@ def mofedsam(
         alpha: Weight of the SAM gradient in a local step, in (0, 1]. The direction of the server's
             last step has the weight 1 - `alpha`. 1 gives FedSAM.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD, in addition to the server's direction.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.

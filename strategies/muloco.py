@@ -82,8 +82,8 @@ def muloco(
         buffers: What happens to the optimizer's moments at a synchronization: `"keep"` leaves them
             on each client, `"reset"` sets them to zero, and `"average"` averages them with the
             models.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
     """

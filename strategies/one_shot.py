@@ -34,8 +34,8 @@ def one_shot(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     long = local_sgd(lr, period, momentum, nesterov, weight_decay, "keep", weights)
     return replace(long, rounds=1)

@@ -101,8 +101,8 @@ def per_fedavg(
         delta: Size of the finite difference, > 0: the two gradients are taken at plus and minus
             `delta` times the look-ahead gradient. Only `form="difference"` uses it.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients, applied as an L2 term of the loss.

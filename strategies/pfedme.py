@@ -106,8 +106,8 @@ def pfedme(
         server_lr: Learning rate of the server, which scales the mean client update. 1 applies the
             mean update unchanged.
         epochs: Number of local epochs per round, which overrides `period`. None uses `period`.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Momentum of the clients' steps on the global model.
         nesterov: Whether the clients' steps on the global model use Nesterov momentum.
         weight_decay: Weight decay of the personalized models.

@@ -50,8 +50,8 @@ def power_sgd(
         momentum: Momentum of the server's optimizer. The clients have no momentum.
         weight_decay: Weight decay of the clients' optimizer.
         nesterov: Whether the server uses Nesterov momentum.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     return Strategy(
         inner=SGD(lr, weight_decay=weight_decay),

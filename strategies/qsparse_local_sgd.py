@@ -41,8 +41,8 @@ def qsparse_local_sgd(
             each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

@@ -94,8 +94,8 @@ def scaffnew(
         momentum: Must be 0: the method has no momentum.
         nesterov: Must be False: the method does not support Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     check_without("scaffnew", "vrl_sgd supports momentum", momentum=momentum, nesterov=nesterov)
     return Strategy(

@@ -43,8 +43,8 @@ def slowmo(
         weight_decay: Weight decay of the clients' optimizer.
         buffers: What happens to the momentum buffers at a synchronization: `"keep"` leaves them on
             each client, `"reset"` sets them to zero, and `"average"` averages them with the models.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
     """
     return Strategy(
         inner=sgd(lr, buffers, momentum, nesterov, weight_decay),

@@ -68,8 +68,8 @@ def sparse_loco(
         betas: Decay rates of AdamW's first and second moments, each in [0, 1).
         buffers: What happens to AdamW's moments at a synchronization: `"keep"` leaves them on each
             client, `"reset"` sets them to zero, and `"average"` averages them with the models.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Must be 0. The clients' momentum is the first of `betas`, and `error_decay` acts
             as the server's momentum.
         nesterov: Must be False: the clients use AdamW.

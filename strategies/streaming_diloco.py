@@ -71,8 +71,8 @@ def streaming_diloco(
         outer_momentum: Nesterov momentum of the server's (outer) optimizer.
         weight_decay: Decoupled weight decay of the clients' AdamW.
         betas: Decay rates of AdamW's first and second moments, each in [0, 1).
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
         momentum: Must be 0. The clients' momentum is the first of `betas`, and the server's
             momentum is `outer_momentum`.
         nesterov: Must be False: the clients use AdamW.

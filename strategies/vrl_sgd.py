@@ -117,8 +117,8 @@ def vrl_sgd(
         buffers: What happens to the momentum buffers at a synchronization: `"reset"` sets them to
             zero, and `"average"` averages them with the models. `"keep"` is rejected if there is
             momentum.
-        weights: Aggregation weights: `"examples"` weights each client by its number of training
-            examples, and `"uniform"` weights all clients equally.
+        weights: Aggregation weights: "uniform" weights the clients equally, "examples" by their
+            numbers of training examples, and "batch_size" by their batch sizes.
 
     >>> strategy = vrl_sgd(lr=0.05, period=10, warmup=True)
     >>> strategy.correction, strategy.period
