@@ -114,10 +114,15 @@ def test_same_seed_same_split_and_no_trace_outside(name, case):
     assert (labels == before).all()
 
 
-@pytest.mark.parametrize("name", [name for name in SCHEMES if name != "label_blocks"])
+# Schemes whose split need not change with the seed.
+DETERMINISTIC = {"label_blocks"}
+
+
+@pytest.mark.parametrize("name", [name for name in SCHEMES if name not in DETERMINISTIC])
 def test_seeds_differ(name):
     labels = np.arange(300) % 30
-    assert len({digest(getattr(partitions, name)(labels, 6, seed)) for seed in range(5)}) == 5
+    splits = {digest(getattr(partitions, name)(labels, 6, seed)) for seed in range(5)}
+    assert len(splits) == 5, "seeds give equal splits; if they should, add it to DETERMINISTIC"
 
 
 GOLDEN = {
