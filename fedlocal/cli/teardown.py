@@ -21,10 +21,15 @@ def skip_teardown() -> None:
         return
     import psutil
 
+    program = sys.modules["__main__"]
+
     def exit_early(*_: object) -> None:
         if not sys.is_finalizing():
             return
         gc.callbacks.remove(exit_early)
+        # runpy replaces the caller's module only while the command runs.
+        if sys.modules["__main__"] is not program:
+            return
         with suppress(OSError, ValueError, psutil.Error):
             # Only Linux reports the mode.
             files = psutil.Process().open_files()

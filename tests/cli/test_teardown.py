@@ -59,3 +59,10 @@ def test_finalizers_run_with_a_users_module(run_script, tmp_path):
 
 def test_another_program_keeps_its_exit_code(run_script):
     assert run_script(name="other", after="sys.exit(3)") == (3, "finalizer")
+
+
+def test_a_wrapper_with_runpy_keeps_its_exit_code(run_script):
+    swap = "own = sys.modules['__main__']; sys.modules['__main__'] = copy = type(own)('__main__')"
+    before = f"{swap}; copy.__file__ = 'fedlocal'"
+    after = "sys.modules['__main__'] = own; sys.exit(3)"
+    assert run_script(before=before, after=after) == (3, "finalizer")
