@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 from fedlocal.report.runs import FinishedRun, read_runs
 
-# With a synchronisation after every step the two are the same method.
+# With a synchronization after every step the two are the same method.
 LINES = {
     ("local_sgd", 1): ("every step", "black", "-"),
     ("local_sgd", 10): ("local SGD, H = 10", "C0", "-"),

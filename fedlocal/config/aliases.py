@@ -21,7 +21,7 @@ from fedlocal.utils.spelling import ACCEPTED, ALIAS, STORED, describe_clash, res
 
 # Keys whose values have aliases.
 _OF_VALUES = ("before", "executor")
-_REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{))[\w.]+")
+_REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{)|(?<=\{oc\.select:))[\w.]+")
 
 
 @dataclass(frozen=True)

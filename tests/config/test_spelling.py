@@ -103,6 +103,7 @@ def test_a_subclass_keeps_its_own_field():
     "line",
     [
         "strategy=fedopt strategy.optimizer=yogi name=${strategy.optimizer}",
+        "strategy=fedopt name=${oc.select:strategy.optimizer}",
         "strategy=strategies.flora strategy.optimizer=adamw",
         "strategy=own strategy._target_=strategies.fedopt +strategy.optimizer=sgd",
         "strategy=fedopt ~strategy.optimizer",
@@ -182,6 +183,20 @@ def test_sites_receive_the_stored_keys(tmp_path):
     lab.run("strategy=fedopt strategy.optimizer=yogi rounds=1")
     (line,) = {*filter(None, map(_overrides, lab.messages))}
     assert "strategy.optimiser=yogi" in shlex.split(line) and "optimizer" not in line
+
+
+@pytest.mark.parametrize(
+    ("chosen", "rule"),
+    [
+        ("strategy=qsparse_local_sgd", f"{QUANTIZER}._target_={BINS}"),
+        ("strategy=fedopt", "per_strategy.fedopt.strategy.optimizer=yogi"),
+    ],
+)
+def test_a_rule_takes_the_alias_under_a_builtin_strategy_only(chosen, rule):
+    check_overrides(parse_settings(f"{chosen} +{respell(rule)}"), [rule], {})
+    with pytest.raises(NotAllowed):
+        line = f"strategy=mine +{respell(rule)}"
+        check_overrides(parse_settings(line), [rule, "strategy=mine"], {})
 
 
 def test_a_rule_takes_the_alias_and_admits_nothing_else():

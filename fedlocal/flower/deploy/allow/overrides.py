@@ -24,6 +24,11 @@ PATTERNS: dict[str, str] = _LISTS["patterns"]
 BOUNDED: dict[str, int] = _LISTS["bounded"]
 # Places of components that have no option in conf/.
 _NAMED_PARTS = ("callbacks", "extensions")
+# Keys with an alias that a rule may have to name; the others are accepted without a rule.
+_ALIASED_KEY = re.compile(
+    r"(per_strategy\.\w+\.)?(?P<owner>strategy|(up|down)link\.compressor)"
+    r"\.(?P<alias>optimizer|quantizer)\b"
+)
 _ADVICE = "the site can add it to allow.settings"
 
 
@@ -56,16 +61,17 @@ def check_overrides(
 
 
 def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
-    """Return a rule on a built-in compressor's quantizer with the key that the server sends.
-
-    The stored keys of all other aliases need no rule.
-    """
-    if not (found := re.match(r"((?:up|down)link)\.compressor\.quantizer\b", rule)):
+    """Return a rule with the key that the server sends, unless a user's component may have it."""
+    if not (found := _ALIASED_KEY.match(rule)):
         return rule
-    option = given.get(found[1])
-    is_builtin = option is not None and option.value in OPTIONS[found[1]]
-    is_replaced = f"{found[1]}.compressor._target_" in given
-    return respell(found[0]) + rule[found.end() :] if is_builtin and not is_replaced else rule
+    owner = found["owner"]
+    # Unless the compressor's group is given, an experiment or a strategy chooses it.
+    groups = given.keys() & {owner.partition(".")[0]} or given.keys() & {"strategy", "experiment"}
+    is_builtin = all(given[group].value in OPTIONS[group] for group in groups)
+    is_replaced = any(key.endswith(f"{owner}._target_") for key in given)
+    if not (groups and is_builtin) or is_replaced:
+        return rule
+    return rule[: found.start("alias")] + respell(found["alias"]) + rule[found.end() :]
 
 
 def _names_forward(setting: Setting) -> bool:
