@@ -82,7 +82,7 @@ from fedlocal.vectors.trees import BufferSpec
 
 log = logging.getLogger(__name__)
 
-# Fewest copies of the trained parameters that a run holds; most runs hold 15 to 30.
+# Fewest copies of the trained parameters that a run holds; most runs hold 20 to 35.
 FEWEST_COPIES = 6
 # Parameters from which the dry runs on a CPU are announced.
 _SLOW_TO_CHECK = 200_000_000
