@@ -143,6 +143,57 @@ class Personal(fedlocal.Method):
     def broadcast(self, server, client_id):
         return None
 """
+_RECORDS = (
+    "dataset=own dataset._target_=text.study.load_records model=logistic partition=iid K=2"
+    " model.forward=text.study.classify"
+)
+INTERRUPTED_RUNS_SINCE_0_7 = {
+    "method_protocol": (
+        f"{_SYNTHETIC} strategy=fedlocal.Method strategy.momentum=0.5 rate=cosine clip_norm=1"
+        " uplink=topk uplink.error_feedback=true uplink.compressor.ratio=0.5 attack=sign_flip"
+    ),
+    "method_objects": f"{_SYNTHETIC} strategy=text.study.Damped inner=adam participation=0.5",
+    "structured_batches": f"{_RECORDS} strategy=vrl_sgd",
+}
+STUDY = """import torch
+from torch.utils.data import TensorDataset
+
+import fedlocal
+
+
+def load_records():
+    x = (torch.arange(160, dtype=torch.float64).square() % 37 / 16 - 1).reshape(40, 4)
+    columns = x, x > -0.5, x[:, :3].argmax(1)
+    parts = slice(30), slice(30, None)
+    return tuple(TensorDataset(*(one[rows] for one in columns)) for rows in parts)
+
+
+def classify(model, batch):
+    x, mask, y = batch
+    return model(x * mask), y
+
+
+class Damper:
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+        self.scales = torch.ones(2, dtype=torch.float64)
+
+
+class Damped(fedlocal.Method):
+    def setup_client(self, client):
+        client.state["damper"] = Damper(client.optimizer())
+        client.state["view"] = client.state["damper"].scales[:1]
+
+    def train(self, client, message):
+        client.model.load_state_dict(message)
+        damper = client.state["damper"]
+        for x, y in client.batches():
+            damper.optimizer.zero_grad()
+            (damper.scales[0] * client.loss(client.model(x), y)).backward()
+            damper.optimizer.step()
+        client.state["view"].mul_(0.75)
+        return client.model.state_dict()
+"""
 # A sweep whose baselines 0.5 trains with SGD at the learning rate of Adam.
 BASELINES = (
     "dataset=synthetic model=logistic K=4 H=3 steps=60 dtype=float64 device=cpu evaluate.every=60"
@@ -305,6 +356,9 @@ def store_interrupted_runs(tree: Path, here: Path) -> dict[str, dict[str, Any]]:
     if (tree / "fedlocal/methods").exists():
         write_files_since_0_6(here / "text")
         runs = runs | INTERRUPTED_RUNS_SINCE_0_6
+    if (tree / "fedlocal/methods/protocol.py").exists():
+        (here / "text/study.py").write_text(STUDY)
+        runs = runs | INTERRUPTED_RUNS_SINCE_0_7
     for name, settings in runs.items():
         run, folder = f"{settings} {INTERRUPTED_LENGTH}".split(), f"unfinished/{name}"
         _finish(_start(tree, here, *run, "hydra.run.dir=whole"))
