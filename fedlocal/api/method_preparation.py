@@ -90,7 +90,7 @@ def prepare_method(
     has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
     if not has_hooks:
         warn_of_lost_modes(first, lambda: create_model(like.dtype, 0).train())
-    task, loss = try_task(first, sources, data, problem, observation, has_hooks)
+    task, loss = try_task(first, sources, data, problem, observation, has_hooks, is_method=True)
     augment = algorithm.steps.augment
     sim = MethodSimulation(
         method=method,

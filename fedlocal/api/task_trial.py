@@ -60,6 +60,7 @@ def try_task(
     problem: Problem,
     observation: Observation,
     has_hooks: bool = False,
+    is_method: bool = False,
 ) -> tuple[Task, Loss]:
     """Return the task, and the given or the default loss, fitted to the training targets.
 
@@ -70,6 +71,7 @@ def try_task(
         problem: Gives the loss and `forward`.
         observation: Gives the metrics.
         has_hooks: Whether a user's hooks may handle batches and targets, so that checks only warn.
+        is_method: Whether the run is that of a `fedlocal.Method`.
 
     Raises:
         ValueError: The model, the loss and the examples do not fit together.
@@ -92,6 +94,8 @@ def try_task(
             _check_scalar(given, observation)
             trial.check_sets(train, take_scalar_loss)
             return replace(task, output=train.output, targets=train.targets), take_scalar_loss
+        if given is None and is_method and not has_hooks and "clients" in data.origin.lazy:
+            given = _choose_loss_for_bits(train)
         loss = trial.fit_loss(given, train)
         # The examples of clients on other machines are placeholders.
         starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
@@ -191,6 +195,23 @@ class _Trial:
         is_fitted = isinstance(loss, NLL) or getattr(loss, "class_weights", None) is not None
         is_checked = are_collated and has_known_weights(loss) and not (is_fitted or self.has_hooks)
         return partial(check_known_targets, loss) if is_checked else None
+
+
+def _choose_loss_for_bits(train: SetSample) -> Loss | None:
+    """Warn and return the squared error for floats 0 and 1 of the output's shape; else None.
+
+    Released programs rely on this loss for the lazy examples of a `fedlocal.Method`.
+    """
+    targets = train.targets
+    fits = targets.is_floating_point() and train.first.shape == train.output.shape
+    if not (fits and ((targets == 0) | (targets == 1)).all()):
+        return None
+    warnings.warn(
+        "the targets that were read are all 0.0 or 1.0, and the run trains on their squared error;"
+        " state the loss with loss=, such as torch.nn.BCEWithLogitsLoss() for binary labels",
+        stacklevel=2,
+    )
+    return compute_squared_error
 
 
 def _check_scalar(loss: Loss | None, observation: Observation) -> None:
