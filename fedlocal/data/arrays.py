@@ -20,11 +20,12 @@ _FLOATS = (torch.float32, torch.float64)
 _WHOLE = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
-def as_inputs(values: Any, label: str) -> Tensor:
+def as_inputs(values: Any, label: str, allows_nan: bool = False) -> Tensor:
     """Return inputs [n, ...] as float32, float64 or, for token indices, int64.
 
     Raises:
-        ValueError: Bytes or bools, whose meaning is not known; NaN or inf; non-numeric values.
+        ValueError: Bytes or bools, whose meaning is not known; NaN or inf, unless `allows_nan`;
+            non-numeric values.
     """
     x = as_tensor(values, label)
     if x.dtype == torch.uint8:
@@ -37,7 +38,8 @@ def as_inputs(values: Any, label: str) -> Tensor:
         tokens = "x.long()" if isinstance(values, Tensor) else "x.astype('int64')"
         raise ValueError(f"{label} is bool; pass {numbers}, or {tokens} for token indices")
     x = x if x.is_floating_point() else x.long()
-    check_finite(x, label)
+    if not allows_nan:
+        check_finite(x, label)
     return x
 
 
@@ -129,9 +131,9 @@ def check_finite(values: Tensor, label: str) -> None:
         raise ValueError(f"{label} has {int(bad.sum())} {_NOT_FINITE}, the first in row {row}")
 
 
-def reports_missing(error: ValueError) -> bool:
-    """Return whether an error is that of `check_unmasked` or `check_finite`."""
-    return _MASKED in str(error) or _NOT_FINITE in str(error)
+def reports_missing(error: ValueError, allows_nan: bool = False) -> bool:
+    """Return whether an error is that of `check_unmasked`, or of a `check_finite` that applies."""
+    return _MASKED in str(error) or (_NOT_FINITE in str(error) and not allows_nan)
 
 
 def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:

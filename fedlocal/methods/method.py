@@ -10,8 +10,9 @@ from torch import nn
 
 from fedlocal.methods.averaging import average_replies
 from fedlocal.methods.optimizers import create_optimizer, fill_gradients
-from fedlocal.methods.participants import Client, Server, get_client_schedule, get_task
+from fedlocal.methods.participants import Client, Server, find_client_schedule
 from fedlocal.methods.scoring import evaluate_batches
+from fedlocal.objective.network.forward import Task
 from fedlocal.objective.widening import call_widened
 
 
@@ -90,23 +91,25 @@ class Method:
         the model's `state_dict`. If the message is None, so is the reply.
 
         Args:
-            client: The client.
+            client: The client. The default takes any object with `model`, `batches`, `loss` and
+                `log`, so a subclass can replace one of them.
             message: A copy of what `broadcast` returned for this client.
         """
-        model, losses = client.model, []
+        model = client.model
         if message is not None:
             model.load_state_dict(message)
-        # A hook may call this one in another thread.
-        with get_client_schedule(client).activate():
-            optimizer = create_optimizer(model.parameters(), self.lr)
-            for batch in client.batches():
-                optimizer.zero_grad()
-                loss = call_widened(client.loss, *get_task(client).run(model, batch))
-                loss.backward()
-                fill_gradients(optimizer)
-                optimizer.step()
-                losses.append(loss.detach())
-        client.log(loss=torch.stack(losses).mean())
+        if (schedule := find_client_schedule(client)) is None:
+            warnings.warn(
+                "the default train got a substitute for a client outside of a client's hook, so it"
+                " uses plain SGD at self.lr, without the run's optimizer settings and forward",
+                stacklevel=2,
+            )
+            _take_steps(client, torch.optim.SGD(model.parameters(), self.lr), Task())
+        else:
+            # A hook may call this one in another thread.
+            with schedule.activate():
+                optimizer = create_optimizer(model.parameters(), self.lr)
+                _take_steps(client, optimizer, schedule.drawer.task)
         return None if message is None else model.state_dict()
 
     def aggregate(self, server: Server, replies: Iterable[tuple[int, Any]]) -> None:
@@ -140,6 +143,19 @@ class Method:
             batches: The batches of the set, on the device and not augmented.
         """
         return evaluate_batches(model, batches)
+
+
+def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
+    """Take a step on each batch of a client, and log the mean loss."""
+    losses = []
+    for batch in client.batches():
+        optimizer.zero_grad()
+        loss = call_widened(client.loss, *task.run(client.model, batch))
+        loss.backward()
+        fill_gradients(optimizer)
+        optimizer.step()
+        losses.append(loss.detach())
+    client.log(loss=torch.stack(losses).mean())
 
 
 def overrides(method: Method, *hooks: str) -> bool:

@@ -139,7 +139,7 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
     optimizer.defaults["lr"] = rate
 
 
-def fill_gradients(optimizer: ClientOptimizer) -> None:
+def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
     """Give each trained parameter a dense gradient, as the built-in methods have."""
     for group in optimizer.param_groups:
         if group["weight_decay"] or group.get("momentum", True):

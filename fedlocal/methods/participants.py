@@ -11,8 +11,7 @@ from fedlocal.methods.batches import RoundBatches
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.optimizers import ClientOptimizer, create_optimizer
-from fedlocal.methods.step_schedule import StepSchedule, get_schedule
-from fedlocal.objective.network.forward import Task
+from fedlocal.methods.step_schedule import StepSchedule, find_schedule, get_schedule
 from fedlocal.utils.arrays import FloatArray
 
 
@@ -158,14 +157,10 @@ def get_weights(server: Server) -> FloatArray:
     return server._weights
 
 
-def get_task(client: Client) -> Task:
-    """Return how the run calls a model on a batch."""
-    return client._schedule.drawer.task
-
-
-def get_client_schedule(client: Client) -> StepSchedule:
-    """Return the schedule of the hook's call that got this client."""
-    return client._schedule
+def find_client_schedule(client: Client) -> StepSchedule | None:
+    """Return the schedule of a client; for a user's substitute, that of the hook that runs."""
+    schedule = getattr(client, "_schedule", None)
+    return schedule if isinstance(schedule, StepSchedule) else find_schedule()
 
 
 def get_logs(participant: Client | Server) -> Logs:

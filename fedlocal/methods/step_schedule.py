@@ -133,8 +133,13 @@ class StepSchedule:
         return self.lr.at(*self.steps)
 
 
+def find_schedule() -> StepSchedule | None:
+    """Return the schedule of the client whose hook runs in this thread, or None."""
+    return _ACTIVE.get(None)
+
+
 def get_schedule() -> StepSchedule:
     """Return the schedule of the client whose hook runs."""
-    if (schedule := _ACTIVE.get(None)) is None:
+    if (schedule := find_schedule()) is None:
         raise MethodError("client.lr and client.optimizer() work only in setup_client and train")
     return schedule

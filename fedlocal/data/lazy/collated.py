@@ -45,6 +45,7 @@ class CollatedStream(Stream):
         input_shape: The shape of an example in the first entry of a batch; () if it has none.
         is_repeatable: Whether two reads of the hashed batches were equal.
         is_random: Whether they differed under other seeds.
+        is_accumulating: Whether they then differed under their first seeds too.
         refusal: Why examples that look like pairs (x, y) cannot be stacked, or None. It explains a
             failure of the model better than that failure does.
     """
@@ -80,6 +81,10 @@ class CollatedStream(Stream):
         self.input_shape = shapes.pop() if len(shapes) == 1 else ()
         digest, again, reseeded = map("".join, np.reshape(digests, (3, -1)))
         self.is_repeatable, self.is_random = digest == again, digest != reseeded
+        self.is_accumulating = False
+        if self.is_repeatable and self.is_random:
+            last = "".join(map(digest_values, prefetcher.iterate(requests)))
+            self.is_accumulating = last != digest
         labels = self._find_labels(sample, count, has_forward)
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels

@@ -1,7 +1,9 @@
 """Stream users' map-style `Dataset`s of pairs (x, y)."""
 
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -10,12 +12,14 @@ from torch.utils.data import Dataset, TensorDataset, default_collate
 from fedlocal.data.arrays import as_inputs, as_targets
 from fedlocal.data.examples import pair, read_example
 from fedlocal.data.hf_columns import is_hugging_face
-from fedlocal.data.lazy.examples import LazyExamples, LazySet
+from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import join_labels
 from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import set_global_seeds
+
+log = logging.getLogger(__name__)
 
 
 def can_stream(given: Any) -> bool:
@@ -24,16 +28,35 @@ def can_stream(given: Any) -> bool:
     return is_dataset or is_hugging_face(given)
 
 
-def stream_pairs(examples: LazyExamples, workers: int) -> StreamedInputs:
+def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> StreamedInputs:
     """Return the inputs of sets of pairs; see `fedlocal.data.examples.examples` for their forms.
+
+    With `allows_nan`, inputs that are NaN or inf only warn.
 
     Raises:
         ValueError: An example that is read is invalid.
     """
-    sets = [_PairSet(s.name, s.items, _collate, s.options, s.generators) for s in examples.sets]
+    collate = partial(_collate, allows_nan=allows_nan)
+    sets = [_PairSet(s.name, s.items, collate, s.options, s.generators) for s in examples.sets]
     labels = join_labels([one.items for one in sets], {})
-    stream = ExampleStream(LazyExamples(sets), workers, labels, examples.digest_listings())
+    kind = _StreamWithNan if allows_nan else ExampleStream
+    stream = kind(LazyExamples(sets), workers, labels, examples.digest_listings())
     return StreamedInputs.of(stream)
+
+
+class _StreamWithNan(ExampleStream):
+    """Warns of the first input that is NaN or inf, which a model may handle."""
+
+    _has_warned = False
+
+    def _check(self, request: Request, batch: Pairs) -> Pairs:
+        # A sum is quicker than a test of each value, but it may overflow.
+        if not (self._has_warned or batch.x.sum().isfinite() or batch.x.isfinite().all()):
+            self._has_warned = True
+            first = next(at for at, x in enumerate(batch.x) if not x.isfinite().all())
+            name = self.examples.name_item(request.rows[first])
+            log.warning("%s has values that are NaN or inf", name)
+        return super()._check(request, batch)
 
 
 class _Item(NamedTuple):
@@ -57,7 +80,7 @@ class _PairSet(LazySet):
         return _Item((x[0], y[0]), self.name, index, name)
 
 
-def _collate(items: Sequence[_Item]) -> Pairs:
+def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
     """Stack items that pass the checks of loaded examples; the error names the first other one."""
     try:
         examples = [read_example(*item[:3]) for item in items]
@@ -65,14 +88,17 @@ def _collate(items: Sequence[_Item]) -> Pairs:
             with suppress(ValueError):
                 # In a worker, this stacks directly into shared memory.
                 inputs, targets = default_collate(examples)
-                return _convert(inputs, targets, items[0].name)
+                return _convert(inputs, targets, items[0].name, allows_nan)
         each = zip(examples, items, strict=True)
-        return stack_pairs([_convert(x[None], y[None], item.name) for (x, y), item in each])
+        return stack_pairs(
+            [_convert(x[None], y[None], item.name, allows_nan) for (x, y), item in each]
+        )
     except ValueError as error:
         raise FileRefused(str(error)) from None
 
 
-def _convert(x: Tensor, y: Tensor, name: str) -> Pairs:
+def _convert(x: Tensor, y: Tensor, name: str, allows_nan: bool) -> Pairs:
     # A subclass, such as MONAI's, may lack operations of a tensor.
     x, y = x.as_subclass(Tensor), y.as_subclass(Tensor)
-    return Pairs(as_inputs(x, f"{name}: x").cpu(), as_targets(y, f"{name}: y").cpu(), name)
+    inputs = as_inputs(x, f"{name}: x", allows_nan)
+    return Pairs(inputs.cpu(), as_targets(y, f"{name}: y").cpu(), name)

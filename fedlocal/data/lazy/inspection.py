@@ -29,6 +29,11 @@ OVERWRITTEN = (
     "reading {} changes its stored values in place, so each further read gives other data; let"
     " __getitem__ and the transforms work on a copy"
 )
+ACCUMULATING = (
+    "{} depends on how it was read before, as when a random transform changes stored values in"
+    " place. Such changes accumulate over the whole run, also in workers; let __getitem__, the"
+    " transforms and the collate_fn work on a copy"
+)
 
 
 class Example(NamedTuple):
@@ -41,7 +46,7 @@ class Example(NamedTuple):
         is_pair: Whether it is (x, y).
         is_converted: Whether stacking such pairs gives other dtypes or shapes than a loader does.
         is_random: Whether another seed changes it. Only an `Inspection` sets this and `fault`.
-        fault: `UNREPEATABLE`, `OVERWRITTEN` or "".
+        fault: `UNREPEATABLE`, `OVERWRITTEN`, `ACCUMULATING` or "".
     """
 
     name: str
@@ -65,7 +70,7 @@ class Survey(Request):
 
 
 class Inspection(Survey):
-    """A survey that reads each example twice with one seed, and once with another."""
+    """A survey that reads each example twice with one seed, with another, and with the first."""
 
     def _read(self, source: LazySet, row: int, seed: int) -> Example:
         item = source.read_item(row, seed)
@@ -73,7 +78,11 @@ class Inspection(Survey):
         if digest_values(source.read_item(row, seed)) != first:
             fault = UNREPEATABLE if digest_values(item) == first else OVERWRITTEN
             return example._replace(fault=fault)
-        return example._replace(is_random=digest_values(source.read_item(row, seed ^ 1)) != first)
+        if digest_values(source.read_item(row, seed ^ 1)) == first:
+            return example
+        # A cutout in place erases the same values under one seed, and keeps those of another.
+        is_restored = digest_values(source.read_item(row, seed)) == first
+        return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING)
 
 
 def select_sample(count: int, size: int = _SAMPLE) -> IntArray:

@@ -24,7 +24,13 @@ from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
 from fedlocal.data.lazy.datasets import can_stream, stream_pairs
 from fedlocal.data.lazy.examples import LazyExamples, LazySet, is_arrays, open_set
-from fedlocal.data.lazy.inspection import OVERWRITTEN, UNREPEATABLE, Inspection, select_sample
+from fedlocal.data.lazy.inspection import (
+    ACCUMULATING,
+    OVERWRITTEN,
+    UNREPEATABLE,
+    Inspection,
+    select_sample,
+)
 from fedlocal.data.lazy.loader_options import warn_of_unused_options
 from fedlocal.data.lazy.loading import load_pairs
 from fedlocal.data.lazy.prefetch import Prefetcher
@@ -66,7 +72,7 @@ class SetOpener:
         has_hooks: Whether a user's hooks read them, so every lazy set is collated.
         is_single: Whether batches have one example.
         is_eager: Whether no step is traced, so that loaders are collated, and lazy examples that no
-            seed repeats only warn.
+            seed repeats, or that have NaN, only warn.
         cleanup: Restores the sets' own generators; close it after the last set.
         has_drawn: Whether `note_draw` has been called.
     """
@@ -97,7 +103,8 @@ class SetOpener:
         else:
             # Under one seed, generated test examples would repeat the training examples.
             offset = crc32(next(iter(named)).encode()) if is_evaluated else 0
-            joined = self._load(named, None if self.seed is None else self.seed + offset)
+            seed = None if self.seed is None else self.seed + offset
+            joined = self._load(named, seed, may_collate=is_asked and self.is_eager)
         if is_asked and joined.lazy is None:
             joined = joined._replace(lazy=self._open_examples(named))
         _report(named, joined, is_evaluated)
@@ -111,7 +118,8 @@ class SetOpener:
             return self.has_forward or self.is_eager or not is_plain
         return self.has_forward or (isinstance(given, TensorDataset) and len(given.tensors) != 2)
 
-    def _load(self, named: Mapping[str, Any], seed: int | None) -> JoinedSets:
+    def _load(self, named: Mapping[str, Any], seed: int | None, may_collate: bool) -> JoinedSets:
+        """Load pairs; with `may_collate`, those that fail a check reach the model as they are."""
         try:
             found, is_random = load_pairs(named, seed, self.cleanup, self.note_draw)
         except ValueError as error:
@@ -121,11 +129,16 @@ class SetOpener:
             return self._open_lazily(named, refusal=error)
         if not found:
             return self._open_lazily(named)
-        pairs = [self.check_pair(one, name) for name, one in zip(named, found, strict=True)]
+        try:
+            pairs = [self.check_pair(one, name) for name, one in zip(named, found, strict=True)]
+        except ValueError as error:
+            if not may_collate or reports_missing(error, allows_nan=True):
+                raise
+            return self._open_lazily(named, refusal=error)
         try:
             check_alike(pairs, [*named])
         except ValueError as error:
-            if len({(x.shape[1:], y.shape[1:]) for x, y in pairs}) == 1:
+            if len({(x.shape[1:], y.shape[1:]) for x, y in pairs}) == 1 and not may_collate:
                 raise
             return self._open_lazily(named, refusal=error)
         sizes = [len(x) for x, _ in pairs]
@@ -153,7 +166,8 @@ class SetOpener:
         workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
         prefetcher, x = Prefetcher(lazy, workers), None
         sample = next(prefetcher.iterate([Inspection(select_sample(lazy.starts[-1]))]))
-        faulty = next((one for one in sample if one.fault), None)
+        faulty = next((one for one in sample if one.fault in (OVERWRITTEN, UNREPEATABLE)), None)
+        accumulating = [one.name for one in sample if one.fault == ACCUMULATING]
         if faulty is not None:
             self._report_fault(faulty.fault, faulty.name)
         has_pairs = all(one.is_pair for one in sample) or any(map(is_hugging_face, named.values()))
@@ -162,9 +176,9 @@ class SetOpener:
         if may_stack and has_pairs and not is_converted and faulty is None:
             prefetcher.stop()
             try:
-                x = stream_pairs(lazy, workers)
+                x = stream_pairs(lazy, workers, allows_nan=self.is_eager)
             except ValueError as error:
-                if reports_missing(error) and not lazy.loaders:
+                if reports_missing(error, allows_nan=self.is_eager) and not lazy.loaders:
                     raise
                 refusal = error
         if x is None:
@@ -174,8 +188,12 @@ class SetOpener:
                 raise refusal or error from error.__cause__
             if not stream.is_repeatable and faulty is None:
                 self._report_fault(UNREPEATABLE, f"a batch of {lazy.name}")
+            elif stream.is_accumulating:
+                accumulating.append(f"a batch of {lazy.name}")
             stream.refusal, x = refusal, CollatedInputs.of(stream)
             is_random = is_random or stream.is_random
+        if accumulating and faulty is None:
+            log.warning("%s", ACCUMULATING.format(accumulating[0]))
         sizes = [len(one.items) for one in lazy.sets]
         return JoinedSets(x, x.stream.targets, sizes, is_random, lazy)
 
