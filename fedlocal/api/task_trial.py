@@ -29,6 +29,7 @@ from fedlocal.objective.checks.rowwise_check import SMALL_BATCH
 from fedlocal.objective.checks.set_sample import (
     ModelFailure,
     SetSample,
+    count_logits,
     is_task_rowwise,
     sample_set,
     select_batch,
@@ -93,6 +94,7 @@ def try_task(
         if train.output.dim() == 0:
             _check_scalar(given, observation)
             trial.check_sets(train, take_scalar_loss)
+            task = replace(task, logit_count=trial.logit_count)
             return replace(task, output=train.output, targets=train.targets), take_scalar_loss
         if given is None and is_method and not has_hooks and "clients" in data.origin.lazy:
             given = _choose_loss_for_bits(train)
@@ -102,7 +104,8 @@ def try_task(
         source = [*sets.values()][-1] if data.clients.here == () else sets["clients"]
         is_rowwise = is_task_rowwise(task, trial.model, source, min(starts, default=0))
     output, check = widen(train.output[:1]).clone(), trial.select_check(loss)
-    return Task(task.forward, output, train.targets, train.has_labels, is_rowwise, check), loss
+    task = Task(task.forward, output, train.targets, train.has_labels, is_rowwise, check)
+    return replace(task, logit_count=trial.logit_count), loss
 
 
 @dataclass
@@ -114,6 +117,7 @@ class _Trial:
     sets: Mapping[str, Source]
     size: int
     has_hooks: bool
+    logit_count: int = 0
 
     def try_set(self, name: str) -> SetSample | None:
         """Return the sample of a set; None if only the user's hooks can run its batches."""
@@ -124,6 +128,8 @@ class _Trial:
             if is_guess:
                 return None
             raise _name_set(name, error) from error.__cause__
+        count = count_logits(self.task, self.model, self.sets[name], self.size, sample.output)
+        self.logit_count = max(self.logit_count, count)
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
     def fit_loss(self, given: Loss | None, train: SetSample) -> Loss:

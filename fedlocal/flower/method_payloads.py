@@ -113,8 +113,11 @@ def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
 
 
 def _read_score(values: Any, states: Any) -> ClientScore:
-    counts = {
-        name: {key: as_number(key, state[key]) for key in ("right", "counted")}
-        for name, state in states.items()
-    }
-    return ClientScore(check_scores(values), {"accuracy": counts["accuracy"]} if counts else {})
+    for name, state in states.items():
+        if name == "accuracy":
+            states[name] = {key: as_number(key, state[key]) for key in ("right", "counted")}
+        else:
+            for value in state.values():
+                # This raises an error unless the value is an array of numbers.
+                torch.tensor(value)
+    return ClientScore(check_scores(values), states)

@@ -3,7 +3,7 @@
 import json
 import operator
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
@@ -161,8 +161,10 @@ def write_score(score: ClientScore) -> bytes:
     return json.dumps(score._asdict()).encode()
 
 
-def read_score(data: bytes, names: Iterable[str]) -> ClientScore:
-    """Read scores written by `write_score`.
+def read_score(
+    data: bytes, names: Iterable[str], is_optional: Callable[[str], bool]
+) -> ClientScore:
+    """Read scores written by `write_score`: all of `names`, and any that are optional.
 
     Raises:
         ValueError: Too many bytes, other names, or values that are not numbers.
@@ -179,7 +181,8 @@ def read_score(data: bytes, names: Iterable[str]) -> ClientScore:
     numbers = isinstance(values, dict) and all(
         value is None or isinstance(value, int | float) for value in values.values()
     )
-    if not numbers or {*values} != {*names} or not isinstance(states, dict):
+    has_names = numbers and all(map(is_optional, {*values} ^ {*names}))
+    if not has_names or not isinstance(states, dict):
         raise ValueError(f"scores of {', '.join(names)} were expected, got {str(read)[:200]}")
     return ClientScore(values, states)
 

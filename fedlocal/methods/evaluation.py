@@ -6,17 +6,18 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches
+from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.logs import as_number, average_over_clients
-from fedlocal.methods.scoring import SCORING, Scoring
+from fedlocal.methods.scoring import EVALUATION, DefaultEvaluation
 from fedlocal.methods.simulation import MethodSimulation, SetScores
-from fedlocal.rounds.client_columns import Columns, pool_accuracy, summarize_clients
-from fedlocal.rounds.directions import BUILT_IN, get_declared, infer_direction
+from fedlocal.rounds.client_columns import Columns
+from fedlocal.rounds.evaluations.batch_scores import BatchScorer
+from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
-from fedlocal.rounds.metrics import ATTACK_SUCCESS
+from fedlocal.rounds.metrics import ATTACK_SUCCESS, name_columns
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]
@@ -47,26 +48,11 @@ def average_client_models(sim: MethodSimulation, scores: Mapping[int, SetScores]
     return average_over_clients(named) | {k: v for k, v in weighted.items() if k == "train_loss"}
 
 
-def summarize_client_tests(sim: MethodSimulation, scores: Mapping[int, ClientScore]) -> Columns:
-    """Return the columns client_*: statistics over the clients, each on its own test examples."""
-    columns: Columns = {}
-    for name in dict.fromkeys(name for one in scores.values() for name in one.values):
-        values = [one.values.get(name) for one in scores.values()]
-        columns |= summarize_clients(name, find_direction(sim, name), values)
-        if (BUILT_IN | get_declared(sim.metrics.metrics)).get(name) is None:
-            # An undeclared metric has these columns under every method, whatever its name.
-            columns |= summarize_clients(name, None, values)
-    states = [one.states["accuracy"] for one in scores.values() if one.states]
-    if states and len(states) == len(scores):
-        columns["client_accuracy_pooled"] = pool_accuracy(states)
-    return columns
-
-
 def find_direction(sim: MethodSimulation, name: str) -> bool | None:
     """Return whether larger values of a metric or of its column are better; None if unknown."""
     if name == ATTACK_SUCCESS and sim.triggered is not None:
         return False
-    return infer_direction(name, get_declared(sim.metrics.metrics))
+    return sim.metrics.find_direction(name)
 
 
 def _list_shared_sets(sim: MethodSimulation) -> dict[str, ExampleSet | None]:
@@ -87,20 +73,20 @@ def _score_set(
     sim: MethodSimulation, call: HookCall, model: nn.Module, name: str, examples: ExampleSet
 ) -> ClientScore:
     metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
-    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.data.task.is_rowwise)
-    scoring = Scoring(
-        sim.data.task, batches.sizes, sim.loss, metrics, f"round {call.round}, {name} set"
-    )
-    token = SCORING.set(scoring)
+    batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
+    place = f"round {call.round}, {name} set"
+    scorer = BatchScorer(sim.data.task, sim.loss, metrics, place, is_pooled=name == "client")
+    evaluation = DefaultEvaluation(scorer, batches.sizes)
+    token = EVALUATION.set(evaluation)
     try:
         # Train mode first: some models clear there what they cache in eval mode.
         values = check_scores(sim.hooks.run(call, model.train().eval(), batches))
     finally:
-        SCORING.reset(token)
-    default = scoring.score or ClientScore({}, {})
-    if "accuracy" not in default.states or values.get("accuracy") != default.values["accuracy"]:
-        return ClientScore(values, {})
-    return ClientScore(values, {"accuracy": default.states["accuracy"]})
+        EVALUATION.reset(token)
+    default = evaluation.score or ClientScore({}, {})
+    # A state is void if the hook has replaced its value. The reprs of two NaNs are equal.
+    kept = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))
+    return ClientScore(values, {key: default.states[key] for key in kept})
 
 
 def check_scores(result: Any) -> Scores:
@@ -115,14 +101,15 @@ def check_scores(result: Any) -> Scores:
 
 def _name_columns(scores: SetScores) -> Columns:
     """Return the training loss, all test and validation metrics, and a backdoor's success."""
-    attacked = scores.get("attack")
-    success = {} if attacked is None else {ATTACK_SUCCESS: attacked.values.get("accuracy")}
-    return {
-        f"{set_name}_{name}": value
-        for set_name, score in scores.items()
-        for name, value in score.values.items()
-        if set_name in ("test", "validation") or (set_name, name) == ("train", "loss")
-    } | success
+    columns: Columns = {}
+    for name, (values, _) in scores.items():
+        if name == "train" and "loss" in values:
+            columns["train_loss"] = values["loss"]
+        elif name == "attack":
+            columns[ATTACK_SUCCESS] = values.get("accuracy")
+        elif name in ("test", "validation"):
+            columns |= name_columns(name, values)
+    return columns
 
 
 def _select_share(sim: MethodSimulation, client: int) -> ExampleSet | None:

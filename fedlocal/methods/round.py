@@ -8,7 +8,7 @@ import numpy as np
 from torch import nn
 
 from fedlocal._compat.member_clashes import ours
-from fedlocal.methods.evaluation import average_client_models, score_global, summarize_client_tests
+from fedlocal.methods.evaluation import average_client_models, score_global
 from fedlocal.methods.flags import check_finite, read_flags
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
@@ -20,7 +20,7 @@ from fedlocal.methods.protocol_use import check_settings_used, warn_of_own_setti
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.methods.step_schedule import RoundSteps
-from fedlocal.rounds.client_columns import Columns
+from fedlocal.rounds.client_columns import Columns, summarize_clients
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import NAMED
 from fedlocal.rounds.ledger import RoundRecord
@@ -93,7 +93,8 @@ def evaluate_state(
     else:
         return state, columns
     tested = {client: own["client"] for client, own in scores.items() if "client" in own}
-    return state._replace(client_scores=tested), columns | summarize_client_tests(sim, tested)
+    columns |= summarize_clients(sim.metrics, [*tested.values()])
+    return state._replace(client_scores=tested), columns
 
 
 def _train(

@@ -1,13 +1,16 @@
-"""Metric columns that summarize the clients' scores, such as their mean."""
+"""Metric columns that summarize the clients' scores, for both kinds of method."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import product
 from math import nan
 from typing import Any
 
 import numpy as np
 
-from fedlocal.rounds.directions import BUILT_IN, get_declared
+from fedlocal.rounds.directions import BUILT_IN, OF_STATISTICS, get_declared
+from fedlocal.rounds.evaluations.batched_metrics import has_perplexity
 from fedlocal.rounds.evaluations.client_scores import GLOBAL, TUNED
+from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation
 
@@ -24,37 +27,49 @@ OF_GAINS = OF_OTHERS | {
 OF_LOSSES = OF_ALL | {"max": np.max, "p90": lambda values: np.percentile(values, 90)}
 
 
-def over_clients(sim: Simulation, scores: Sequence[ClientScore]) -> Columns:
+def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Columns:
     """Return statistics of each metric over the clients for whom it is defined."""
     columns: Columns = {}
-    for name, larger in client_metrics(sim).items():
-        columns |= summarize_clients(name, larger, [one.values[name] for one in scores])
-        if is_pooled(sim, name):
-            columns[client_column(name, "pooled")] = _pooled(sim, name, scores)
+    for name in list_names(scores):
+        defined = [value for one in scores if (value := one.values.get(name)) is not None]
+        # The deviation of infinite losses is NaN, without a warning for every round.
+        with np.errstate(invalid="ignore"):
+            for statistic, compute in _select_statistics(metrics, name).items():
+                columns[client_column(name, statistic)] = (
+                    float(compute(defined)) if defined else None
+                )
+        if _is_pooled(metrics, name):
+            columns[client_column(name, "pooled")] = _pool(metrics, name, scores)
     return columns
 
 
-def summarize_clients(name: str, larger: bool | None, values: Sequence[float | None]) -> Columns:
-    """Return the statistics of one metric; `larger` says whether larger values are better."""
-    defined = [value for value in values if value is not None]
-    # The deviation of infinite losses is NaN, without a warning for every round.
-    with np.errstate(invalid="ignore"):
-        return {
-            client_column(name, statistic): float(of(defined)) if defined else None
-            for statistic, of in statistics(larger).items()
-        }
+def list_names(scores: Iterable[ClientScore]) -> list[str]:
+    """Return the names of the metrics that any client has."""
+    return [*dict.fromkeys(name for one in scores for name in one.values)]
 
 
-def _pooled(sim: Simulation, name: str, scores: Sequence[ClientScore]) -> float | None:
+def list_client_columns(metrics: OwnMetrics, name: str) -> dict[str, bool | None]:
+    """Return one metric's columns of `summarize_clients`, with their declared directions."""
+    is_larger = _get_direction(metrics, name)
+    names = [*_select_statistics(metrics, name), *["pooled"] * _is_pooled(metrics, name)]
+    return {client_column(name, one): OF_STATISTICS.get(one, is_larger) for one in names}
+
+
+def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> float | None:
     """Return a metric on the test examples of all clients, from the sum of its states.
 
     None if a client with examples has no state.
     """
-    states = [one.states[name] for one in scores if name in one.states]
-    if _plain(name) != "accuracy":
-        tested = sum(one.values["loss"] is not None for one in scores)
-        return sim.metrics.of_states(_plain(name), states) if len(states) == tested else None
-    return pool_accuracy(states)
+    is_accuracy = _plain(name) == "accuracy"
+    states = []
+    for one in scores:
+        if name in one.states:
+            states.append(one.states[name])
+        elif one.values.get(name) is not None:
+            return None
+        elif not is_accuracy and one.values.get("loss") is not None:
+            return None
+    return pool_accuracy(states) if is_accuracy else metrics.of_states(_plain(name), states)
 
 
 def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
@@ -63,21 +78,35 @@ def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
     return sum(state["right"] for state in states) / counted if counted else None
 
 
-def metrics_of(sim: Simulation) -> dict[str, bool | None]:
-    """Return the names of all metrics, with whether larger values are better."""
-    directions = get_declared(sim.metrics.metrics)
-    return {name: BUILT_IN[name] for name in ("loss", "accuracy")} | directions
+def metrics_of(sim: Simulation, is_measured: bool = True) -> dict[str, bool | None]:
+    """Return the names of all metrics, with whether larger values are better.
+
+    A set that the run lacks is not `is_measured`, and has no columns for r2 and perplexity.
+    """
+    targets = sim.objective.sample_targets
+    names = ["loss", "accuracy"]
+    if is_measured and targets.is_floating_point() and len(targets) > 0:
+        names.append("r2")
+    if is_measured and has_perplexity(sim.objective):
+        names.append("perplexity")
+    return {name: BUILT_IN[name] for name in names} | get_declared(sim.metrics.metrics)
 
 
-def client_metrics(sim: Simulation) -> dict[str, bool | None]:
-    """Return the metrics of each client, with whether larger values are better; {} without any."""
+def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
+    """Return the names of some metrics for each model on which a client is evaluated."""
     if sim.client_test is None:
-        return {}
-    metrics = metrics_of(sim)
-    shared = metrics.items() if sim.strategy.companion is not None else ()
-    tuned = metrics.items() if sim.evaluate.fine_tune_steps else ()
-    others = {GLOBAL + name: larger for name, larger in shared}
-    return metrics | others | {TUNED + name: larger for name, larger in tuned}
+        return []
+    prefixes = [""]
+    if sim.strategy.companion is not None:
+        prefixes.append(GLOBAL)
+    if sim.evaluate.fine_tune_steps:
+        prefixes.append(TUNED)
+    return [prefix + name for prefix, name in product(prefixes, names)]
+
+
+def is_optional_score(sim: Simulation, name: str) -> bool:
+    """Return whether a client may report this metric, although the server cannot foresee it."""
+    return name in list_client_metrics(sim, ("r2", "perplexity"))
 
 
 def client_column(name: str, statistic: str) -> str:
@@ -95,11 +124,18 @@ def _plain(name: str) -> str:
     return name.removeprefix(TUNED).removeprefix(GLOBAL)
 
 
-def statistics(larger: bool | None) -> Statistics:
+def _get_direction(metrics: OwnMetrics, name: str) -> bool | None:
+    return (BUILT_IN | get_declared(metrics.metrics)).get(_plain(name))
+
+
+def _select_statistics(metrics: OwnMetrics, name: str) -> Statistics:
     """Return the statistics over the clients that a metric gets, by the name of their column."""
-    if larger is None:
+    if (is_larger := _get_direction(metrics, name)) is not None:
+        return OF_GAINS if is_larger else OF_LOSSES
+    if (is_larger := metrics.find_direction(_plain(name))) is None:
         return OF_OTHERS
-    return OF_GAINS if larger else OF_LOSSES
+    # A name may mislead, so it only adds statistics.
+    return OF_OTHERS | (OF_GAINS if is_larger else OF_LOSSES)
 
 
 def tenth(values: Sequence[float], best: bool = False) -> float:
@@ -117,6 +153,6 @@ def tenth(values: Sequence[float], best: bool = False) -> float:
     return nan if np.isnan(ordered[-1]) else float(np.mean(part))
 
 
-def is_pooled(sim: Simulation, name: str) -> bool:
+def _is_pooled(metrics: OwnMetrics, name: str) -> bool:
     """Return whether a client metric also has a value on the test examples of all clients."""
-    return _plain(name) in ("accuracy", *sim.metrics.pooled)
+    return _plain(name) in ("accuracy", *metrics.pooled)

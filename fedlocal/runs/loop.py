@@ -25,6 +25,9 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
     settings = run.trainer.settings
     while not is_finished(settings, run.progress):
         state, row, record, executor = run.trainer.step(run.progress, release)
+        # A column stays in the rounds in which no score fills it.
+        for earlier in run.progress.history[-1:]:
+            row |= {column: None for column in earlier if column not in row}
         run.progress.history.append(row)
         if settings.goal.met(run.progress.history) and not settings.is_evaluated(state):
             # A goal on `local_loss` can end the run between two evaluations.

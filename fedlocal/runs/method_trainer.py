@@ -15,6 +15,7 @@ from fedlocal.methods.state_store import check_complete
 from fedlocal.rounds.extensions.tokens import TOKENS
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
+from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.method_corrections import describe_corrections, describe_lost_best
 from fedlocal.runs.checkpoints.method_identity import identify_method_run
@@ -58,6 +59,7 @@ class MethodTrainer(Trainer):
             if isinstance(one, Packed):
                 check_complete(one)
         warnings = describe_corrections(self.sim, version, state.round_index)
+        warnings += describe_batch_correction(self.sim, version, state.round_index)
         return ActiveRun(self, stored, warnings + describe_lost_best(self.sim, stored))
 
     def step(self, progress: Progress, release: bool) -> Step:

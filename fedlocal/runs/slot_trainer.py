@@ -16,6 +16,7 @@ from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.single_round import advance_progress
 from fedlocal.rounds.trace_status import get_eager_reason
+from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
 from fedlocal.runs.checkpoints.fingerprint import Identity, has_same_settings, identity_of
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.checkpoints.model_corrections import correct_progress
@@ -88,6 +89,7 @@ class SlotTrainer(Trainer):
         sim, state, warnings = keep_legacy_behavior(self.sim, stored and stored.state, version)
         progress = Progress(state, [], []) if stored is None else add_new_columns(sim, stored)
         progress, corrections = correct_progress(sim, progress._replace(state=state), version)
+        warnings += describe_batch_correction(sim, version, state.round_index)
         return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
 
     @property

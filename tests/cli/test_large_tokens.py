@@ -20,7 +20,7 @@ from fedlocal.objective.steps import accumulation
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import work_of
-from fedlocal.rounds.evaluations import batched_metrics, client_scores, scoring
+from fedlocal.rounds.evaluations import batching, client_scores, scoring
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.runs.checkpoints.fingerprint import identity_of, shared_digest
 from fedlocal.runtime.tracing import trace
@@ -194,7 +194,7 @@ def bytes_a_window(cli, here, monkeypatch, more, windows):
 def test_all_windows_of_a_client_are_read_in_parts(cli, here, monkeypatch, more):
     write(here / "train.bin", 4000)
     rows, read = [], WindowSource.read
-    monkeypatch.setattr(batched_metrics, "NUMBERS", 1 << 15)
+    monkeypatch.setattr(batching, "NUMBERS", 1 << 15)
     monkeypatch.setattr(accumulation, "_TOKENS_AT_ONCE", 1 << 12)
     # Scans and digests read blocks of 256 windows.
     for module in (
@@ -244,11 +244,11 @@ def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch,
 
     for module in (scoring, client_scores):
         monkeypatch.setattr(module, "evaluated_on", counted)
-    monkeypatch.setattr(batched_metrics, "NUMBERS", 50 * 8 * 20)
+    monkeypatch.setattr(batching, "NUMBERS", 50 * 8 * 20)
     sets = "dataset.validation_fraction=0.2", "evaluate.clients=true", "evaluate.train_examples=0"
     settings = *RUN.split(), *sets, "rounds=1", "dtype=float64", *more.replace(", ", ",").split()
     assert cli(*settings, "hydra.run.dir=parts").code == 0 and max(sizes) == 50
-    monkeypatch.setattr(batched_metrics, "NUMBERS", 1 << 30)
+    monkeypatch.setattr(batching, "NUMBERS", 1 << 30)
     assert cli(*settings, "hydra.run.dir=whole").code == 0 and max(sizes) > 2000
     (parts,), (whole,) = (outcome(here / name)[0][-1:] for name in ("parts", "whole"))
     rounded = [key for key in whole if "loss" in key or "perplexity" in key]

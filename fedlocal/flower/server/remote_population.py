@@ -28,7 +28,7 @@ from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import are_numbered
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.client_columns import client_metrics
+from fedlocal.rounds.client_columns import is_optional_score, list_client_metrics, metrics_of
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.ledger import Ledger
@@ -147,10 +147,10 @@ class FlowerNodes(RemoteSites):
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """See `Population.scores`. The clients' test examples stay on their nodes."""
-        names = [*client_metrics(sim)]
+        names = list_client_metrics(sim, metrics_of(sim))
 
         def read(client: int, data: bytes) -> ClientScore:
-            return read_score(data, names)
+            return read_score(data, names, lambda name: is_optional_score(sim, name))
 
         plan = evaluation_plan(state, ids, scores=True)
         scores, _ = self._gather("evaluate", sim, state, plan, read, self.min_nodes)

@@ -2,11 +2,13 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import Source, split_rows
@@ -55,11 +57,37 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int) -> SetSa
             raise ModelFailure(str((stream and stream.refusal) or error)) from error.__cause__
         first = first or SetSample(output, targets, targets, False, tokens)
         has_labels = has_labels and targets.equal(source.y[rows].to(targets))
+        # The first output shows the axis that `squeeze()` drops in a later batch of one example.
+        task = replace(task, output=first.output)
         if targets.shape[1:] == first.first.shape[1:]:
             found.append(targets)
     assert first is not None
     targets = source.y.to(found[0].dtype) if has_labels else torch.cat(found)
     return first._replace(targets=targets, has_labels=has_labels)
+
+
+def count_logits(task: Task, model: nn.Module, source: Source, size: int, output: Tensor) -> int:
+    """Return the number of logits per example, given the output of `sample_set`."""
+    rows = _select_batches(task, source, size)[0]
+    if output.dim():
+        return output.numel() // len(rows)
+    batch = source.read(rows)
+    with _LogitCounter() as counter:
+        task.run(model, batch)
+    return counter.largest // len(rows)
+
+
+class _LogitCounter(TorchFunctionMode):
+    """Finds the size of the logits inside a model that computes its own loss."""
+
+    largest = 0
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        if args and getattr(func, "__name__", "") in ("cross_entropy", "log_softmax", "nll_loss"):
+            self.largest = max(self.largest, args[0].numel())
+        return func(*args, **(kwargs or {}))
 
 
 def select_batch(source: Source, size: int, start: int = 0) -> IntArray:

@@ -30,6 +30,7 @@ class Task:
         has_labels: Whether the loss gets the targets that the training set lists.
         is_rowwise: Whether an output in eval mode is independent of the rest of its batch.
         check: Raises ValueError for the output and targets of a collated batch; None checks none.
+        logit_count: The largest number of logits of one example; 0 if it is unknown.
     """
 
     forward: ForwardFunction | None = None
@@ -38,6 +39,7 @@ class Task:
     has_labels: bool = False
     is_rowwise: bool = True
     check: Callable[[Tensor, Tensor], None] | None = None
+    logit_count: int = 0
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Return the output and the targets; a scalar loss is an output with empty targets."""
@@ -57,6 +59,8 @@ class Task:
         if isinstance(result, Tensor) and result.dim() == 0 and result.is_floating_point():
             return result, result.new_empty(0)
         is_pair = isinstance(result, tuple | list) and len(result) == 2
+        if is_pair and all(isinstance(one, Tensor) for one in result):
+            result = self._restore_batch_axis(*result), result[1]
         if not is_pair or not all(isinstance(one, Tensor) and one.dim() for one in result):
             found = ", ".join(map(_describe, result if is_pair else [result]))
             raise HookError(
@@ -74,7 +78,14 @@ class Task:
                 f" {type(targets).__name__}, but scores need two tensors; {GIVE_FORWARD}"
             )
         # `squeeze()` drops the dimension of a batch of one; only `forward` may return a loss.
-        return output if self.forward or output.dim() else output[None], targets
+        if not (self.forward or output.dim()):
+            output = output[None]
+        return self._restore_batch_axis(output, targets), targets
+
+    def _restore_batch_axis(self, output: Tensor, targets: Tensor) -> Tensor:
+        """Undo `squeeze()` on the output for a single example, if the trial had one more axis."""
+        is_single = targets.shape[:1] == (1,) and self.output is not None
+        return output[None] if is_single and output.dim() == self.output.dim() - 1 else output
 
 
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:

@@ -1,6 +1,8 @@
 """Score a model batch by batch, for a `fedlocal.Method` and for batches of any structure."""
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from math import nan
 from typing import Any
@@ -9,12 +11,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, Source
+from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import Count, rule_of
+from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
-from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.metric_counts import MetricCounts, follow_from_counts
+from fedlocal.objective.metrics import AUROC, Evaluated
 from fedlocal.objective.network.evaluation_state import copy_modules, training_mode
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.steps.target_weights import (
@@ -22,73 +26,163 @@ from fedlocal.objective.steps.target_weights import (
     is_mean_over_tokens,
     target_weights,
 )
-from fedlocal.objective.widening import widen
-from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity, is_token_likelihood
-from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics
+from fedlocal.objective.widening import call_widened
+from fedlocal.rounds.evaluations.batching import count_fitting, cut_batches
+from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, value_of
 from fedlocal.rounds.evaluations.scoring import (
     ClientScore,
     Examples,
     PartScores,
     Scores,
-    compute_r2,
+    add_perplexity,
+    add_r2,
     score_predictions,
     sum_parts,
 )
-from fedlocal.utils.hook_error import HookError
+from fedlocal.rounds.evaluations.unequal_batches import UnequalBatches
+from fedlocal.utils.device import in_float64
 from fedlocal.vectors.global_rng import follow_torch_seed
 from fedlocal.vectors.trees import leaves, tree_map
 
 Loss = Callable[..., Tensor]
+# The output and the targets of a batch, as the loss gets them.
+Pair = tuple[Tensor, Tensor]
+_FLATTENED = "gets one row for each target instead of one for each example"
 
 
-def score_batches(
-    task: Task,
-    model: nn.Module,
-    batches: Iterable[Any],
-    sizes: list[int],
-    loss: Loss,
-    metrics: OwnMetrics,
-    place: str,
-) -> ClientScore:
-    """Return loss, accuracy and `metrics` on all batches, and r2 or perplexity if defined.
+def evaluate_pair(task: Task, loss: Loss, output: Tensor, targets: Tensor) -> Evaluated:
+    """Return outputs and targets with the rule of the predictions; see also `evaluated_on`."""
+    return Evaluated(output, targets, rule_of(output, targets, loss))
 
-    The loss is computed once on all outputs. A scalar from `forward`, and the loss of outputs with
-    unequal shapes, is the mean over the batches, weighted by their `sizes` or counted targets.
+
+@dataclass(frozen=True)
+class BatchScorer:
+    """Computes loss, accuracy and the run's metrics on one set, and r2 or perplexity if defined.
+
+    Attributes:
+        task: Calls the model on a batch.
+        loss: The run's loss.
+        metrics: The metrics of this set.
+        place: Round and set, for messages about metrics that fail.
+        is_pooled: Whether the set is a client's, whose score needs the states of the metrics.
     """
-    pairs = (task.compute_tensors(model, batch) for batch in batches)
-    if loss is take_scalar_loss:
-        values = [float(loss(*pair)) for pair in pairs]
-        # A hook may pass only some of the batches.
-        mean = np.average(values, weights=sizes if len(sizes) == len(values) else None)
-        return ClientScore({"loss": float(mean), "accuracy": None}, {})
-    first = next(pairs)
-    if is_mean_over_tokens(loss, first[1]) and not metrics.metrics:
-        # The outputs of a language model on a whole set would not fit into memory.
-        parts = (Evaluated(*pair, rule_of(*pair, loss)) for pair in chain([first], pairs))
-        scored = (score_predictions(loss, part, metrics, place) for part in parts)
-        score = attach_count(*sum_parts(PartScores(*one, one[1].counted) for one in scored))
-    else:
-        score = _score_together([first, *pairs], loss, metrics, place)
-    if is_token_likelihood(loss, first[1]) and (value := score.values["loss"]) is not None:
-        return score._replace(values={"perplexity": compute_perplexity(value)} | score.values)
-    return score
 
+    task: Task
+    loss: Loss
+    metrics: OwnMetrics
+    place: str
+    is_pooled: bool = False
 
-def _score_together(
-    pairs: list[tuple[Tensor, Tensor]], loss: Loss, metrics: OwnMetrics, place: str
-) -> ClientScore:
-    outputs, targets = zip(*pairs, strict=True)
-    if len({output.shape[1:] for output in outputs}) > 1:
-        whole, mean = _join_unequal(pairs, loss)
-        scores, count = score_predictions(lambda *_: mean, whole, metrics, place)
-    else:
+    def score(self, model: nn.Module, batches: Iterable[Any], sizes: list[int]) -> ClientScore:
+        """Return the scores on all batches; a scalar from `forward` is weighted by `sizes`."""
+        pairs = (self.task.compute_tensors(model, batch) for batch in batches)
+        if self.loss is take_scalar_loss:
+            values = [float(self.loss(*pair)) for pair in pairs]
+            # A hook may pass only some of the batches.
+            mean = np.average(values, weights=sizes if len(sizes) == len(values) else None)
+            return ClientScore({"loss": float(mean), "accuracy": None}, {})
+        first = next(pairs)
+        if self._needs_parts(first, len(sizes)):
+            score = self._score_in_parts(chain([first], pairs))
+        else:
+            score = self._score_together([first, *pairs])
+        return score._replace(values=add_perplexity(score.values, self.loss, first[1]))
+
+    def _evaluate(self, pair: Pair) -> Evaluated:
+        return evaluate_pair(self.task, self.loss, *pair)
+
+    def _compute_loss(self, pair: Pair) -> Tensor:
+        return call_widened(self.loss, pair[0], pair[1].clone())
+
+    def _sum_weights(self, targets: Tensor) -> float:
+        return float(in_float64(target_weights(self.loss, targets)).sum())
+
+    def _needs_parts(self, first: Pair, count: int) -> bool:
+        """Return whether to sum over `count` batches, since their outputs may not fit in memory."""
+        output, targets = first
+        # `forward` may have flattened the sequences.
+        is_mean = is_mean_over_tokens(self.loss, targets[None]) or type(self.loss) is CrossEntropy
+        if not is_mean or not follow_from_counts(self.metrics.metrics.values()):
+            return False
+        rule = self._evaluate(first).rule
+        if rule is None or rule.axis is None or targets.dim() == output.dim():
+            return False
+        is_plain = is_mean_over_tokens(self.loss, targets) and not self.metrics.metrics
+        return is_plain or count > count_fitting(output.numel())
+
+    def _score_in_parts(self, pairs: Iterable[Pair]) -> ClientScore:
+        counts = MetricCounts(self.metrics.metrics.values())
+
+        def score_part(pair: Pair) -> PartScores:
+            part = self._evaluate(pair)
+            if self.metrics.metrics:
+                counts.add(part)
+            scored = score_predictions(lambda *_: self._compute_loss(pair), part, NO_METRICS, "")
+            return PartScores(*scored, self._sum_weights(pair[1]))
+
+        values, count = sum_parts(map(score_part, pairs))
+        return attach_count(values | self.metrics.compute_by(counts.value, self.place), count)
+
+    def _score_together(self, pairs: list[Pair]) -> ClientScore:
+        if len({(output.shape[1:], targets.shape[1:]) for output, targets in pairs}) > 1:
+            return self._score_unequal(pairs)
+        outputs, targets = zip(*pairs, strict=True)
         pair = torch.cat(outputs), torch.cat(targets)
-        whole = Evaluated(*pair, rule_of(*pair, loss))
-        scores, count = score_predictions(loss, whole, metrics, place)
-    if whole.targets.is_floating_point():
-        columns = (widen(one).reshape(len(one), -1) for one in whole[:2])
-        scores = {"r2": compute_r2(Evaluated(*columns, rule=whole.rule))} | scores
-    return attach_count(scores, count, **metrics.states(whole))
+        whole = self._evaluate(pair)
+        scores, count = score_predictions(
+            lambda *_: self._compute_loss(pair), whole, self.metrics, self.place
+        )
+        states = self.metrics.states(whole) if self.is_pooled else {}
+        return attach_count(add_r2(scores, whole), count, **states)
+
+    def _score_unequal(self, pairs: list[Pair]) -> ClientScore:
+        """Score batches of unequal shapes; a metric that ignores padding gets whole examples."""
+        parts = [*map(self._evaluate, pairs)]
+        batches = UnequalBatches(parts)
+        flat = batches.flat
+        scores, count = score_predictions(
+            lambda *_: self._join_losses(pairs, parts), flat, NO_METRICS, ""
+        )
+        scores = add_r2(scores, flat)
+        if scores.get("r2") is not None:
+            self.metrics.warn_of_unequal_batches("r2", _FLATTENED)
+        states = {}
+        for name in self.metrics:
+            joined = self._join_for_metric(name, batches)
+            scores[name] = self.metrics.compute_one(name, joined, self.place)
+            states |= self.metrics.states(joined, name) if self.is_pooled else {}
+        return attach_count(scores, count, **states)
+
+    def _join_for_metric(self, name: str, batches: UnequalBatches) -> Evaluated:
+        metric = self.metrics.metrics[name]
+        flat = batches.flat
+        has_classes = flat.rule is not None and flat.rule.axis is not None
+        is_per_target = type(metric) is AUROC or follow_from_counts([metric])
+        if (has_classes and is_per_target) or not flat.is_defined:
+            return flat
+        if (padded := batches.pad_for(partial(value_of, metric))) is not None:
+            return padded
+        self.metrics.warn_of_unequal_batches(name, _FLATTENED)
+        return flat
+
+    def _join_losses(self, pairs: list[Pair], parts: list[Evaluated]) -> Tensor:
+        """Return the loss of the whole set if possible, or else its mean over the batches."""
+        if has_known_weights(self.loss) and getattr(self.loss, "reduction", "mean") == "mean":
+            weights = [self._sum_weights(targets) for _, targets in pairs]
+        else:
+            each = zip(parts, pairs, strict=True)
+            raw = UnequalBatches([part._replace(outputs=a, targets=b) for part, (a, b) in each])
+            if padded := raw.pad_for(lambda part: float(self._compute_loss(part[:2]))):
+                return self._compute_loss(padded[:2])
+            self.metrics.warn_of_unequal_batches("the loss", "is a mean over the batches")
+            weights = [len(output) for output, _ in pairs]
+        total = 0.0
+        for pair, part, weight in zip(pairs, parts, weights, strict=True):
+            scores, _ = score_predictions(
+                lambda *_, pair=pair: self._compute_loss(pair), part, NO_METRICS, ""
+            )
+            total += weight * (scores["loss"] or 0.0)
+        return torch.tensor(total / (sum(weights) or 1), dtype=torch.float64)
 
 
 @torch.no_grad()
@@ -101,48 +195,34 @@ def score_task(
     seed: int,
     metrics: OwnMetrics = NO_METRICS,
     place: str = "",
+    is_pooled: bool = False,
 ) -> ClientScore:
-    """Return `score_batches` for a built-in method whose objective has a task; see `score`."""
+    """Score a built-in method whose objective has a task; see `score` and `BatchScorer`."""
     assert objective.task is not None
     if not len(examples.x):
         return ClientScore(dict.fromkeys(("loss", "accuracy", *metrics)), {})
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
         return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
+    model = build_model(objective, x, parts)
+    batches = cut_batches(objective.task, select_all(objective, examples), batch_size)
+    scorer = BatchScorer(objective.task, objective.loss, metrics, place, is_pooled)
+    with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
+        return scorer.score(model, batches, batches.sizes)
+
+
+def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+    """Return a new model in eval mode with copies of these values; frozen parameters are shared."""
     model = copy_modules(objective.evaluated)
     with training_mode(model):
         ModelTensors(model).put(
             objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
         )
-    rows = ExampleSet(Source(*examples, objective.scale), np.arange(len(examples.x)))
-    batches = OrderedBatches(rows, batch_size, objective.rowwise)
-    with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
-        return score_batches(
-            objective.task, model, batches, batches.sizes, objective.loss, metrics, place
-        )
+    return model
 
 
-def _join_unequal(pairs: list[tuple[Tensor, Tensor]], loss: Loss) -> tuple[Evaluated, Tensor]:
-    """Return batches of unequal shapes as one row for each target, and their mean loss."""
-    rows, total, weight, rule = list[tuple[Tensor, Tensor]](), 0.0, 0.0, None
-    for output, targets in pairs:
-        rule = rule_of(output, targets, loss)
-        value = score_predictions(loss, Evaluated(output, targets, rule), NO_METRICS, "")[0]["loss"]
-        share = (
-            float(target_weights(loss, targets).sum()) if has_known_weights(loss) else len(output)
-        )
-        total, weight = total + share * (value or 0.0), weight + share
-        if rule is not None and rule.axis is not None:
-            output, rule = output.movedim(rule.axis, -1), rule._replace(axis=1)
-        elif output.numel() != targets.numel():
-            raise HookError(
-                "the outputs of two batches differ in shape, and have no entry for each target;"
-                " let forward return the loss"
-            )
-        rows.append((output.reshape(targets.numel(), -1).squeeze(1), targets.flatten()))
-    output, targets = map(torch.cat, zip(*rows, strict=True))
-    return Evaluated(output, targets, rule), torch.tensor(
-        total / (weight or 1), dtype=torch.float64
-    )
+def select_all(objective: Objective, examples: Examples) -> ExampleSet:
+    """Return a set of a built-in method in the form from which batches are read."""
+    return ExampleSet(Source(*examples, objective.scale), np.arange(len(examples.x)))
 
 
 def attach_count(scores: Scores, count: Count, /, **states: Any) -> ClientScore:

@@ -17,10 +17,8 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metric_counts import follow_from_counts
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
+from fedlocal.rounds.evaluations.batching import count_fitting
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
-
-# Maximum number of output elements per batch, unless a single example has more.
-NUMBERS = 1 << 24
 
 
 def has_perplexity(objective: Objective) -> bool:
@@ -66,7 +64,7 @@ def part_size(
     if len(inputs) < 2:
         return None
     first = objective.output(x, local, inputs[:1], ())
-    size = max(1, NUMBERS // first.numel())
+    size = count_fitting(first.numel())
     if len(inputs) <= size or first.dim() <= objective.y.dim():
         return None
     if metrics.metrics and first.shape[-1] == 1:

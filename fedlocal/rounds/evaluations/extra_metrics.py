@@ -16,6 +16,7 @@ from torch import Tensor
 
 from fedlocal.objective.metrics import Evaluated, Metric, Undefined
 from fedlocal.objective.widening import call_widened
+from fedlocal.rounds.directions import get_declared, infer_direction
 from fedlocal.utils.device import in_float64
 
 log = logging.getLogger(__name__)
@@ -42,6 +43,7 @@ class OwnMetrics:
     metrics: Mapping[str, Any] = field(default_factory=dict)
     strict: bool = False
     _failed: set[str] = field(default_factory=set, init=False)
+    _unequal: set[str] = field(default_factory=set, init=False)
     _summable: dict[str, bool] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
@@ -62,6 +64,10 @@ class OwnMetrics:
         """Iterate over the names."""
         return iter(self.metrics)
 
+    def find_direction(self, column: str) -> bool | None:
+        """Return whether larger values of a metric or of its column are better; None if unknown."""
+        return infer_direction(column, get_declared(self.metrics))
+
     def compute(self, evaluated: Evaluated, place: str) -> dict[str, float | None]:
         """Compute all metrics; None where one fails.
 
@@ -74,6 +80,22 @@ class OwnMetrics:
         """
         return self.compute_by(lambda metric: value_of(metric, evaluated), place)
 
+    def compute_one(self, name: str, evaluated: Evaluated, place: str) -> float | None:
+        """Compute one metric; see `compute`."""
+        return self._value(name, lambda metric: value_of(metric, evaluated), place)
+
+    def warn_of_unequal_batches(self, name: str, effect: str) -> None:
+        """Warn once in a run that a score of its held-out sets may depend on their batches."""
+        if self is NO_METRICS or name in self._unequal:
+            return
+        self._unequal.add(name)
+        log.warning(
+            "the evaluation batches have unequal shapes, and cannot be padded for %s, so it %s and"
+            " may depend on the batch size; to score whole examples, use a fedlocal.ModelMetric",
+            name,
+            effect,
+        )
+
     def compute_by(self, value: Callable[[Any], float], place: str) -> dict[str, float | None]:
         """See `compute`; `value` computes one metric on the set."""
         return {name: self._value(name, value, place) for name in self}
@@ -83,15 +105,16 @@ class OwnMetrics:
         """Names of the metrics with a state, which may be summed over clients."""
         return [name for name in self if _has_state(self.metrics[name])]
 
-    def states(self, evaluated: Evaluated) -> dict[str, State]:
+    def states(self, evaluated: Evaluated, only: str | None = None) -> dict[str, State]:
         """Return the state of each metric that sums over examples; others are left out.
 
-        It is {} where the model has no prediction for an example.
+        It is {} where the model has no prediction for an example. `only` selects one metric.
         """
+        names = [name for name in self.pooled if only in (None, name)]
         if not evaluated.is_defined:
-            return {name: {} for name in self.pooled if self._summable.get(name, True)}
+            return {name: {} for name in names if self._summable.get(name, True)}
         states = {}
-        for name in self.pooled:
+        for name in names:
             arguments = self.metrics[name], *evaluated[:2]
             # A metric without a value may have a state: a client has too few examples for it.
             with suppress(Exception):

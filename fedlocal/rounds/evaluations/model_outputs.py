@@ -19,6 +19,7 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.objective.precision import comparable
+from fedlocal.rounds.evaluations.batching import warn_of_whole_set
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, leaves
 
@@ -41,9 +42,9 @@ def outputs(
     """
     key = evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
-        few = objective.output(x, other_parts, inputs[:2], key)
+        few = _compute_batch(objective, x, other_parts, inputs[:2], key)
         return few.new_full((len(inputs), *few.shape[1:]), nan)
-    output = partial(objective.output, x, other_parts, key=key)
+    output = partial(_compute_batch, objective, x, other_parts, key=key)
     if has_own_batches(inputs):
         batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.rowwise)
         keys = (key if key == () else key + number for number in range(len(batches)))
@@ -62,7 +63,19 @@ def outputs(
             joined = _in_parts(each, output, inputs, size)
     if objective.rowwise and joined is None:
         joined = _in_parts(lambda parts: [*map(output, parts)], output, inputs, batch_size)
-    return output(inputs) if joined is None else joined
+    if joined is not None:
+        return joined
+    if len(inputs) > batch_size:
+        warn_of_whole_set(objective, batch_size)
+    return output(inputs)
+
+
+def _compute_batch(
+    objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor, key: Tree
+) -> Tensor:
+    """Return the output on a batch, with the axis that `squeeze()` drops for a single example."""
+    output = objective.output(x, parts, inputs, key)
+    return output[None] if len(inputs) == 1 and output.shape[:1] != (1,) else output
 
 
 def _convolves_on_cpu(objective: Objective, inputs: Tensor) -> bool:
@@ -86,7 +99,7 @@ def _in_parts(
         return None
     parts = each(inputs.split(size))
     # A model may look at the number of its examples, and change during a run.
-    others = SMALL_BATCH if size > SMALL_BATCH else 2 * size
+    others = min(SMALL_BATCH, size - 1) if size > 1 else 2
     count = min(others, size)
 
     def is_usual(first: Tensor) -> bool:

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy.sources import has_own_batches, split_rows
 from fedlocal.data.windows.lazy_windows import LazyWindows, subset_of
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import Count, count_right, rule_of
@@ -19,7 +20,13 @@ from fedlocal.objective.metric_counts import MetricCounts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens, target_weights
 from fedlocal.objective.widening import call_widened
-from fedlocal.rounds.evaluations.batched_metrics import can_be_summed, part_size
+from fedlocal.rounds.evaluations.batched_metrics import (
+    can_be_summed,
+    compute_perplexity,
+    is_token_likelihood,
+    part_size,
+)
+from fedlocal.rounds.evaluations.batching import DEFAULT_BATCH_SIZE
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, State, value_of
 from fedlocal.rounds.evaluations.model_outputs import evaluation_key, outputs
 from fedlocal.utils.arrays import IntArray
@@ -36,7 +43,8 @@ class Evaluate:
         every: Rounds between two evaluations; the last round is always evaluated.
         train_examples: Size of the fixed random subset on which the train loss is measured; 0 uses
             all examples.
-        batch_size: Batch size of evaluations, which bounds their memory.
+        batch_size: Largest batch of an evaluation, which bounds its memory. A `DataLoader` keeps
+            its batches, and a model whose outputs depend on their batch gets the whole set.
         clients: Whether to evaluate every client on its own test set. None does so if clients have
             personalized models in addition to the global model.
         client_fraction: Fraction of each client's examples that is held out as its test set, in (0,
@@ -50,7 +58,7 @@ class Evaluate:
 
     every: int = 1
     train_examples: int = 10_000
-    batch_size: int = 500
+    batch_size: int = DEFAULT_BATCH_SIZE
     clients: bool | None = None
     client_fraction: float = 0.2
     client_limit: int = 1000
@@ -139,8 +147,7 @@ def score(
         return summed[0]
     output = outputs(objective, x, parts, examples.x, batch_size, seed)
     evaluated = evaluated_on(objective, output, examples.y)
-    scores = score_outputs(objective, evaluated, metrics, place, seed)[0]
-    return {"r2": compute_r2(evaluated)} | scores if examples.y.is_floating_point() else scores
+    return add_r2(score_outputs(objective, evaluated, metrics, place, seed)[0], evaluated)
 
 
 def score_in_parts(
@@ -177,7 +184,7 @@ def score_in_parts(
     values, count = sum_parts(
         scored(group, rows)
         for group, size in zip(groups, sizes, strict=True)
-        for rows in _slices(len(group.x), size)
+        for rows in _slice_parts(group.x, size)
     )
     return values | metrics.compute_by(counts.value, place), count
 
@@ -190,8 +197,13 @@ class PartScores(NamedTuple):
     weight: float
 
 
-def _slices(count: int, size: int | None) -> Iterable[slice]:
-    return [slice(None)] if size is None else (slice(at, at + size) for at in range(0, count, size))
+def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
+    if size is None:
+        return [slice(None)]
+    if has_own_batches(inputs):
+        batches = split_rows(inputs, np.arange(len(inputs)), size)
+        return (slice(int(rows[0]), int(rows[-1]) + 1) for rows in batches)
+    return (slice(at, at + size) for at in range(0, len(inputs), size))
 
 
 def _weight(objective: Objective, targets: Tensor, count: Count) -> float:
@@ -206,7 +218,7 @@ def sum_parts(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
     first, losses, total, weight = next(parts), array("d"), Count(0, 0), 0.0
     for part in chain([first], parts):
         total = Count(total.right + part.accuracy.right, total.counted + part.accuracy.counted)
-        if part.accuracy.counted:
+        if part.accuracy.counted or part.weight:
             # `CrossEntropy` divides by 1 where the weights of all targets are 0.
             losses.append((part.values["loss"] or 0.0) * (part.weight or 1))
             weight += part.weight
@@ -224,6 +236,24 @@ def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
     if all(length == trimming.context for _, length in groups):
         return []
     return [Examples(x[:, :length][rows], y[:, :length][rows]) for rows, length in groups]
+
+
+def add_r2(scores: Scores, evaluated: Evaluated) -> Scores:
+    """Return the scores with r2 if the targets are floats; a user's metric of that name stays."""
+    output, targets, _ = evaluated
+    if not targets.is_floating_point():
+        return scores
+    if output.dim() != targets.dim():
+        output = output.reshape(len(output), -1)
+        targets = targets.reshape(len(targets), -1)
+    return {"r2": compute_r2(evaluated._replace(outputs=output, targets=targets))} | scores
+
+
+def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor) -> Scores:
+    """Return the scores with the perplexity, if the loss has one; see `add_r2`."""
+    if (value := scores["loss"]) is None or not is_token_likelihood(loss, targets):
+        return scores
+    return {"perplexity": compute_perplexity(value)} | scores
 
 
 def compute_r2(evaluated: Evaluated) -> float | None:

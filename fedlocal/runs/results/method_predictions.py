@@ -4,12 +4,13 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches
+from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.accuracy import rule_of
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.widening import widen
+from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.runs.results.predictions import build_predictions, name_clients
 from fedlocal.runs.results.predictions_file import Predictions
 from fedlocal.runs.results.result import Result
@@ -50,6 +51,6 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
 def _run_on_set(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
-    batches = OrderedBatches(examples, sim.evaluate.batch_size, sim.data.task.is_rowwise)
+    batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
     with seed_globals(sim.seed % (1 << 32)):
-        return [sim.data.task.run(model, batch) for batch in batches]
+        return [sim.data.task.compute_tensors(model, batch) for batch in batches]

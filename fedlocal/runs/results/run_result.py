@@ -8,6 +8,7 @@ from fedlocal.data.clients.batch_sizes import find_base_size
 from fedlocal.objective.class_means import without_class_means
 from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.objective.network.frozen import share_frozen
+from fedlocal.rounds.client_columns import list_names
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
@@ -121,6 +122,7 @@ def _client_scores(
     if scores is None:
         scores = sim.population.scores(sim, state, sim.client_ids)
     names, sites, chosen = sim.clients.names, client_sites(sim), sim.hooks.clients_choose
+    metrics = list_names(scores.values())
     return tuple(
         {
             "client": client,
@@ -129,7 +131,7 @@ def _client_scores(
             "train_examples": len(sim.clients.examples(client)),
             "test_examples": len(sim.client_test.rows[client]),
             **({"cluster": row_of(state.server.anchor, models[client])} if chosen else {}),
-            **{name.replace(GLOBAL, "global_"): value for name, value in one.values.items()},
+            **{name.replace(GLOBAL, "global_"): one.values.get(name) for name in metrics},
         }
         for client, one in sorted(scores.items())
     )

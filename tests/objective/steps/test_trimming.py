@@ -16,7 +16,7 @@ from fedlocal.objective import construction
 from fedlocal.objective.checks.trimming_check import LENGTHS, trimming_of
 from fedlocal.objective.gradients import NO_PARTS, Batch
 from fedlocal.objective.losses import CrossEntropy, cross_entropy
-from fedlocal.rounds.evaluations import batched_metrics
+from fedlocal.rounds.evaluations import batching
 from fedlocal.rounds.evaluations.scoring import score
 from fedlocal.runtime import Loop, Vmapped, execution_plan
 from fedlocal.runtime.tracing import trace
@@ -225,7 +225,7 @@ def test_evaluations_group_examples_by_length(monkeypatch):
     SEEN.clear()
     whole = scored()
     assert [shape for shape in SEEN if shape[0] > 1] == [(9, 17), (2, 37)] and (1, 67) in SEEN
-    monkeypatch.setattr(batched_metrics, "NUMBERS", 2 * 17 * TOKENS)
+    monkeypatch.setattr(batching, "NUMBERS", 2 * 17 * TOKENS)
     SEEN.clear()
     assert scored() == pytest.approx(whole, rel=1e-12) and max(SEEN)[0] == 2
 

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 import fedlocal
 from fedlocal.objective.losses import CrossEntropy, cross_entropy
-from fedlocal.rounds.evaluations import batched_metrics
+from fedlocal.rounds.evaluations import batching
 from strategies import local_sgd
 
 V, T = 11, 5
@@ -46,7 +46,7 @@ def by_hand(result, x, y):
 
 @pytest.fixture(autouse=True)
 def _parts_of_three(monkeypatch):
-    monkeypatch.setattr(batched_metrics, "NUMBERS", 3 * T * V)
+    monkeypatch.setattr(batching, "NUMBERS", 3 * T * V)
 
 
 @pytest.mark.parametrize("ignoring", [False, True])

@@ -1,0 +1,49 @@
+"""The batches of an evaluation, for both kinds of method.
+
+A `DataLoader` keeps its batches. Other sets are cut into batches of at most `evaluate.batch_size`
+examples and `NUMBERS` logits, unless the model's outputs depend on their batch.
+"""
+
+import logging
+from weakref import WeakSet
+
+from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, split_rows
+from fedlocal.objective.network.forward import Task
+
+log = logging.getLogger(__name__)
+
+DEFAULT_BATCH_SIZE = 500
+# Maximum number of output elements per batch, unless a single example has more.
+NUMBERS = 1 << 24
+
+_warned = WeakSet[object]()
+
+
+def count_fitting(logits: int) -> int:
+    """Return how many examples with this number of logits each fit into one batch."""
+    return max(1, NUMBERS // max(1, logits))
+
+
+def cut_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
+    """Return the batches on which a model is evaluated; `batch_size` is that of `Evaluate`."""
+    size = min(batch_size, count_fitting(task.logit_count))
+    batches = OrderedBatches(examples, size, task.is_rowwise)
+    if not task.is_rowwise:
+        wanted = split_rows(examples.source.x, examples.rows, batch_size)
+        if len(wanted) > len(batches):
+            warn_of_whole_set(task, batch_size)
+    return batches
+
+
+def warn_of_whole_set(owner: object, batch_size: int) -> None:
+    """Warn that a chosen batch size is exceeded, once for the task or objective of a run."""
+    if batch_size == DEFAULT_BATCH_SIZE or owner in _warned:
+        return
+    _warned.add(owner)
+    log.warning(
+        "evaluate.batch_size=%d does not apply: the model's output for an example depends on its"
+        " batch, so each set is scored whole, as one batch. Usual causes are BatchNorm without"
+        " running statistics, random numbers in eval mode, and squeeze() without a dimension. To"
+        " choose the batches, give the set as a DataLoader",
+        batch_size,
+    )

@@ -1,0 +1,104 @@
+"""Join the outputs of batches with unequal shapes, such as dynamically padded sequences."""
+
+from collections.abc import Callable
+from functools import cached_property
+from math import isclose, isnan
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.class_criteria import NOTHING
+from fedlocal.objective.metrics import Evaluated
+from fedlocal.utils.hook_error import HookError
+
+
+class UnequalBatches:
+    """The outputs of a set in two forms: padded to one shape, or with one row for each target."""
+
+    def __init__(self, parts: list[Evaluated]) -> None:
+        self._parts = parts
+
+    @cached_property
+    def flat(self) -> Evaluated:
+        """All batches with one row for each target."""
+        return _concatenate([_flatten(part) for part in self._parts])
+
+    @cached_property
+    def padded(self) -> Evaluated | None:
+        """All batches with one row for each example; None if no target can mark the padding."""
+        if (padding := self._find_padding()) is None:
+            return None
+        outputs = _pad([part.outputs for part in self._parts], 0)
+        targets = _pad([part.targets for part in self._parts], padding)
+        if not any((part.targets == padding).any() for part in self._parts):
+            # Code that has never met this target may index by it, which is fatal on a GPU.
+            outputs = outputs.cpu()
+            targets = targets.cpu()
+        return self._parts[0]._replace(outputs=outputs, targets=targets)
+
+    def pad_for(self, function: Callable[[Evaluated], float]) -> Evaluated | None:
+        """Return `padded` if the padding changes the function's value on no batch; else None."""
+        if (padded := self.padded) is None:
+            return None
+        sizes = [len(part.targets) for part in self._parts]
+        each = zip(
+            self._parts, padded.outputs.split(sizes), padded.targets.split(sizes), strict=True
+        )
+        has_value = False
+        for part, outputs, targets in each:
+            before = _try_value(function, part)
+            after = _try_value(function, part._replace(outputs=outputs, targets=targets))
+            if before is None and after is None:
+                continue
+            if before is None or after is None or not isclose(before, after, rel_tol=1e-5):
+                return None
+            has_value = True
+        return padded if has_value else None
+
+    def _find_padding(self) -> int | None:
+        """Return a target that is not counted, preferably the one that pads the batches already."""
+        forms = {(part.rule, part.outputs.dim(), part.targets.dim()) for part in self._parts}
+        rule = self._parts[0].rule
+        if rule is None or len(forms) > 1 or not self._parts[0].targets.dtype.is_signed:
+            return None
+        lowest = min(int(part.targets.min()) for part in self._parts if part.targets.numel())
+        if lowest < rule.lowest:
+            return lowest
+        return NOTHING if rule.ignored is None else rule.ignored
+
+
+def _try_value(function: Callable[[Evaluated], float], part: Evaluated) -> float | None:
+    try:
+        value = function(part)
+    except Exception:  # Functions of users may raise anything.
+        return None
+    return None if isnan(value) else value
+
+
+def _pad(tensors: list[Tensor], value: int) -> Tensor:
+    """Concatenate tensors after padding the end of every axis but the first."""
+    sizes = [len(one) for one in tensors]
+    shape = map(max, zip(*(one.shape[1:] for one in tensors), strict=True))
+    padded = tensors[0].new_full((sum(sizes), *shape), value)
+    for rows, one in zip(padded.split(sizes), tensors, strict=True):
+        rows[tuple(map(slice, one.shape))] = one
+    return padded
+
+
+def _flatten(part: Evaluated) -> Evaluated:
+    output, targets, rule = part
+    if rule is not None and rule.axis is not None:
+        output = output.movedim(rule.axis, -1)
+        rule = rule._replace(axis=1)
+    elif output.numel() != targets.numel():
+        raise HookError(
+            "the outputs of two batches differ in shape, and have no entry for each target;"
+            " let forward return the loss, and compute other scores in a fedlocal.ModelMetric"
+        )
+    output = output.reshape(targets.numel(), -1).squeeze(1)
+    return part._replace(outputs=output, targets=targets.flatten(), rule=rule)
+
+
+def _concatenate(parts: list[Evaluated]) -> Evaluated:
+    outputs = torch.cat([part.outputs for part in parts])
+    return parts[-1]._replace(outputs=outputs, targets=torch.cat([part.targets for part in parts]))
