@@ -12,13 +12,14 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.member_clashes import ours
 from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
+from fedlocal.config.client_owners import find_tested_owners
 from fedlocal.config.errors import OURS, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.model import find_forward
 from fedlocal.config.partitions_used import Partition
 from fedlocal.config.run_length import warn_of_other_steps
 from fedlocal.config.target_lookup import function_of, locate
-from fedlocal.data.dataset import NO_TOKEN, Dataset, owners_of
+from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
@@ -312,16 +313,12 @@ def extensions_of(cfg: DictConfig) -> list[Any]:
 
 
 def client_test_of(cfg: DictConfig, dataset: Dataset, partition: Partition) -> HeldOut | None:
-    """Return the natural test examples of each client; None where they are not used or not known.
-
-    They are used with `partition=natural`, where a client has all examples of its owners.
-    """
-    owners, ids = dataset.client_ids, dataset.test_client_ids
-    natural = str(cfg.partition._target_).endswith(".natural")
-    if not (cfg.evaluate.clients and natural) or owners is None or ids is None:
+    """Return the named test examples of each client; None where they are not used or not known."""
+    own = find_tested_owners(cfg, dataset, partition) if cfg.evaluate.clients else None
+    ids = dataset.test_client_ids
+    if own is None or ids is None:
         return None
     assert dataset.x_test is not None and dataset.y_test is not None
-    own = [owners_of(owners, held) for held in partition]
     rows = tuple(np.flatnonzero(np.isin(ids, names)) for names in own)
     return HeldOut(dataset.x_test, dataset.y_test, rows)
 

@@ -19,6 +19,7 @@ from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.split_constraints import Ties
 from fedlocal.objective.network.forward import Task
+from fedlocal.utils.formats import FORMER_CLIENT_TESTS
 
 log = logging.getLogger(__name__)
 
@@ -115,6 +116,11 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     return found if ties is None else _of_examples(found, ties)
 
 
+def splits_by_client_id(cfg: DictConfig) -> bool:
+    """Return whether the chosen scheme gets the client ids of the examples, not their labels."""
+    return _by_client_id(_scheme(cfg)[0])
+
+
 def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
     """Return the scheme, which `strategy=ri_sgd` wraps in `redundant`.
 
@@ -158,6 +164,7 @@ def _scheme(cfg: DictConfig) -> tuple[Any, int]:
     while isinstance(group, DictConfig):
         with open_dict(group):
             seed = group.pop("seed", None)
+            group.pop(FORMER_CLIENT_TESTS, None)
         if seed is not None and place != "partition":
             raise ValueError(
                 f"{place}.seed={seed} would do nothing: a base partition uses the seed of the"

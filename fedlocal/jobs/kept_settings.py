@@ -25,9 +25,11 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import (
     BROUGHT,
     FORMAT,
+    FORMER_CLIENT_TESTS,
     KNOWN,
     READING,
     find_lacking_settings,
+    has_former_client_tests,
     parse_release,
     with_former_settings,
 )
@@ -158,6 +160,9 @@ def _keep_data(
             kept.append(line := f"{key}={override_text(value)}")
             record_changes(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
+    if has_former_client_tests(OmegaConf.to_container(cfg), version):
+        OmegaConf.update(cfg, f"partition.{FORMER_CLIENT_TESTS}", True, force_add=True)
+        kept.append(f"partition.{FORMER_CLIENT_TESTS}=true")
     reading = (
         None
         if READING in map(override_key, overrides)

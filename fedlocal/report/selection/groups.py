@@ -17,6 +17,7 @@ from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.lengths import has_no_effect
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import chooses_gpu
+from fedlocal.utils.formats import FORMER_CLIENT_TESTS
 
 # Neither the destination of metrics nor checkpoints change a run's numbers.
 IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines")
@@ -310,7 +311,8 @@ def _select_relevant_settings(run: FinishedRun) -> dict[str, str]:
 
 
 def _is_relevant(key: str, run: FinishedRun) -> bool:
-    if has_no_effect(run, key):
+    # In a sweep of an earlier version, only the jobs that finish today store the second key.
+    if has_no_effect(run, key) or key == f"partition.{FORMER_CLIENT_TESTS}":
         return False
     # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
     return key.split(".")[0] not in IRRELEVANT and (key != FOLD or run.repeat.fold < 0)

@@ -71,10 +71,12 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
 LATER_DEFAULTS: Mapping[str, Any] = {"deterministic": True, "stop_at_steps": False}
 # Beginnings of targets that are no parts of a user's own.
 KNOWN = ("fedlocal.", "strategies.", "partitions.", "torch.")
+# Key of `partition` that keeps the clients' test examples of a run that began before 0.8.
+FORMER_CLIENT_TESTS = "_former_client_tests_"
 # Names of the settings.
 BROUGHT = frozenset(
     name for parts in FORMER_SETTINGS.values() for settings in parts.values() for name in settings
-)
+) | {FORMER_CLIENT_TESTS}
 
 
 def check_format(path: Path, number: int) -> None:
@@ -138,7 +140,30 @@ def with_former_settings(config: Any, version: str) -> Any:
     """
     began = parse_release(version)
     later = [settings for brought, settings in FORMER_SETTINGS.items() if began < brought]
+    if has_former_client_tests(config, version):
+        config = config | {"partition": config["partition"] | {FORMER_CLIENT_TESTS: True}}
     return _with_settings(config, later) if later else config
+
+
+def has_former_client_tests(config: Any, version: str) -> bool:
+    """Return whether a version may have scored the clients of a run on other examples than today.
+
+    Before 0.8, only `partition=natural` used the test examples of named clients, and `ri_sgd` added
+    those of a client's copies.
+    """
+    if parse_release(version) >= (0, 8) or not isinstance(config, dict):
+        return False
+    settings = flatten(config)
+    scheme = settings.get("partition._target_")
+    if scheme is None or settings.get("evaluate.clients", False) is False:
+        return False
+    if scheme.endswith(".natural"):
+        return str(settings.get("strategy._target_")).endswith(".ri_sgd")
+    return any(
+        str(value).endswith((".natural", "NaturalIdPartitioner"))
+        or (key.endswith("_target_") and not str(value).startswith(KNOWN))
+        for key, value in flatten(config["partition"]).items()
+    )
 
 
 def find_lacking_settings(config: Any) -> dict[str, Any]:

@@ -1,0 +1,73 @@
+"""Decide on which named clients' test examples each client of a partition is scored."""
+
+import logging
+from functools import cache
+
+import numpy as np
+from omegaconf import DictConfig
+
+from fedlocal.config.partition import RI_SGD, splits_by_client_id
+from fedlocal.config.partitions_used import Partition
+from fedlocal.data.dataset import Dataset, owners_of
+from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.formats import FORMER_CLIENT_TESTS
+
+log = logging.getLogger(__name__)
+
+
+def find_tested_owners(
+    cfg: DictConfig, dataset: Dataset, partition: Partition
+) -> list[IntArray] | None:
+    """Return each client's client ids; None if the clients must hold out training examples."""
+    ids = dataset.client_ids
+    if ids is None or dataset.test_client_ids is None:
+        return None
+    is_former = cfg.partition.get(FORMER_CLIENT_TESTS)
+    if is_former and splits_by_client_id(cfg):
+        _warn_once(
+            "this run or its sweep began before 0.8, so a client may be scored on other examples"
+            " than its own part of the test set; run again in a new folder to use that part"
+        )
+    if str(cfg.partition._target_).endswith(".natural"):
+        skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_former
+        parts = _list_first_chunks(partition) if skips_copies else partition
+        return [owners_of(ids, rows) for rows in parts]
+    # Other schemes keep owners whole only by chance, and a seed must not change the protocol.
+    if is_former or dataset.here is not None or not splits_by_client_id(cfg):
+        return None
+    owners = _assign_owners(ids, partition)
+    if owners is not None and np.isin(dataset.test_client_ids, np.concatenate(owners)).any():
+        return owners
+    reason = "splits a named client" if owners is None else "uses no client id of the test set"
+    _warn_once(
+        f"the clients are scored on held-out training examples, because the partition {reason}; to"
+        " score them on the test set, give all examples of each client id to one client"
+    )
+    return None
+
+
+@cache
+def _warn_once(line: str) -> None:
+    log.warning("%s", line)
+
+
+def _assign_owners(ids: IntArray, partition: Partition) -> list[IntArray] | None:
+    """Give each id to the first client that has all its used examples; None if none has them."""
+    is_used = np.zeros(len(ids), dtype=bool)
+    for rows in partition:
+        is_used[rows] = True
+    names, totals = np.unique(ids[is_used], return_counts=True)
+    holders = np.full(len(names), -1)
+    for parts in (_list_first_chunks(partition), partition):
+        for client, rows in enumerate(parts):
+            found, counts = np.unique(ids[rows], return_counts=True)
+            places = np.searchsorted(names, found)
+            holders[places[(counts == totals[places]) & (holders[places] < 0)]] = client
+        if (holders >= 0).all():
+            return [names[holders == client] for client in range(len(partition))]
+    return None
+
+
+def _list_first_chunks(partition: Partition) -> list[IntArray]:
+    """Return each client's first chunk, which has its own examples if the others are copies."""
+    return [chunks[0] for chunks in partition.chunks]

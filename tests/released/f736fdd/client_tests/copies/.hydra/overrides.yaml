@@ -1,0 +1,13 @@
+- dataset=synthetic
+- model=logistic
+- K=3
+- evaluate.clients=true
+- H=2
+- batch_size=4
+- rounds=16
+- dtype=float64
+- device=cpu
+- evaluate.every=16
+- checkpoint.every=1
+- partition=natural
+- strategy=ri_sgd
