@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from fedlocal.rounds.extensions.guard import Guard, leave_out
     from fedlocal.rounds.goal import Goal
     from fedlocal.rounds.ledger import Ledger, load_ledger
+    from fedlocal.rounds.model_metric import ModelMetric
     from fedlocal.rounds.privacy import ClientPrivacy, ExamplePrivacy, Privacy, TreePrivacy
     from fedlocal.rounds.run_state import Answers, RoundPlan
     from fedlocal.runs.callbacks import Callback, Snapshot
@@ -131,6 +132,7 @@ __all__ = [
     "Method",
     "Mimic",
     "MinMax",
+    "ModelMetric",
     "MovesTargets",
     "OtherModel",
     "Outcome",
@@ -214,6 +216,7 @@ HOMES = {
     "MeanSquaredError": "objective.metrics",
     "Method": "methods.method",
     "Mimic": "rounds.attacks",
+    "ModelMetric": "rounds.model_metric",
     "MinMax": "rounds.attacks",
     "MovesTargets": "objective.augment",
     "NLL": "objective.losses",

@@ -43,6 +43,7 @@ from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.objective.widening import widen
+from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.vectors.global_rng import seed_globals
 
 
@@ -221,10 +222,15 @@ def _choose_loss_for_bits(train: SetSample) -> Loss | None:
 
 
 def _check_scalar(loss: Loss | None, observation: Observation) -> None:
-    if loss is not None or observation.metrics:
+    metrics = observation.metrics
+    calls_model = isinstance(metrics, Mapping) and all(
+        isinstance(one, ModelMetric) for one in metrics.values()
+    )
+    if loss is not None or not calls_model:
+        advice = "; a fedlocal.ModelMetric can call the model itself" * (loss is None)
         raise ValueError(
             f"{'metrics' if loss is None else 'loss'}= needs outputs and targets, but forward"
-            " returns the loss; leave it out, or return (output, target)"
+            f" returns the loss; leave it out, or return (output, target){advice}"
         )
 
 

@@ -26,6 +26,7 @@ from fedlocal.objective import Loss
 from fedlocal.objective.context_argument import BY_NAME, without_context
 from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, loss_for
 from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.slots import Companion, Component, Correction, InnerOptimiser, Period, Rate
 from fedlocal.slots.compress import Compressor, Identity, has_error_feedback
@@ -287,8 +288,16 @@ def metrics_of(cfg: DictConfig) -> dict[str, Any]:
         ValueError: One cannot be made.
     """
     return {
-        str(name): function_of(f"metrics.{name}", part) for name, part in _parts(cfg, "metrics")
+        str(name): _build_metric(f"metrics.{name}", part) for name, part in _parts(cfg, "metrics")
     }
+
+
+def _build_metric(place: str, part: Any) -> Any:
+    metric = function_of(place, part)
+    # Binding its keywords has made a decorated function a plain one.
+    if isinstance(target := getattr(metric, "func", None), ModelMetric):
+        return ModelMetric(metric, target.higher_is_better)
+    return metric
 
 
 def callbacks_of(cfg: DictConfig) -> list[Any]:

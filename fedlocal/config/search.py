@@ -6,7 +6,7 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.plugins import Plugins
 from omegaconf import DictConfig
 
-from fedlocal.rounds.directions import get_declared, infer_direction
+from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.goal import Goal
 
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
@@ -29,24 +29,22 @@ def use_goal_direction() -> None:
 def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
     """Return "maximize" or "minimize", by the mode, the declaration of the metric or its name."""
     column = metric or Goal().column
-    declared = _declared(cfg) if mode == "auto" and cfg.get("metrics") else {}
+    metrics = _build_metrics(cfg) if mode == "auto" and cfg.get("metrics") else {}
     # Every trial asks for goal.mode if the direction is unknown.
-    is_larger = infer_direction(column, declared) if mode == "auto" else mode == "max"
+    is_larger = find_metric_direction(column, metrics) if mode == "auto" else mode == "max"
     return "maximize" if is_larger else "minimize"
 
 
-def _declared(cfg: DictConfig) -> Mapping[str, bool | None]:
-    """Return `higher_is_better` of each configured metric."""
+def _build_metrics(cfg: DictConfig) -> Mapping[str, object]:
+    """Return the configured metrics by name."""
     # Every command imports this file, and few need it.
-    from fedlocal.config.target_lookup import function_of
+    from fedlocal.config.components import metrics_of
 
     try:
-        parts = ((str(name), part) for name, part in cfg.metrics.items() if part is not None)
-        metrics = {name: function_of(f"metrics.{name}", part) for name, part in parts}
+        return metrics_of(cfg)
     except Exception:
         # Every trial reports why its metrics cannot be built.
         return {}
-    return get_declared(metrics)
 
 
 def allow_failed_grid_trials(sweeper: DictConfig) -> None:

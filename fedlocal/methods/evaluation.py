@@ -16,6 +16,7 @@ from fedlocal.rounds.client_columns import Columns
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
+from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 from fedlocal.rounds.metrics import ATTACK_SUCCESS, name_columns
 
@@ -63,26 +64,33 @@ def _score_sets(
     sim: MethodSimulation, call: HookCall, load: LoadModel, sets: Mapping[str, ExampleSet | None]
 ) -> SetScores:
     return {
-        name: _score_set(sim, call, load(), name, examples)
+        name: _score_set(sim, call, load, name, examples)
         for name, examples in sets.items()
         if examples is not None
     }
 
 
 def _score_set(
-    sim: MethodSimulation, call: HookCall, model: nn.Module, name: str, examples: ExampleSet
+    sim: MethodSimulation, call: HookCall, load: LoadModel, name: str, examples: ExampleSet
 ) -> ClientScore:
     metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
     batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
     place = f"round {call.round}, {name} set"
     scorer = BatchScorer(sim.data.task, sim.loss, metrics, place, is_pooled=name == "client")
     evaluation = DefaultEvaluation(scorer, batches.sizes)
+
+    def load_for_evaluation() -> nn.Module:
+        # Train mode first: some models clear there what they cache in eval mode.
+        return load().train().eval()
+
     token = EVALUATION.set(evaluation)
     try:
-        # Train mode first: some models clear there what they cache in eval mode.
-        values = check_scores(sim.hooks.run(call, model.train().eval(), batches))
+        values = check_scores(sim.hooks.run(call, load_for_evaluation(), batches))
     finally:
         EVALUATION.reset(token)
+    values |= compute_model_metrics(
+        metrics, load_for_evaluation, batches, sim.seed, sim.device, place
+    )
     default = evaluation.score or ClientScore({}, {})
     # A state is void if the hook has replaced its value. The reprs of two NaNs are equal.
     kept = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))

@@ -106,7 +106,9 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
 
 def is_optional_score(sim: Simulation, name: str) -> bool:
     """Return whether a client may report this metric, although the server cannot foresee it."""
-    return name in list_client_metrics(sim, ("r2", "perplexity"))
+    plain = _plain(name)
+    is_known = plain in ("r2", "perplexity") or sim.metrics.is_of_model(plain)
+    return is_known and plain.isidentifier() and name in list_client_metrics(sim, [plain])
 
 
 def client_column(name: str, statistic: str) -> str:
@@ -125,7 +127,7 @@ def _plain(name: str) -> str:
 
 
 def _get_direction(metrics: OwnMetrics, name: str) -> bool | None:
-    return (BUILT_IN | get_declared(metrics.metrics)).get(_plain(name))
+    return (BUILT_IN | get_declared({**metrics.metrics, **metrics.of_model})).get(_plain(name))
 
 
 def _select_statistics(metrics: OwnMetrics, name: str) -> Statistics:

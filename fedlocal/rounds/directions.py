@@ -7,6 +7,8 @@ summary keeps that for its reports. Only where neither exists does the name deci
 import re
 from collections.abc import Mapping
 
+from fedlocal.rounds.model_metric import ModelMetric
+
 # Key in a summary of the columns whose declared direction their names would not give.
 DECLARED = "higher_is_better"
 
@@ -26,6 +28,12 @@ _LARGER = (
 _OFTEN_SMALLER = "err|errors?|hausdorff|hd95|nll|ece|wer|cer|fpr|fnr|latency"
 _OFTEN_LARGER = "acc|auc|m?dice|m?iou|jaccard|precision|recall|sensitivity|specificity|psnr|ssim"
 _COSTS = "[a-z]*(bytes|seconds|steps)|(n|num|comm)?rounds|round(_time|_duration|_cost|_?trips?|$)"
+# These words decide last, and only at the end of a name: `feature_map_norm` is no score.
+_TASK_SCORES = (
+    "(rouge(l|lsum)?|(sacre)?bleu|bleurt|chrf|meteor|cider|bert_?score|exact_?match|em"
+    "|map|mar|ap|auprc|ndcg|mrr|hit_rate|mcc|kappa)"
+    "[0-9]*(_([0-9]+|[kl]|lsum|score|rate|ratio|fmeasure|small|medium|large))*$"
+)
 # Phrases that may reverse the direction of a metric.
 _REVERSED = (
     f"(?<!loss_)minus|error_(free|detection|correction)|neg(ative)?_((log_)?loss|brier|r?mse|mae|[a-z_]*error)"
@@ -83,7 +91,23 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
         smaller = _find_last(f"{_OFTEN_SMALLER}|{_COSTS}", part)
         if larger or smaller:
             return None if larger and smaller else bool(larger)
+        if _find_last(_TASK_SCORES, part) and not _find_last("neg|negative", part):
+            return True
     return None
+
+
+def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | None:
+    """Return `infer_direction` in a run with these metrics.
+
+    A key of a `ModelMetric`'s dict precedes the metric's name: test_f1_wer is a word error rate.
+    """
+    declared = get_declared(metrics)
+    name = max((one for one in metrics if f"_{one}_" in f"_{column}_"), key=len, default="")
+    if isinstance(metrics.get(name), ModelMetric) and declared[name] is None:
+        of_key = infer_direction(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
+        if of_key is not None:
+            return of_key
+    return infer_direction(column, declared)
 
 
 def _find_last(pattern: str, words: str) -> int:

@@ -84,8 +84,9 @@ class Task:
 
     def _restore_batch_axis(self, output: Tensor, targets: Tensor) -> Tensor:
         """Undo `squeeze()` on the output for a single example, if the trial had one more axis."""
-        is_single = targets.shape[:1] == (1,) and self.output is not None
-        return output[None] if is_single and output.dim() == self.output.dim() - 1 else output
+        if self.output is None or targets.shape[:1] != (1,):
+            return output
+        return output[None] if output.dim() == self.output.dim() - 1 else output
 
 
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:

@@ -16,7 +16,8 @@ from torch import Tensor
 
 from fedlocal.objective.metrics import Evaluated, Metric, Undefined
 from fedlocal.objective.widening import call_widened
-from fedlocal.rounds.directions import get_declared, infer_direction
+from fedlocal.rounds.directions import find_metric_direction
+from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.utils.device import in_float64
 
 log = logging.getLogger(__name__)
@@ -35,13 +36,18 @@ class OwnMetrics:
 
     Attributes:
         metrics: Objects of `fedlocal.objective.metrics`, functions (outputs [n, ...], targets
-            [n, ...]) -> number, or objects like those of torchmetrics.
+            [n, ...]) -> number, or objects like those of torchmetrics. A `ModelMetric` among them
+            is moved to `of_model`.
         strict: Whether a metric that fails ends the run. Otherwise its cell stays empty, as it
             does where it is undefined, and the first failure of each metric is logged.
+        of_model: The `ModelMetric`s, which `model_metrics.py` computes.
+        score_names: The names of the scores that each of these has last returned.
     """
 
     metrics: Mapping[str, Any] = field(default_factory=dict)
     strict: bool = False
+    of_model: dict[str, ModelMetric] = field(default_factory=dict, init=False)
+    score_names: dict[str, list[str]] = field(default_factory=dict, init=False)
     _failed: set[str] = field(default_factory=set, init=False)
     _unequal: set[str] = field(default_factory=set, init=False)
     _summable: dict[str, bool] = field(default_factory=dict, init=False)
@@ -57,16 +63,23 @@ class OwnMetrics:
                     f" underscores, none of {', '.join(TAKEN)}, and no tuned_ at the start"
                 )
             _check(name, metric)
+            if isinstance(metric, ModelMetric):
+                self.of_model[name] = metric
         # Objects with a state of their own are not those of the caller.
-        object.__setattr__(self, "metrics", {k: deepcopy(m) for k, m in self.metrics.items()})
+        copies = {k: deepcopy(m) for k, m in self.metrics.items() if k not in self.of_model}
+        object.__setattr__(self, "metrics", copies)
 
     def __iter__(self) -> Any:
-        """Iterate over the names."""
+        """Iterate over the names of the metrics of outputs and targets."""
         return iter(self.metrics)
 
     def find_direction(self, column: str) -> bool | None:
         """Return whether larger values of a metric or of its column are better; None if unknown."""
-        return infer_direction(column, get_declared(self.metrics))
+        return find_metric_direction(column, {**self.metrics, **self.of_model})
+
+    def is_of_model(self, name: str) -> bool:
+        """Return whether a `ModelMetric` may have a score of this name; only its call can tell."""
+        return any(f"{name}_".startswith(f"{metric}_") for metric in self.of_model)
 
     def compute(self, evaluated: Evaluated, place: str) -> dict[str, float | None]:
         """Compute all metrics; None where one fails.
@@ -166,14 +179,18 @@ class OwnMetrics:
         try:
             return value(self.metrics[name])
         except Exception as error:  # Functions of users may raise anything.
-            first = f"{type(error).__name__}: {error}".partition("\n")[0]
-            reason = f"{place}: the metric {name} has no value: {first}"
-            if self.strict and not isinstance(error, Undefined):
-                raise ValueError(reason) from error
-            if name not in self._failed:
-                self._failed.add(name)
-                log.warning("%s; its cells stay empty where it fails", reason)
+            self.report_failure(name, error, place)
             return None
+
+    def report_failure(self, name: str, error: Exception, place: str) -> None:
+        """Log the first failure of a metric, or raise ValueError if `strict` is set."""
+        first = f"{type(error).__name__}: {error}".partition("\n")[0]
+        reason = f"{place}: the metric {name} has no value: {first}"
+        if self.strict and not isinstance(error, Undefined):
+            raise ValueError(reason) from error
+        if name not in self._failed:
+            self._failed.add(name)
+            log.warning("%s; its cells stay empty where it fails", reason)
 
 
 NO_METRICS = OwnMetrics()
@@ -193,15 +210,20 @@ def value_of(metric: Any, evaluated: Evaluated) -> float:
     # Copies: a function may write to what it is given.
     arguments = evaluated.outputs.clone(), evaluated.targets.clone()
     result = call_widened(partial(_by_update, metric) if _has_state(metric) else metric, *arguments)
+    # Numbers may have diverged although none is NaN.
+    defined = evaluated.rule is not None or evaluated.outputs.isfinite().all()
+    if isnan(value := convert_number(result)) and defined:
+        raise Undefined("it returned nan")
+    return value
+
+
+def convert_number(result: Any) -> float:
+    """Return the result of a metric as a float; raise TypeError unless it is one number."""
     if isinstance(result, Tensor) and result.numel() != 1:
         raise TypeError(f"it returned a tensor {list(result.shape)}, and one number is needed")
     if result is None or isinstance(result, str):
         raise TypeError(f"it returned {result!r}, and one number is needed")
-    # Numbers may have diverged although none is NaN.
-    defined = evaluated.rule is not None or evaluated.outputs.isfinite().all()
-    if isnan(value := float(result)) and defined:
-        raise Undefined("it returned nan")
-    return value
+    return float(result)
 
 
 def _by_update(metric: Any, outputs: Tensor, targets: Tensor) -> Any:
@@ -260,8 +282,9 @@ def _check(name: str, metric: Any) -> None:
     try:
         signature(metric).bind(nan, nan)
     except TypeError as error:
+        form = "a function (model, batches)" if isinstance(metric, ModelMetric) else ADVICE
         raise ValueError(
-            f"metrics: {name} must be {ADVICE}; calling it with two arguments failed: {error}"
+            f"metrics: {name} must be {form}; calling it with two arguments failed: {error}"
         ) from error
     except ValueError:
         # Functions in C have no signature.

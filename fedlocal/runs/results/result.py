@@ -238,7 +238,11 @@ class Result:
             **({"device_name": name} if (name := product_name(self.params.device)) else {}),
             "executor": self.executor,
             "divergence": self.divergence,
-            **({DECLARED: declared} if (declared := find_declared_directions(self.sim)) else {}),
+            **(
+                {DECLARED: declared}
+                if (declared := find_declared_directions(self.sim, self.history))
+                else {}
+            ),
             **({"privacy": self.privacy} if self.privacy else {}),
             **({} if self.companion is None else {"companion": type(self.companion).__name__}),
             **({"own_models": self.own_models} if self.own_models else {}),

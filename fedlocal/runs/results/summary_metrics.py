@@ -11,14 +11,18 @@ SHOWN = (
     "local_loss", "train_loss", "test_loss", "test_accuracy", "test_r2", CLIENT_ACCURACY,
     "uplink_bytes", "downlink_bytes", "sim_seconds",
 )  # fmt: skip
+_SCORED = ("test_", "validation_", "client_", "global_client_")
 
 
-def find_declared_directions(sim: Simulation | None) -> dict[str, bool]:
+def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict[str, bool]:
     """Return whether higher is better, for each custom metric whose name does not show it."""
     if sim is None:
         return {}
+    # Only the history knows the columns of a `ModelMetric`.
+    found = (column for row in history[-1:] for column in row if column.startswith(_SCORED))
+    scored = {column: sim.metrics.find_direction(column) for column in found}
     # The metric's direction does not apply to its count or its standard deviation over clients.
-    columns = columns_of(sim).items()
+    columns = (scored | columns_of(sim)).items()
     return beyond_names({c: up for c, up in columns if not c.endswith(("_n", "_std"))})
 
 

@@ -1,0 +1,73 @@
+"""Give the `ModelMetric`s of a strategy's run copies of its model, which they may change."""
+
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.data.lazy.sources import has_own_batches
+from fedlocal.objective import Objective
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.layout import ModelTensors
+from fedlocal.objective.network.evaluation_state import training_mode
+from fedlocal.objective.network.forward import Task
+from fedlocal.objective.network.frozen import (
+    compute_checksums,
+    find_changed,
+    share_frozen,
+    unshare_frozen,
+)
+from fedlocal.rounds.evaluations.batch_scores import select_all
+from fedlocal.rounds.evaluations.batching import cut_batches
+from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
+from fedlocal.rounds.evaluations.model_outputs import outputs
+from fedlocal.rounds.evaluations.scoring import Examples, Scores
+from fedlocal.rounds.simulation import Simulation
+
+
+@torch.no_grad()
+def score_copies(
+    sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, place: str
+) -> Scores:
+    """Return the scores of the run's model metrics for one model on one set.
+
+    Raises:
+        ValueError: A metric has changed frozen parameters that were too large to copy.
+    """
+    if not sim.metrics.of_model or not len(examples.x):
+        return {}
+    objective = sim.objective
+    task = objective.task or _describe_pairs(objective, x, parts, examples.x)
+    size = sim.evaluate.batch_size
+    # The default scores have warned of a set that is scored whole.
+    size = size if task.is_rowwise else len(examples.x)
+    batches = cut_batches(task, select_all(objective, examples), size)
+    load = partial(_copy_model, objective, x, parts)
+    checksums = compute_checksums(objective.evaluated)
+    scores = compute_model_metrics(sim.metrics, load, batches, sim.seed, x.device, place)
+    if changed := find_changed(objective.evaluated, checksums):
+        raise ValueError(
+            f"{place}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
+            " memory for a copy; do not write to frozen weights, for example by merging adapters"
+        )
+    return scores
+
+
+def _describe_pairs(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
+    """Return what `cut_batches` must know about a model of plain pairs."""
+    if not objective.rowwise or has_own_batches(inputs):
+        return Task(is_rowwise=objective.rowwise)
+    return Task(logit_count=outputs(objective, x, parts, inputs[:1], 1).numel())
+
+
+def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+    model = share_frozen(objective.evaluated)
+    unshare_frozen(model, objective.evaluated)
+    parameters = dict(model.named_parameters())
+    tensors = {
+        name: nn.Parameter(value.clone()) if name in parameters else value.clone()
+        for name, value in objective.layout.tensors_by_name(x, parts).items()
+    }
+    with training_mode(model):
+        ModelTensors(model).put(tensors)
+    return model

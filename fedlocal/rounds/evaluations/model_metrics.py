@@ -1,0 +1,91 @@
+"""Run the `ModelMetric`s of a run on one set of examples."""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from math import isnan, nan
+from typing import Any
+
+import torch
+from torch import nn
+
+from fedlocal.objective.metrics import Undefined
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics, convert_number
+from fedlocal.rounds.evaluations.scoring import Scores
+from fedlocal.vectors.global_rng import seed_globals
+
+
+def compute_model_metrics(
+    metrics: OwnMetrics,
+    load: Callable[[], nn.Module],
+    batches: Iterable[Any],
+    seed: int,
+    device: torch.device,
+    place: str,
+) -> Scores:
+    """Return the scores of all model metrics: None where one fails, NaN for a diverged model.
+
+    Args:
+        metrics: The run's metrics.
+        load: Returns the model in eval mode, without the changes of an earlier metric.
+        batches: The batches of the set.
+        seed: The run's seed. All methods and rounds are scored with the same random numbers.
+        device: The model's device.
+        place: Round and set, for messages.
+    """
+    scores: Scores = {}
+    seed %= 1 << 32
+    for name in metrics.of_model:
+        taken = {*metrics, *metrics.of_model, *scores}
+        model = load()
+        with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
+            scores |= _compute(metrics, name, model, batches, taken, place)
+        # Two copies of a large model may not fit into memory.
+        del model
+    return scores
+
+
+def _compute(
+    metrics: OwnMetrics,
+    name: str,
+    model: nn.Module,
+    batches: Iterable[Any],
+    taken: Collection[str],
+    place: str,
+) -> Scores:
+    known = metrics.score_names.get(name, [name])
+    if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
+        return dict.fromkeys(known, nan)
+    try:
+        scores = _name_scores(name, metrics.of_model[name](model, batches), taken)
+    except Exception as error:  # Functions of users may raise anything.
+        metrics.report_failure(name, error, place)
+        return dict.fromkeys(known)
+    metrics.score_names[name] = [*scores]
+    for key, value in scores.items():
+        if value is not None and isnan(value):
+            metrics.report_failure(key, Undefined("it returned nan"), place)
+            scores[key] = None
+    return scores
+
+
+def _name_scores(name: str, result: Any, taken: Collection[str]) -> Scores:
+    """Return a metric's result by the names of its scores.
+
+    >>> _name_scores("rank", {"ndcg@10": 0.5}, ())
+    {'rank_ndcg_10': 0.5}
+    """
+    if not isinstance(result, Mapping):
+        return {name: convert_number(result)}
+    if not result:
+        raise Undefined("it returned an empty dict")
+    scores: Scores = {}
+    for key, value in result.items():
+        full = re.sub(r"\W", "_", f"{name}_{key}")
+        if full in scores or full in taken or not full.isidentifier():
+            raise ValueError(f"its key {key!r} cannot have the name {full}; choose another key")
+        try:
+            scores[full] = None if value is None else convert_number(value)
+        except TypeError as error:
+            raise TypeError(f"its key {key!r} is no number; leave that key out") from error
+    return scores

@@ -1,0 +1,48 @@
+"""Metrics of users at sites: their scores reach the server, under the sites' rules."""
+
+import pandas as pd
+import pytest
+
+from fedlocal.flower.deploy.allow.targets import is_defined
+from fedlocal.flower.transport import NodesMissing
+from tests.support.flower.ruled_lab import PRIVATE, RuledLab, write_budget
+from tests.support.model_metrics import count_hits
+
+TARGET = "metrics.hits._target_=tests.support.model_metrics.count_hits"
+SCORED = f"+{TARGET} evaluate.clients=true rounds=2"
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "ditto", "fedlocal.Method"])
+def test_sites_report_model_metrics_and_pooled_states(lab, strategy):
+    pytest.importorskip("torchmetrics")
+    pooled = "+metrics.micro={_target_:torchmetrics.Accuracy,task:multiclass,num_classes:2}"
+    lab.run(f"{SCORED} {pooled} strategy={strategy}")
+    table = pd.read_csv(lab.folder / "clients.csv")
+    assert table.hits_rows.tolist() == table.test_examples.tolist()
+    assert table.hits_exact_match.tolist() == pytest.approx(table.accuracy.tolist())
+    summary = lab.summary()
+    assert summary["client_micro_pooled"] == pytest.approx(summary["client_accuracy_pooled"])
+
+
+def test_a_decorated_function_is_code_of_the_app():
+    assert is_defined("scores.wer", {"scores.py": b"@fedlocal.ModelMetric\ndef wer(m, b): ..."})
+
+
+@pytest.mark.parametrize(
+    ("rules", "is_in_app", "settings", "reason"),
+    [
+        ("", False, "", "is not a function or class"),
+        ("least_rows = 1000", True, "", "least_rows"),
+        (write_budget(8), True, PRIVATE, "admits no scores"),
+    ],
+)
+def test_rules_refuse_it_before_it_runs(tmp_path, monkeypatch, rules, is_in_app, settings, reason):
+    calls = []
+    monkeypatch.setattr(count_hits, "function", lambda model, batches: calls.append(model))
+    if is_in_app:
+        monkeypatch.setattr("fedlocal.flower.deploy.allow.overrides.is_defined", lambda *_: True)
+    lab = RuledLab(tmp_path)
+    lab.set_rules(rules)
+    with pytest.raises(NodesMissing, match=reason):
+        lab.run(f"{SCORED} {settings}")
+    assert not calls
