@@ -82,6 +82,7 @@ nav:
       - streaming.md
       - models.md
       - your-own.md
+      - scoring.md
       - paper.md
       - study.md
       - results.md

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fedlocal.objective.metrics import MAE as MeanAbsoluteError
     from fedlocal.objective.metrics import MSE as MeanSquaredError
     from fedlocal.objective.metrics import TopK as TopKAccuracy
+    from fedlocal.objective.scoring.settings import Scoring
     from fedlocal.report.runs import FinishedRun, read_rows, read_runs
     from fedlocal.report.trained import predict
     from fedlocal.rounds.attacks import (
@@ -143,6 +144,7 @@ __all__ = [
     "ResizedCrop",
     "Result",
     "RoundPlan",
+    "Scoring",
     "ShiftedExponential",
     "SignFlip",
     "Snapshot",
@@ -230,6 +232,7 @@ HOMES = {
     "ResizedCrop": "objective.augment",
     "Result": "runs.results.result",
     "RoundPlan": "rounds.run_state",
+    "Scoring": "objective.scoring.settings",
     "ShiftedExponential": "rounds.clock",
     "SignFlip": "rounds.attacks",
     "Snapshot": "runs.callbacks",

@@ -140,6 +140,7 @@ MODULES = {
     "fedlocal.objective.hub_kernels": "fedlocal.objective.network.hub_kernels",
     "fedlocal.objective.keyed_random": "fedlocal.objective.randomness.keyed_random",
     "fedlocal.objective.layer_keywords": "fedlocal.objective.checks.layer_keywords",
+    "fedlocal.objective.metric_counts": "fedlocal.objective.scoring.metric_counts",
     "fedlocal.objective.model": "fedlocal.objective.network.model",
     "fedlocal.objective.model_traits": "fedlocal.objective.checks.model_traits",
     "fedlocal.objective.padding_check": "fedlocal.objective.checks.padding_check",

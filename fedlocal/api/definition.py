@@ -18,6 +18,7 @@ from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.network.forward import ForwardFunction
 from fedlocal.objective.options import ModelOptions
+from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -204,6 +205,7 @@ class Observation:
     goal: Goal | None = None
     metrics: Mapping[str, Any] = field(default_factory=dict)
     checkpoint: Checkpointing | None = None
+    scoring: Scoring | None = None
 
     def __post_init__(self) -> None:
         """Raise ValueError for a field of the wrong type."""
@@ -211,6 +213,7 @@ class Observation:
             evaluate=(self.evaluate, Evaluate),
             goal=(self.goal, Goal),
             checkpoint=(self.checkpoint, Checkpointing),
+            scoring=(self.scoring, Scoring),
         )
 
 

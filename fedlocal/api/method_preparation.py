@@ -18,6 +18,7 @@ from fedlocal.api.method_protocol import add_poison, complete_protocol, create_l
 from fedlocal.api.model_warnings import warn_of_lost_modes, warn_of_unused_l2
 from fedlocal.api.run_checks import check_clock
 from fedlocal.api.run_data import open_data
+from fedlocal.api.scoring_trial import ScoringTrial
 from fedlocal.api.task_trial import find_like, try_task
 from fedlocal.data.arrays import as_tensor, place_like
 from fedlocal.data.clients import Clients
@@ -129,6 +130,7 @@ def prepare_method(
         origin=data.origin,
         protocol=protocol,
         link=create_link(protocol, first, like, seed),
+        decision=ScoringTrial(first, loss, task, sources, data).decide(observation.scoring),
     )
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))

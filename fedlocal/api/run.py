@@ -20,6 +20,7 @@ from fedlocal.objective.augment import Augment, NoAugment
 from fedlocal.objective.network.memory_options import apply_memory_options
 from fedlocal.objective.options import Buffers, ModelOptions
 from fedlocal.objective.precision import Precision
+from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.attacks import Attack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.scoring import Evaluate
@@ -99,6 +100,7 @@ def simulate(
     max_steps: int | None = None,
     inner: InnerOptimiser | None = None,
     uplink: Compressor | None = None,
+    scoring: Scoring | None = None,
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -165,7 +167,8 @@ def simulate(
         checkpoint: How often to save checkpoints, and the metric that selects the best round.
         resume: Directory for checkpoints. The run resumes from the checkpoint in this directory, or
             starts from the beginning if there is none.
-        progress: Whether to show a progress bar in a terminal or notebook.
+        progress: Whether to print the run's scoring, and to show a progress bar in a terminal or
+            notebook.
         guard: How to handle updates that are not finite or have too large a norm. By default a
             non-finite update ends the run, and `Result.divergence` gives the reason.
         mixing: Aggregation rule that replaces the strategy's mean, for example
@@ -205,6 +208,8 @@ def simulate(
             or `AdamW` of `fedlocal.slots.inner`. The method decides whether its state lasts between
             rounds. A `Method` gets it from `client.optimizer()`.
         uplink: Compressor of the clients' updates, from `fedlocal.slots.compress`.
+        scoring: What outputs and targets mean, for accuracy and the built-in metrics; see
+            `fedlocal.Scoring`. The run infers what is not stated.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -246,7 +251,7 @@ def simulate(
                 availability=availability,
                 extensions=extensions,
             ),
-            Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint),
+            Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint, scoring),
         )
         if users_callbacks and isinstance(sim, Simulation):
             assert isinstance(model, nn.Module)

@@ -7,6 +7,7 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.errors import ROOT, suggestion
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.protocol import RECORD
+from fedlocal.config.scoring import has_scoring
 from fedlocal.config.users_names import OWN
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,8 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
             log.warning("nothing reads the key %s", variable)
     for key in map(str, cfg):
         if key in (OWN, RECORD) or (key == EXTENSIONS and has_extensions(cfg)):
+            continue
+        if key == "scoring" and has_scoring(cfg):
             continue
         if key not in (*keys, *groups) and f"${{{key}" not in text:
             near = suggestion(cfg, "", key, [*keys, *groups])

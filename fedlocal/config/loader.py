@@ -216,9 +216,14 @@ def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
 def _with_optional_plus(override: str) -> str:
     """Let `+KEY=...` set a key that earlier versions lacked, so that their commands still run.
 
+    The optional keys `scoring.*` need no plus. conf/config.yaml lacks them, because they would
+    be merged into a user's own `scoring`.
+
     >>> _with_optional_plus("+deterministic=true")
     '++deterministic=true'
     """
     key = override.partition("=")[0]
+    if key.startswith("scoring."):
+        return f"++{override}"
     is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added(key[1:]))
     return f"+{override}" if is_later else override

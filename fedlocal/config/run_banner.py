@@ -6,6 +6,7 @@ from typing import Any
 
 from fedlocal.config.build import Job
 from fedlocal.data.clients import held_mask
+from fedlocal.methods.simulation import get_decision
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import attack_of
 from fedlocal.rounds.extensions.base import has_cohorts
@@ -44,17 +45,19 @@ def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
         *_advise_on_split(job),
         *_describe_evaluations(job, choices),
         *_describe_memory(job, choices),
+        get_decision(job.simulation).describe(),
     )
     for line in (*_describe_table(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
 
 def print_sweep_lines(job: Job) -> None:
-    """Print the preprocessing of tabular data and the device, once per sweep."""
+    """Print the preprocessing of tabular data, the device and the scoring, once per sweep."""
     lines = (
         *_describe_table(job, alone=False),
         *_advise_on_split(job),
         describe_devices(job.simulation),
+        get_decision(job.simulation).describe(),
     )
     for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)

@@ -1,6 +1,7 @@
 """Lossless conversion of arrays of numbers to tensors; anything else is refused."""
 
 import logging
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -128,7 +129,10 @@ def check_finite(values: Tensor, label: str) -> None:
     bad = ~torch.isfinite(values)
     if bad.any():
         row = int(bad.flatten(1).any(1).nonzero()[0]) if bad.dim() > 1 else int(bad.nonzero()[0])
-        raise ValueError(f"{label} has {int(bad.sum())} {_NOT_FINITE}, the first in row {row}")
+        message = f"{label} has {int(bad.sum())} {_NOT_FINITE}, the first in row {row}"
+        if re.search(r"\by(_\w+)?$", label):
+            message += "; mark a missing target by a number, for the loss and scoring.ignore_index"
+        raise ValueError(message)
 
 
 def reports_missing(error: ValueError, allows_nan: bool = False) -> bool:

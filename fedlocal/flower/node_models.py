@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
+from fedlocal.methods.simulation import get_decision
 from fedlocal.rounds.messages.payload import pack_model, unpack_model
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
@@ -18,8 +19,11 @@ from fedlocal.runs.results.own_models import fill_model_in_place, own_models
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
+from fedlocal.runs.scoring_record import (
+    ScoringRecord,
+)
 from fedlocal.utils.escaping import visible
-from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION
+from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
 from fedlocal.vectors.trees import take
 
 if TYPE_CHECKING:
@@ -95,7 +99,8 @@ def write_models(
     guarantee = None
     if "epsilon" in closing:
         guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
-    described = {PREPARATION: node.preparation, IMAGE_FORMAT: node.images}
+    scoring = ScoringRecord(get_decision(node.sim).scoring)
+    described = {PREPARATION: node.preparation, IMAGE_FORMAT: node.images, SCORING: scoring}
     inputs = {name: one.to_json() for name, one in described.items() if one is not None}
     members = plan.members.tolist()
     is_shared = not is_personalized or len(members) == 1

@@ -12,6 +12,7 @@ from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.private_runs import as_finished, find_lost_attempt, list_round_bounds
 from fedlocal.jobs.provenance import Origin, check_same, load_origin
 from fedlocal.jobs.run_files import DATA
+from fedlocal.methods.simulation import get_decision
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import Progress, has_all_rounds
 from fedlocal.rounds.simulation import Simulation
@@ -21,6 +22,9 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.resume import ResumeRules, resume_run
+from fedlocal.runs.scoring_record import (
+    warn_of_finished_scores,
+)
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
@@ -53,6 +57,7 @@ def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) 
         rows = read_rows(folder)
         if read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows):
             _check_data(folder, job)
+            warn_of_finished_scores(folder, get_decision(job.simulation))
             return None
         if not can_resume:
             raise ConfigError(

@@ -21,6 +21,7 @@ from fedlocal.jobs.provenance import Origin, origin_of, save_origin
 from fedlocal.jobs.resume import resume_job
 from fedlocal.jobs.run_files import write_data, write_outcome
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.simulation import get_decision
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.ranks.group import from_first
@@ -33,6 +34,10 @@ from fedlocal.runs.method_trainer import MethodTrainer
 from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
+from fedlocal.runs.scoring_record import (
+    attach_scoring,
+    record_scoring,
+)
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.distributed import has_ranks
 from fedlocal.runtime.thread_count import choose_threads
@@ -129,9 +134,11 @@ def _run(
     else:
         print_sweep_lines(job)
     _write_start(job, origin, folder, is_alone=sweep is None)
+    scoring = record_scoring(folder, get_decision(job.simulation), len(run.progress.history))
     tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
 
     def save_result(result: Result) -> None:
+        attach_scoring(result, scoring)
         tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
 
     drive_run(

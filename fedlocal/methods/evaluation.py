@@ -76,7 +76,9 @@ def _score_set(
     metrics = NO_METRICS if name in ("train", "attack") else sim.metrics
     batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)
     place = f"round {call.round}, {name} set"
-    scorer = BatchScorer(sim.data.task, sim.loss, metrics, place, is_pooled=name == "client")
+    scorer = BatchScorer(
+        sim.data.task, sim.loss, sim.decision, metrics, place, is_pooled=name == "client"
+    )
     evaluation = DefaultEvaluation(scorer, batches.sizes)
 
     def load_for_evaluation() -> nn.Module:

@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, ClassVar, NamedTuple
 
@@ -25,6 +25,7 @@ from fedlocal.methods.scoring import WidenedLoss
 from fedlocal.methods.setup_objects import SetupObjects, find_shared
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.methods.updates import UpdateLink
+from fedlocal.objective.scoring.decision import OPEN, Decision
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Evaluate
@@ -120,6 +121,7 @@ class MethodSimulation:
         protocol: The settings that the run shares with built-in methods.
         link: Turns replies into updates; None unless these are compressed or forged.
         triggered: Test examples with the labels that an attack wants for them.
+        decision: What outputs and targets mean.
     """
 
     method: Method
@@ -151,6 +153,7 @@ class MethodSimulation:
     protocol: RunProtocol
     link: UpdateLink | None
     triggered: ExampleSet | None = None
+    decision: Decision = OPEN
     # fedlocal cannot give a privacy guarantee for the user's training code.
     account: ClassVar[None] = None
 
@@ -245,3 +248,15 @@ def count_trained(model: nn.Module) -> int:
 def get_device(sim: AnySimulation) -> torch.device:
     """Return the device of a run."""
     return sim.device if isinstance(sim, MethodSimulation) else sim.start.device
+
+
+def get_decision(sim: AnySimulation) -> Decision:
+    """Return what the outputs and targets of a run mean."""
+    return sim.decision if isinstance(sim, MethodSimulation) else sim.objective.decision
+
+
+def replace_decision(sim: AnySimulation, decision: Decision) -> AnySimulation:
+    """Return the run with another decision."""
+    if isinstance(sim, MethodSimulation):
+        return replace(sim, decision=decision)
+    return replace(sim, objective=replace(sim.objective, decision=decision))

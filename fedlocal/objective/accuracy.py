@@ -7,11 +7,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from fedlocal.objective.losses import cross_entropy
-
-# Outputs are taken for probabilities if a confident wrong prediction costs more than this multiple
-# of the loss at p = 1/2. It is 23 for binary cross-entropy clamped at 1e-7, 4 for a squared error.
-CERTAIN = 10.0
+PROBABILITY_THRESHOLD = 0.5
+# The label of a target that the metrics leave out; -1 may be a class.
+_LEFT_OUT = -2
 
 
 class Count(NamedTuple):
@@ -31,8 +29,9 @@ class Rule(NamedTuple):
 
     Attributes:
         axis: Class axis of the output; None for binary classification with one score per element.
-        threshold: In the binary case, a score above this threshold predicts class 1.
-        ignored: Target value that is ignored, in addition to all values below `lowest`.
+        threshold: 0 for logits and 0.5 for probabilities. In the binary case, a larger score
+            predicts class 1.
+        ignored: Target value that is ignored, in addition to all values that are no class.
         lowest: The smallest class label: -1 for binary labels -1 and 1, and otherwise 0.
     """
 
@@ -42,85 +41,31 @@ class Rule(NamedTuple):
     lowest: int = 0
 
 
-def rule_of(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> Rule | None:
-    """Return the rule that converts outputs into predictions; None if accuracy is undefined.
+def read_labels(output: Tensor, targets: Tensor, rule: Rule) -> Tensor:
+    """Return an integer label for each prediction; `is_counted` is false where there is none.
 
-    The class axis is the axis of the output that the targets lack. With one score per element
-    (binary or multi-label classification), the threshold is the score at which both classes have
-    the same loss: 0 for logits, 0.5 for probabilities.
+    Targets may be floats, a column, one-hot or fractions. A value that is no class has no label.
 
-    Args:
-        output: Output of the model, [B, ...].
-        targets: [B, ...].
-        loss: The loss of the run.
-
-    >>> rule_of(torch.zeros(8, 5, 90), torch.zeros(8, 5, dtype=int), cross_entropy).axis
-    2
-    >>> images, loss = torch.zeros(8, 3, 4, 4), torch.nn.CrossEntropyLoss()
-    >>> rule_of(images, torch.zeros(8, 4, 4, dtype=int), loss).axis
-    1
-    >>> rule_of(torch.zeros(8, 3), torch.zeros(8, 3), torch.nn.MSELoss())
+    >>> read_labels(torch.zeros(2, 3), torch.tensor([[0.0, 0.0, 1.0], [0.0, 1.0, 0.0]]), Rule(1))
+    tensor([2, 1])
     """
-    shape, wanted = tuple(output.shape), tuple(targets.shape)
-    if wanted in (shape, shape[:-1] if shape[-1:] == (1,) else shape):
-        return _elementwise(output, targets, loss)
-    if targets.is_floating_point() or targets.is_complex():
-        return None
-    fitting = [a for a in {1, len(shape) - 1} if shape[:a] + shape[a + 1 :] == wanted]
-    if len(fitting) == 2:
-        # Our cross_entropy has classes on the last axis, torch on axis 1; others set class_dim.
-        last = function_of(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
-        fitting = [len(shape) - 1] if last else [1]
-    return Rule(fitting[0], ignored=ignored_target(loss)) if fitting else None
-
-
-def _elementwise(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> Rule | None:
-    floating = targets.is_floating_point()
-    if floating and bool(((targets != 0) & (targets != 1)).any()):
-        return None
-    one, zero = torch.ones_like(targets[:1]), torch.zeros_like(targets[:1])
-    if not floating and _are_signs(output, targets, loss):
-        return Rule(None, 0.0, ignored_target(loss), lowest=-1)
-
-    def costs(score: float) -> tuple[Tensor, Tensor]:
-        scores = torch.full_like(output[:1], score)
-        return loss(scores, one), loss(scores, zero)
-
-    for threshold in (0.0, 0.5):
-        try:
-            at = costs(threshold)
-            equal = bool(torch.isfinite(at[0])) and torch.allclose(*at, rtol=1e-5)
-            # The costs of a squared error are equal at 0.5, too. Unlike that, a loss of
-            # probabilities is very large for a confident wrong prediction.
-            if equal and threshold and floating:
-                equal = bool(costs(0.0)[0] > CERTAIN * at[0])
-        except (RuntimeError, ValueError, IndexError):
-            continue
-        if equal:
-            return Rule(None, threshold, ignored_target(loss))
-    return None
-
-
-def _are_signs(output: Tensor, targets: Tensor, loss: Callable[..., Tensor]) -> bool:
-    """Return whether the targets are -1 and 1 and the loss treats -1 as a class, as hinge does.
-
-    Other losses treat -1 as an unknown label. Their value changes if score and target are negated.
-    """
-    if targets.dtype == torch.bool or not bool((targets == -1).any() & (targets.abs() == 1).all()):
-        return False
-    score, one = torch.full_like(output[:1], 0.5), torch.ones_like(targets[:1])
-    try:
-        costs = [loss(*pair) for pair in ((score, -one), (-score, one), (score, one))]
-    except (RuntimeError, ValueError, IndexError):
-        return False
-    return torch.allclose(costs[0], costs[1]) and not torch.allclose(costs[0], costs[2])
+    targets = targets if targets.is_floating_point() else targets.long()
+    if rule.axis is not None and targets.shape == output.shape:
+        largest, labels = targets.max(rule.axis)
+        return labels.masked_fill(~((largest > 0) & (largest <= 1)), _LEFT_OUT)
+    if rule.axis is not None:
+        targets = targets.reshape(output.select(rule.axis, 0).shape)
+    highest = 1 if rule.axis is None else output.shape[rule.axis] - 1
+    labels = targets.masked_fill(~((targets >= rule.lowest) & (targets <= highest)), _LEFT_OUT)
+    return labels.round().long() if labels.is_floating_point() else labels
 
 
 def count_right(output: Tensor, targets: Tensor, rule: Rule) -> Count:
     """Count the correct predictions, excluding the elements whose target is ignored."""
-    counted = is_counted(targets, rule)
-    right = (predicted_classes(output, targets, rule) == targets) & counted
-    is_known = has_predictions(output, targets, rule)
+    labels = read_labels(output, targets, rule)
+    counted = is_counted(labels, rule)
+    right = (predicted_classes(output, labels, rule) == labels) & counted
+    is_known = has_predictions(output, labels, rule)
     return Count(int(right.sum()) if is_known else nan, int(counted.sum()))
 
 
@@ -141,21 +86,24 @@ def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:
         missing = output.isnan().reshape(targets.shape)
     else:
         missing = ~output.amax(rule.axis).isfinite()
-    return not bool((missing & is_counted(targets, rule)).any())
+    if not missing.any():
+        return True
+    return not bool((missing & is_counted(read_labels(output, targets, rule), rule)).any())
 
 
-def predicted_classes(output: Tensor, targets: Tensor, rule: Rule) -> Tensor:
-    """Return the predicted class of every element, in the shape of the targets."""
+def predicted_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
+    """Return the predicted class of every element, in the shape of `read_labels`."""
     if rule.axis is None:
-        above = (output > rule.threshold).reshape(targets.shape).to(targets.dtype)
+        above = (output > rule.threshold).reshape(labels.shape).long()
         return above if rule.lowest == 0 else 2 * above - 1
     return output.argmax(rule.axis)
 
 
 def classes_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
     """Return the predicted and the true class of every counted element, [m] and [m]."""
-    counted = is_counted(targets, rule)
-    return predicted_classes(output, targets, rule)[counted], targets[counted]
+    labels = read_labels(output, targets, rule)
+    counted = is_counted(labels, rule)
+    return predicted_classes(output, labels, rule)[counted], labels[counted]
 
 
 def scores_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
@@ -163,19 +111,24 @@ def scores_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tens
 
     Scores are [m, C], or [m] where each element has one score, of class 1 against class 0.
     """
-    counted = is_counted(targets, rule)
+    labels = read_labels(output, targets, rule)
+    counted = is_counted(labels, rule)
     if rule.axis is None:
-        right = targets[counted]
-        return output.reshape(targets.shape)[counted], right if rule.lowest == 0 else right.clamp(0)
-    return output.movedim(rule.axis, -1)[counted], targets[counted]
+        return output.reshape(labels.shape)[counted], labels[counted].clamp(0)
+    return output.movedim(rule.axis, -1)[counted], labels[counted]
 
 
-def is_counted(targets: Tensor, rule: Rule) -> Tensor:
-    """Return a mask of the targets that are neither ignored nor below the smallest class label."""
-    counted = torch.ones_like(targets, dtype=torch.bool)
-    if targets.dtype != torch.bool:
-        counted = targets >= rule.lowest
-    return counted if rule.ignored is None else counted & (targets != rule.ignored)
+def convert_to_logits(probabilities: Tensor) -> Tensor:
+    """Return finite logits for the probabilities of classes, [m, C], or of class 1, [m]."""
+    tiny = torch.finfo(probabilities.dtype).tiny
+    logits = probabilities.clamp(tiny).log()
+    return logits if logits.dim() > 1 else logits - (1 - probabilities).clamp(tiny).log()
+
+
+def is_counted(labels: Tensor, rule: Rule) -> Tensor:
+    """Return a mask of the results of `read_labels` that are classes and not ignored."""
+    counted = labels >= rule.lowest
+    return counted if rule.ignored is None else counted & (labels != rule.ignored)
 
 
 def function_of(loss: Callable[..., Tensor]) -> Callable[..., Tensor]:

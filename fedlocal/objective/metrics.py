@@ -2,7 +2,7 @@
 
 A metric of your own is a function (outputs [n, ...], targets [n, ...]) -> number, or an object with
 `update`, `compute` and `reset`, such as those of torchmetrics. The classes of this module take the
-predicted classes as the run's loss defines them: see `fedlocal.objective.accuracy`.
+predicted classes as the run's `fedlocal.Scoring` defines them.
 """
 
 from abc import ABC, abstractmethod
@@ -17,11 +17,14 @@ from torch import Tensor
 from fedlocal.objective.accuracy import (
     Rule,
     classes_of,
+    convert_to_logits,
     has_predictions,
     is_counted,
     predicted_classes,
+    read_labels,
     scores_of,
 )
+from fedlocal.objective.scoring.shapes import is_elementwise
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import in_float64
 
@@ -80,8 +83,10 @@ class Evaluated(NamedTuple):
         """Return the arrays of `labels` for each label, [m] each, without the ignored targets."""
         if (labels := self.labels()) is None:
             return None
-        counted = is_counted(self.targets, self._rule()).cpu().numpy()
-        each = zip(*(values.T for values in (*labels, counted)), strict=True)
+        true = read_labels(self.outputs, self.targets, self._rule())
+        counted = is_counted(true, self._rule()).cpu().numpy()
+        tables = (true.cpu().numpy(), *labels[1:], counted)
+        each = zip(*(table.T for table in tables), strict=True)
         return [
             (right[kept], predicted[kept], scores[kept]) for right, predicted, scores, kept in each
         ]
@@ -93,20 +98,24 @@ class Evaluated(NamedTuple):
             ValueError: Their shapes differ.
         """
         outputs, targets = in_float64(self.outputs), in_float64(self.targets)
-        if outputs.squeeze(-1).shape == targets.squeeze(-1).shape:
+        if is_elementwise(outputs.shape, targets.shape):
             return outputs.reshape(targets.shape), targets
         raise ValueError(
             f"outputs are {list(outputs.shape)} and targets {list(targets.shape)}; the metric"
             " needs equal shapes"
         )
 
+    def _find_counted_numbers(self) -> Tensor | None:
+        """Return a mask of the targets that metrics of numbers count; None for all."""
+        return None
+
     def _rule(self) -> Rule:
         if self.rule is None:
             raise ValueError(
                 "it compares classes, but the targets are not classes under this loss; for"
-                " regression use mse, mae or r2"
+                " regression use mse, mae or r2, and for classes give scoring.task"
             )
-        if not is_counted(self.targets, self.rule).any():
+        if not is_counted(read_labels(self.outputs, self.targets, self.rule), self.rule).any():
             raise Undefined(NO_TARGET)
         return self.rule
 
@@ -211,6 +220,8 @@ class AUROC(Metric):
         absent = sorted({*range(classes)} - {*right.unique().tolist()})
         if absent:
             raise Undefined(f"it needs examples of every class, but class {absent[0]} has none")
+        if scores.ndim == 2 and evaluated._rule().threshold:
+            scores = convert_to_logits(in_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
             ranked = in_float64(ranked).clamp(-LARGEST, LARGEST)
@@ -226,8 +237,7 @@ class MSE(Metric):
     higher_is_better: ClassVar[bool] = False
 
     def of(self, evaluated: Evaluated) -> float:
-        outputs, targets = evaluated.numbers()
-        return float((outputs - targets).square().mean())
+        return float(_compute_errors(evaluated).square().mean())
 
 
 @dataclass(frozen=True)
@@ -237,8 +247,7 @@ class MAE(Metric):
     higher_is_better: ClassVar[bool] = False
 
     def of(self, evaluated: Evaluated) -> float:
-        outputs, targets = evaluated.numbers()
-        return float((outputs - targets).abs().mean())
+        return float(_compute_errors(evaluated).abs().mean())
 
 
 @dataclass(frozen=True)
@@ -257,16 +266,32 @@ class R2(Metric):
     def of(self, evaluated: Evaluated) -> float:
         outputs, targets = evaluated.numbers()
         outputs, targets = (t.reshape(len(targets), -1) for t in (outputs, targets))
-        # Their variance may differ from 0 by rounding.
-        varies = (targets != targets[:1]).any(0)
+        counted = torch.ones_like(targets, dtype=torch.bool)
+        if (mask := evaluated._find_counted_numbers()) is not None:
+            counted = mask.reshape(targets.shape).to(targets.device)
+        # The variance of equal targets may differ from 0 by rounding.
+        largest = targets.masked_fill(~counted, -inf).amax(0)
+        varies = largest > targets.masked_fill(~counted, inf).amin(0)
         if len(targets) < 2 or not (self.constant or varies.any()):
             raise Undefined("it needs 2 different targets or more")
         if not outputs.isfinite().all():
             return -inf
-        errors = (targets - outputs).square().sum(0)
-        spread = (targets - targets.mean(0)).square().sum(0)
+        mean = targets.where(counted, 0).sum(0) / counted.sum(0)
+        errors = (targets - outputs).where(counted, 0).square().sum(0)
+        spread = (targets - mean).where(counted, 0).square().sum(0)
         shares = torch.where(varies, 1 - errors / spread, (errors == 0).double())
-        return float((shares if self.constant else shares[varies]).mean())
+        return float(shares[counted.any(0) if self.constant else varies].mean())
+
+
+def _compute_errors(evaluated: Evaluated) -> Tensor:
+    """Return the differences of the outputs from the targets that count."""
+    outputs, targets = evaluated.numbers()
+    errors = outputs - targets
+    if (counted := evaluated._find_counted_numbers()) is None:
+        return errors
+    if not counted.any():
+        raise Undefined(NO_TARGET)
+    return errors[counted.to(errors.device)]
 
 
 def check_top_k(k: int, classes: int) -> None:

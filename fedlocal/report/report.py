@@ -43,6 +43,7 @@ from fedlocal.report.selection.groups import (
     training_notes,
 )
 from fedlocal.report.selection.lengths import with_schedules, without_caps
+from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.tabular.published import Comparison, comparisons_of
 from fedlocal.report.tabular.tables import tabulate, tabulate_groups
 from fedlocal.report.units import Numbers
@@ -171,6 +172,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = F
     target, reason = _target(select_finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
     remarks = data_notes(runs) + training_notes(runs) + notes + _code_notes(groups)
+    remarks += list_scoring_notes(runs)
     remarks += _step_notes(runs) + ([] if priced else _batch_notes(runs))
     return Report(
         runs,

@@ -18,12 +18,15 @@ from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker, select_scaling, takes_client_id
 from fedlocal.data.tables.columns import listed
 from fedlocal.objective.losses import BinaryCrossEntropy
+from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.new_inputs import NewInputs, read_inputs, read_preprocessing
+from fedlocal.report.new_outputs import compute_outputs
 from fedlocal.report.runs import read_runs
 from fedlocal.runs.results.client_names import read_client_names
 from fedlocal.runs.results.method_files import get_client_file
 from fedlocal.runs.results.site_folder import read_site_model
+from fedlocal.utils.checks import check_types
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.formats import with_present_targets
@@ -47,6 +50,7 @@ def predict(
     rows: "str | Path | DataFrame | Iterable[Any]",
     client: int | str | None = None,
     best: bool | None = None,
+    scoring: Scoring | None = None,
 ) -> "DataFrame":
     """Apply the model that a run trained on a table or on images to new rows or image files.
 
@@ -65,6 +69,8 @@ def predict(
             which is the site's personalized model if it has one.
         best: True uses the model of the round that `checkpoint.best` kept, and False the model of
             the last round. None also uses the last round, and warns if the run kept a best one.
+        scoring: Whether the outputs are logits or probabilities, for a folder from before version
+            0.8. Its fields take precedence over the scoring that a later folder records.
 
     Returns:
         A DataFrame with the predicted target of each row, with classes given by name. For
@@ -78,6 +84,7 @@ def predict(
             exist, a column is missing or has a different unit, or the model's outputs are not
             finite.
     """
+    check_types(scoring=(scoring, Scoring))
     folder = Path(folder).expanduser()
     if (stored := read_site_model(folder)) is not None:
         if client not in (None, stored.site, *stored.clients):
@@ -90,12 +97,12 @@ def predict(
                 " leave out best=True, or give the run folder"
             )
         about = {"config": stored.config, "client": stored.clients[0]}
-        return _predict(folder, folder, about, rows, None, best)
+        return _predict(folder, folder, about, rows, None, best, scoring)
     if (folder / SUMMARY).exists() or not (folder / ORIGIN).exists():
-        return _predict(folder, folder, read_runs([folder])[0].summary, rows, client, best)
+        return _predict(folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring)
     with TemporaryDirectory() as place:
         summary = export_checkpoint(folder, Path(place), bool(best))
-        return _predict(folder, Path(place), summary, rows, client, best)
+        return _predict(folder, Path(place), summary, rows, client, best, scoring)
 
 
 def _predict(
@@ -105,6 +112,7 @@ def _predict(
     rows: Any,
     client: int | str | None,
     best: bool | None,
+    scoring: Scoring | None,
 ) -> "DataFrame":
     """See `predict`; `files` is the folder with the models of the run in `folder`."""
     cfg = OmegaConf.create(with_present_targets(summary["config"]))
@@ -114,11 +122,7 @@ def _predict(
     number = None if client is None else _number_of(client, folder, files, cfg.K)
     inputs = read_inputs(rows, preprocessing, cfg.dataset)
     model = _choose_model(folder, files, suffix, summary, cfg, inputs, number)
-    with torch.no_grad():
-        outputs = np.concatenate([model(batch).double().numpy() for batch in inputs.batches])
-    if not np.isfinite(outputs).all():
-        raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
-    return inputs.tabulate(outputs)
+    return inputs.tabulate(compute_outputs(folder, model, inputs, scoring or Scoring()))
 
 
 def _choose_model(

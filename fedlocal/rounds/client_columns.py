@@ -85,7 +85,8 @@ def metrics_of(sim: Simulation, is_measured: bool = True) -> dict[str, bool | No
     """
     targets = sim.objective.sample_targets
     names = ["loss", "accuracy"]
-    if is_measured and targets.is_floating_point() and len(targets) > 0:
+    has_floats = targets.is_floating_point() and len(targets) > 0
+    if is_measured and (has_floats or sim.objective.decision.scoring.task == "regression"):
         names.append("r2")
     if is_measured and has_perplexity(sim.objective):
         names.append("perplexity")

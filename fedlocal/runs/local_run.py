@@ -13,7 +13,7 @@ import torch
 from torch.distributed import get_rank
 
 from fedlocal.data.lazy.prefetch import stop_workers_after
-from fedlocal.methods.simulation import AnySimulation
+from fedlocal.methods.simulation import AnySimulation, get_decision
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.call_settings import find_changed_settings, save_settings
@@ -37,6 +37,11 @@ from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import check_python_folder
 from fedlocal.runs.resume import ResumeRules, resume_run
+from fedlocal.runs.scoring_record import (
+    ScoringRecord,
+    attach_scoring,
+    record_scoring,
+)
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import has_ranks
 from fedlocal.utils.folder_lock import has_lock_of_other_version, lock_folder
@@ -81,6 +86,12 @@ def run_to_result(
             if is_shared:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
                 lead_run(run, callbacks, returns_results=True, sends_state=is_stored)
+        decision = get_decision(sim)
+        scoring = ScoringRecord(decision.scoring)
+        if folder is not None:
+            scoring = record_scoring(folder, decision, len(run.progress.history))
+        if progress_bar and not (is_shared and get_rank()):
+            print(decision.describe(), file=sys.stderr)
         try:
             drive_run(
                 run,
@@ -100,7 +111,9 @@ def run_to_result(
                 f"fedlocal: the run ended after round {state.round_index}: {state.divergence}",
                 file=sys.stderr,
             )
-        return run.trainer.build_result(run.progress)
+        result = run.trainer.build_result(run.progress)
+        attach_scoring(result, scoring)
+        return result
 
 
 def _begin_run(sim: AnySimulation, folder: Path | None, every: int, lock: ExitStack) -> ActiveRun:

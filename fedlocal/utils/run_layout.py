@@ -12,6 +12,7 @@ CLIENT_NAMES = "client_names.json"
 PREPARATION = "preparation.json"
 VOCABULARY = "vocabulary.json"
 IMAGE_FORMAT = "image_format.json"
+SCORING = "scoring.json"
 TABLE_1 = "table1.csv"
 # A template in which the user states what is publicly known about a table's columns.
 PUBLIC_TEMPLATE = "public.json"

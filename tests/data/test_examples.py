@@ -95,14 +95,15 @@ def test_pictures_as_bytes_need_their_meaning():
         examples((x.float(), Y), "test", pixels)
 
 
+MARK = "; mark a missing target by a number, for the loss and scoring.ignore_index"
 NAN = torch.tensor([[0.0, 0], [1, float("nan")], [0, 0]])
 NO_SHAPE = (
     "all examples must have one shape and dtype, or come from a DataLoader whose collate_fn"
     " joins them"
 )
 BAD = [
-    ((X, NAN), "client 2: y has 1 values that are NaN or inf, the first in row 1"),
-    ((X, NAN[:, 1] / 0), "client 2: y has 3 values that are NaN or inf, the first in row 0"),
+    ((X, NAN), "client 2: y has 1 values that are NaN or inf, the first in row 1" + MARK),
+    ((X, NAN[:, 1] / 0), "client 2: y has 3 values that are NaN or inf, the first in row 0" + MARK),
     ((X[:0], Y[:0]), "client 2 has 0 inputs and 0 targets; both must be equal and at least 1"),
     ((X, Y[0]), "client 2: y is a single number; its first dimension must count examples"),
     ((X > 1, Y), "client 2: x is bool; pass x.float(), or x.long() for token indices"),

@@ -6,6 +6,7 @@ from omegaconf import DictConfig, ListConfig
 
 from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.cohort import count_loss_rows
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
@@ -25,6 +26,13 @@ def check_loss_weights(loss: DictConfig, least: int) -> None:
     if isinstance(weights, list | ListConfig) and max(weights) > _LARGEST_RATIO * min(weights):
         advice = f"keep the class weights within a factor of {_LARGEST_RATIO}"
         _refuse(least, "a loss with these weights may in effect have", advice)
+
+
+def check_scoring(stated: Scoring, least: int, has_classes: bool) -> None:
+    """Refuse scores that leave a class or a number out; see `check_loss_weights`."""
+    ignored = stated.ignore_index
+    if ignored is not None and (ignored >= 0 or not has_classes):
+        _refuse(least, "a score that ignores a target may have", "omit scoring.ignore_index")
 
 
 def check_scored_rows(sim: AnySimulation, clients: IntArray, least: int) -> None:

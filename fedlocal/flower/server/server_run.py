@@ -13,6 +13,7 @@ from omegaconf import DictConfig
 from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, compose, describe_run
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.scoring import build_scoring
 from fedlocal.config.unused_settings import with_lengths
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.refusals import BudgetSpent
@@ -42,6 +43,7 @@ from fedlocal.flower.server.site_images import adopt_image_sites
 from fedlocal.flower.server.site_noise import check_site_budgets, print_epsilons
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.server.step_record import open_step_record
+from fedlocal.flower.site_scoring import adopt_site_scoring, check_site_scoring
 from fedlocal.flower.sites import Stopped
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import keep_settings
@@ -150,6 +152,7 @@ class _ServerRun:
         if not is_finished:
             # Before a private run is charged for a restart.
             check_changes(self.job, registry, done)
+            self._check_scoring()
         adopt_image_sites(self.job, self.composed.cfg, registry, done)
         job, cfg = self._with_sites()
         if registry.step_record is not None and (done or not is_finished):
@@ -229,6 +232,15 @@ class _ServerRun:
         record.end(reason)
         return self._with_sites()
 
+    def _check_scoring(self) -> None:
+        stated = build_scoring(self.composed.cfg)
+        check_site_scoring(self.job.simulation, stated, self._list_outlines())
+
+    def _list_outlines(self) -> dict[str, str]:
+        """Return the latest outline of each site, by its name."""
+        stored = {site.name: site.outline for site in self.registry.sites}
+        return stored | {one.name: one.machine.outline for one in self.registry.greetings.values()}
+
     def _check_folder(self) -> None:
         """Raise ConfigError at once if the folder holds another run."""
         folder = self.place.folder
@@ -269,7 +281,8 @@ class _ServerRun:
     def _with_sites(self) -> tuple[Job, DictConfig]:
         """Return the job on the sites as they are now, and its configuration."""
         job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
-        sim, least = job.simulation, self.min_nodes or 1
+        sim = adopt_site_scoring(job.simulation, build_scoring(cfg), self._list_outlines())
+        least = self.min_nodes or 1
         if isinstance(sim, MethodSimulation):
             sim = replace(sim, population=MethodNodes(self.registry, least))
         else:
@@ -294,6 +307,7 @@ class _ServerRun:
         saved = self._checkpoint()
         done = 0 if saved is None else len(saved.progress.history)
         check_changes(self.job, self.registry, done)
+        self._check_scoring()
         adopt_data(self.registry, done)
         self.registry.save()
         job, cfg = self._with_sites()

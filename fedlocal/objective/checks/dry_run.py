@@ -103,11 +103,15 @@ class DryRun:
                 f" {GIVE_FORWARD}"
             )
         if output.dim() == 0 or len(output) != len(self.inputs):
-            squeezed = "; squeeze() drops that dimension of a single example: use squeeze(1)"
+            advice = ""
+            if output.dim() == 2 and len(output) == self.targets.numel():
+                advice = "; for scoring flattened outputs, let forward= return flattened targets"
+            elif len(self.inputs) == 1:
+                advice = "; squeeze() drops that dimension of a single example: use squeeze(1)"
             raise ValueError(
                 f"the model's output for {len(self.inputs)} examples has the shape"
                 f" {list(output.shape)}; its first dimension must be that of the batch"
-                f"{squeezed if len(self.inputs) == 1 else ''}"
+                f"{advice}"
             )
         return output
 

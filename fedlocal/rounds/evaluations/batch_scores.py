@@ -13,18 +13,19 @@ from torch import Tensor, nn
 
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
-from fedlocal.objective.accuracy import Count, rule_of
+from fedlocal.objective.accuracy import Count
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
-from fedlocal.objective.metric_counts import MetricCounts, follow_from_counts
 from fedlocal.objective.metrics import AUROC, Evaluated
 from fedlocal.objective.network.evaluation_state import copy_modules, training_mode
 from fedlocal.objective.network.forward import Task, take_scalar_loss
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.inference import interpret
+from fedlocal.objective.scoring.metric_counts import MetricCounts, follow_from_counts
 from fedlocal.objective.steps.target_weights import (
     has_known_weights,
     is_mean_over_tokens,
-    target_weights,
 )
 from fedlocal.objective.widening import call_widened
 from fedlocal.rounds.evaluations.batching import count_fitting, cut_batches
@@ -38,9 +39,9 @@ from fedlocal.rounds.evaluations.scoring import (
     add_r2,
     score_predictions,
     sum_parts,
+    sum_target_weights,
 )
 from fedlocal.rounds.evaluations.unequal_batches import UnequalBatches
-from fedlocal.utils.device import in_float64
 from fedlocal.vectors.global_rng import follow_torch_seed
 from fedlocal.vectors.trees import leaves, tree_map
 
@@ -50,11 +51,6 @@ Pair = tuple[Tensor, Tensor]
 _FLATTENED = "gets one row for each target instead of one for each example"
 
 
-def evaluate_pair(task: Task, loss: Loss, output: Tensor, targets: Tensor) -> Evaluated:
-    """Return outputs and targets with the rule of the predictions; see also `evaluated_on`."""
-    return Evaluated(output, targets, rule_of(output, targets, loss))
-
-
 @dataclass(frozen=True)
 class BatchScorer:
     """Computes loss, accuracy and the run's metrics on one set, and r2 or perplexity if defined.
@@ -62,6 +58,7 @@ class BatchScorer:
     Attributes:
         task: Calls the model on a batch.
         loss: The run's loss.
+        decision: What outputs and targets mean.
         metrics: The metrics of this set.
         place: Round and set, for messages about metrics that fail.
         is_pooled: Whether the set is a client's, whose score needs the states of the metrics.
@@ -69,6 +66,7 @@ class BatchScorer:
 
     task: Task
     loss: Loss
+    decision: Decision
     metrics: OwnMetrics
     place: str
     is_pooled: bool = False
@@ -89,13 +87,10 @@ class BatchScorer:
         return score._replace(values=add_perplexity(score.values, self.loss, first[1]))
 
     def _evaluate(self, pair: Pair) -> Evaluated:
-        return evaluate_pair(self.task, self.loss, *pair)
+        return interpret(self.decision, self.loss, *pair)
 
     def _compute_loss(self, pair: Pair) -> Tensor:
         return call_widened(self.loss, pair[0], pair[1].clone())
-
-    def _sum_weights(self, targets: Tensor) -> float:
-        return float(in_float64(target_weights(self.loss, targets)).sum())
 
     def _needs_parts(self, first: Pair, count: int) -> bool:
         """Return whether to sum over `count` batches, since their outputs may not fit in memory."""
@@ -118,7 +113,7 @@ class BatchScorer:
             if self.metrics.metrics:
                 counts.add(part)
             scored = score_predictions(lambda *_: self._compute_loss(pair), part, NO_METRICS, "")
-            return PartScores(*scored, self._sum_weights(pair[1]))
+            return PartScores(*scored, sum_target_weights(self.loss, pair[1]))
 
         values, count = sum_parts(map(score_part, pairs))
         return attach_count(values | self.metrics.compute_by(counts.value, self.place), count)
@@ -168,7 +163,7 @@ class BatchScorer:
     def _join_losses(self, pairs: list[Pair], parts: list[Evaluated]) -> Tensor:
         """Return the loss of the whole set if possible, or else its mean over the batches."""
         if has_known_weights(self.loss) and getattr(self.loss, "reduction", "mean") == "mean":
-            weights = [self._sum_weights(targets) for _, targets in pairs]
+            weights = [sum_target_weights(self.loss, targets) for _, targets in pairs]
         else:
             each = zip(parts, pairs, strict=True)
             raw = UnequalBatches([part._replace(outputs=a, targets=b) for part, (a, b) in each])
@@ -181,7 +176,7 @@ class BatchScorer:
             scores, _ = score_predictions(
                 lambda *_, pair=pair: self._compute_loss(pair), part, NO_METRICS, ""
             )
-            total += weight * (scores["loss"] or 0.0)
+            total += weight * (scores["loss"] or 0.0) if weight else 0.0
         return torch.tensor(total / (sum(weights) or 1), dtype=torch.float64)
 
 
@@ -205,7 +200,9 @@ def score_task(
         return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
     model = build_model(objective, x, parts)
     batches = cut_batches(objective.task, select_all(objective, examples), batch_size)
-    scorer = BatchScorer(objective.task, objective.loss, metrics, place, is_pooled)
+    scorer = BatchScorer(
+        objective.task, objective.loss, objective.decision, metrics, place, is_pooled
+    )
     with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
         return scorer.score(model, batches, batches.sizes)
 

@@ -14,8 +14,8 @@ from fedlocal.objective import Objective
 from fedlocal.objective.checks.rowwise_check import are_close
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.metric_counts import follow_from_counts
 from fedlocal.objective.precision import comparable
+from fedlocal.objective.scoring.metric_counts import follow_from_counts
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.batching import count_fitting
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics

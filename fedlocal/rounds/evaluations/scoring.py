@@ -14,11 +14,13 @@ from torch import Tensor
 from fedlocal.data.lazy.sources import has_own_batches, split_rows
 from fedlocal.data.windows.lazy_windows import LazyWindows, subset_of
 from fedlocal.objective import Objective
-from fedlocal.objective.accuracy import Count, count_right, rule_of
+from fedlocal.objective.accuracy import Count, count_right
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.metric_counts import MetricCounts
 from fedlocal.objective.metrics import R2, Evaluated
-from fedlocal.objective.steps.target_weights import is_mean_over_tokens, target_weights
+from fedlocal.objective.scoring.decision import ScoredSet
+from fedlocal.objective.scoring.inference import interpret
+from fedlocal.objective.scoring.metric_counts import MetricCounts
+from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.objective.widening import call_widened
 from fedlocal.rounds.evaluations.batched_metrics import (
     can_be_summed,
@@ -179,7 +181,7 @@ def score_in_parts(
         if metrics.metrics:
             counts.add(evaluated)
         values, count = score_outputs(objective, evaluated, NO_METRICS, "", 0)
-        return PartScores(values, count, _weight(objective, evaluated.targets, count))
+        return PartScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
     values, count = sum_parts(
         scored(group, rows)
@@ -206,10 +208,9 @@ def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
     return (slice(at, at + size) for at in range(0, len(inputs), size))
 
 
-def _weight(objective: Objective, targets: Tensor, count: Count) -> float:
-    if is_mean_over_tokens(objective.loss, objective.y):
-        return count.counted
-    return float(in_float64(target_weights(objective.loss, targets)).sum())
+def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
+    """Return the denominator of a mean loss; the metrics may count other targets."""
+    return float(in_float64(target_weights(loss, targets)).sum())
 
 
 def sum_parts(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
@@ -218,13 +219,13 @@ def sum_parts(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
     first, losses, total, weight = next(parts), array("d"), Count(0, 0), 0.0
     for part in chain([first], parts):
         total = Count(total.right + part.accuracy.right, total.counted + part.accuracy.counted)
-        if part.accuracy.counted or part.weight:
-            # `CrossEntropy` divides by 1 where the weights of all targets are 0.
-            losses.append((part.values["loss"] or 0.0) * (part.weight or 1))
+        loss = part.values["loss"] or 0.0
+        # Where the weights of all targets are 0, `CrossEntropy` divides by 1, and torch gives NaN.
+        if part.weight or not isnan(loss):
+            losses.append(loss * (part.weight or 1))
             weight += part.weight
-    if total.counted == 0:
-        return first.values, first.accuracy
-    return {"loss": sum(losses) / (weight or 1), "accuracy": total.right / total.counted}, total
+    mean = sum(losses) / (weight or 1) if weight or any(losses) else first.values["loss"]
+    return {"loss": mean, "accuracy": total.right / total.counted if total.counted else None}, total
 
 
 def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
@@ -239,14 +240,10 @@ def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
 
 
 def add_r2(scores: Scores, evaluated: Evaluated) -> Scores:
-    """Return the scores with r2 if the targets are floats; a user's metric of that name stays."""
-    output, targets, _ = evaluated
-    if not targets.is_floating_point():
-        return scores
-    if output.dim() != targets.dim():
-        output = output.reshape(len(output), -1)
-        targets = targets.reshape(len(targets), -1)
-    return {"r2": compute_r2(evaluated._replace(outputs=output, targets=targets))} | scores
+    """Return the scores with r2, which is empty for float labels; a user's r2 takes precedence."""
+    if isinstance(evaluated, ScoredSet) and evaluated.scoring.task == "regression":
+        return {"r2": compute_r2(evaluated)} | scores
+    return {"r2": None} | scores if evaluated.targets.is_floating_point() else scores
 
 
 def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor) -> Scores:
@@ -257,9 +254,9 @@ def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor)
 
 
 def compute_r2(evaluated: Evaluated) -> float | None:
-    """Return the coefficient of determination; None for classes, or outputs of another shape."""
+    """Return the coefficient of determination; None where it is undefined."""
     try:
-        return value_of(R2(), evaluated) if evaluated.rule is None else None
+        return value_of(R2(), evaluated)
     except ValueError:
         return None
 
@@ -269,7 +266,7 @@ def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evalu
     if isinstance(targets, LazyWindows):
         # Metrics receive an ordinary tensor, which is small compared with the outputs.
         targets = targets.clone()
-    return Evaluated(output, targets, rule_of(output, targets, objective.loss))
+    return interpret(objective.decision, objective.loss, output, targets)
 
 
 def score_outputs(

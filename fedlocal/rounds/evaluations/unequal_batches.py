@@ -7,6 +7,7 @@ from math import isclose, isnan
 import torch
 from torch import Tensor
 
+from fedlocal.objective.accuracy import read_labels
 from fedlocal.objective.class_criteria import NOTHING
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.utils.hook_error import HookError
@@ -88,6 +89,8 @@ def _pad(tensors: list[Tensor], value: int) -> Tensor:
 def _flatten(part: Evaluated) -> Evaluated:
     output, targets, rule = part
     if rule is not None and rule.axis is not None:
+        if targets.shape == output.shape:
+            targets = read_labels(output, targets, rule)
         output = output.movedim(rule.axis, -1)
         rule = rule._replace(axis=1)
     elif output.numel() != targets.numel():

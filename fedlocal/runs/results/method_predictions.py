@@ -7,11 +7,10 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.objective.accuracy import rule_of
-from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.inference import interpret
 from fedlocal.objective.widening import widen
 from fedlocal.rounds.evaluations.batching import cut_batches
-from fedlocal.runs.results.predictions import build_predictions, name_clients
+from fedlocal.runs.results.predictions import build_predictions, count_classes, name_clients
 from fedlocal.runs.results.predictions_file import Predictions
 from fedlocal.runs.results.result import Result
 from fedlocal.vectors.global_rng import seed_globals
@@ -31,20 +30,21 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     ):
         return None
     is_away = sim.clients.here is not None or (sim.keeps_models and not sim.population.is_local)
-    if source.y.is_floating_point() or source.y.ndim != 1 or is_away or result.divergence:
+    classes = count_classes(sim.decision, source.y)
+    if not classes or is_away or result.divergence:
         return None
     if sim.client_test is not None and not site:
         ids, names = sim.client_ids.tolist(), name_clients(sim.clients)
         sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
         places = [names[k] for k in ids]
         models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
-    elif sim.test is not None and (site or source.y.max() < 2) and result.own_models != "parts":
+    elif sim.test is not None and (site or classes <= 2) and result.own_models != "parts":
         sets, places, models = [sim.test], [site or "test set"], [result.model]
     else:
         return None
     pairs = [pair for each in zip(models, sets, strict=True) for pair in _run_on_set(sim, *each)]
     output, targets = map(torch.cat, zip(*pairs, strict=True))
-    evaluated = Evaluated(widen(output), targets, rule_of(output, targets, sim.loss))
+    evaluated = interpret(sim.decision, sim.loss, widen(output), targets)
     return build_predictions({"": evaluated}, targets, places, [len(one.rows) for one in sets])
 
 

@@ -7,8 +7,10 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.clients import Clients
+from fedlocal.objective.accuracy import convert_to_logits
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.decision import Decision
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.client_scores import client_examples, client_outputs
 from fedlocal.rounds.evaluations.scoring import Examples, evaluated_on
@@ -43,14 +45,15 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
     y, by_clients = sim.objective.y, sim.client_test is not None and not site
     away = result.has_personal and not isinstance(result.clients, ClientTable)
     away = away or sim.clients.here is not None
-    if y.is_floating_point() or y.ndim != 1 or away or sim.account is not None or result.divergence:
+    classes = count_classes(sim.objective.decision, y)
+    if not classes or away or sim.account is not None or result.divergence:
         return None
     names = name_clients(sim.clients)
     if by_clients:
         sets, places = client_examples(sim, sim.client_ids), [names[k] for k in sim.client_ids]
         used = LazyRows(sim.client_ids, result.evaluated_models)
         used = used if result.own_models else used[:]
-    elif sim.test is not None and (site or int(y.max()) < 2):
+    elif sim.test is not None and (site or classes <= 2):
         sets, places = [sim.test], [site or "test set"]
         shared = result.params[None], LocalParts((), expand(averaged_buffers(result), 1))
         used = shared if result.own_models in ("", "beside") else None
@@ -62,6 +65,15 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
         one = take(result.evaluated_models(np.array([client])), 0)
         models[names[client]] = expand(one, len(sets))
     return _predict_sets(sim, sets, places, models)
+
+
+def count_classes(decision: Decision, y: Tensor) -> int:
+    """Return the number of classes among the targets; 0 unless each example has one class."""
+    if not decision.has_classes:
+        return 0
+    if y.numel() == len(y):
+        return max(2, int(y.nan_to_num().max()) + 1)
+    return y.shape[1] if decision.is_one_hot and y.ndim == 2 else 0
 
 
 def name_clients(clients: Clients) -> list[str]:
@@ -110,7 +122,7 @@ def build_predictions(
     return Predictions(
         names=np.array(places),
         client=np.repeat(np.arange(len(sizes)), sizes),
-        target=targets.numpy(force=True),
+        target=next(iter(evaluated.values())).classes()[0].clip(0),
         owners=np.array([*models]),
         predicted=predicted,
         logit=logit.reshape(-1, len(targets)),
@@ -130,7 +142,8 @@ def _extract_classes_and_logits(evaluated: Evaluated) -> tuple[IntArray, FloatAr
     assert evaluated.rule is not None
     scores = evaluated.scores()[0].cpu().double()
     if scores.ndim == 2:
+        scores = convert_to_logits(scores) if evaluated.rule.threshold else scores
         scores = scores[:, 1] - scores[:, 0] if scores.shape[1] == 2 else scores[:0, 0]
     elif evaluated.rule.threshold:
         scores = torch.logit(scores.clamp(0, 1))
-    return evaluated.classes()[1].astype(np.int64), scores.clamp(-CERTAIN, CERTAIN).numpy()
+    return evaluated.classes()[1].clip(0), scores.clamp(-CERTAIN, CERTAIN).numpy()

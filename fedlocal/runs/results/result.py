@@ -36,6 +36,7 @@ from fedlocal.runs.results.summary_metrics import (
     find_declared_directions,
     format_last_metrics,
     summarize_best_round,
+    summarize_scoring,
 )
 from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.slots import Companion
@@ -228,6 +229,7 @@ class Result:
         """Return the last defined value of each metric, and metadata of the run."""
         return {
             **{key: last_defined(self.history, key) for key in self.history[-1]},
+            **summarize_scoring(vars(self).get("_scoring"), self.history),
             **self.to_target,
             **({} if self.best is None else summarize_best_round(self.best.history[-1])),
             **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},

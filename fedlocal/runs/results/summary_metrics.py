@@ -5,6 +5,7 @@ from typing import Any
 from fedlocal.rounds.directions import beyond_names
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.result_files import last_defined
 
 # Metrics of the last row that a result prints.
 SHOWN = (
@@ -32,6 +33,15 @@ def summarize_best_round(row: Row) -> dict[str, Any]:
         key for key in row if key.startswith(("test_", "validation_")) or key == CLIENT_ACCURACY
     ]
     return {"best_round": row["round"]} | {f"best_{key}": row[key] for key in columns}
+
+
+def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dict[str, Any]:
+    """Return the entry `scoring`; if a resume changed it, also the scores since that change."""
+    if scoring is None:
+        return {}
+    rows = history[scoring["first_round"] - 1 :] or history
+    columns = [key for key in rows[-1] if key.startswith(("test_", "validation_", "client_"))]
+    return {key: last_defined(rows, key) for key in columns} | {"scoring": scoring}
 
 
 def format_last_metrics(history: list[Row]) -> str:

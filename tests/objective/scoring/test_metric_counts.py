@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from fedlocal.objective.accuracy import Rule
-from fedlocal.objective.metric_counts import MetricCounts, follow_from_counts
 from fedlocal.objective.metrics import AUROC, BalancedAccuracy, Evaluated, MacroF1, TopK
+from fedlocal.objective.scoring.metric_counts import MetricCounts, follow_from_counts
 from fedlocal.rounds.evaluations.extra_metrics import value_of
 
 

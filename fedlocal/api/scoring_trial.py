@@ -1,0 +1,168 @@
+"""Decide once what outputs and targets mean, in the same way for both kinds of method."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from math import prod
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal.api.run_data import RunData
+from fedlocal.data.lazy.sources import Source
+from fedlocal.objective import Loss
+from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.set_sample import select_batch
+from fedlocal.objective.checks.trial_examples import trim_examples
+from fedlocal.objective.context_argument import without_context
+from fedlocal.objective.network.forward import Task, take_scalar_loss
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.earlier_versions import differs_from_0_7
+from fedlocal.objective.scoring.evidence import Evidence, are_whole, has_bounded_outputs
+from fedlocal.objective.scoring.inference import infer_scoring
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.global_rng import seed_globals
+
+log = logging.getLogger(__name__)
+
+# Target values that are read of each set.
+_MOST_VALUES = 1 << 20
+# Batches that are read of each set if only a batch shows its targets.
+_BATCHES = 4
+
+
+@dataclass(frozen=True, eq=False)
+class ScoringTrial:
+    """The parts of a run that its scoring follows from.
+
+    Attributes:
+        model: The initial model, which is not changed.
+        loss: The run's loss.
+        task: Calls the model on a batch; None for plain pairs.
+        sources: The sets on the run's device, by their names in `data.sets`.
+        data: The examples.
+        trimming: Removes the padding of plain pairs, if the run does so.
+    """
+
+    model: nn.Module
+    loss: Loss
+    task: Task | None
+    sources: Mapping[str, Source]
+    data: RunData
+    trimming: Trimming | None = None
+
+    @torch.no_grad()
+    def decide(self, stated: Scoring | None) -> Decision:
+        """Return the decision, and warn of its conflicts.
+
+        Raises:
+            ValueError: The statement does not fit the model's output.
+        """
+        stated = stated or Scoring()
+        if self.loss is take_scalar_loss:
+            if stated != Scoring():
+                log.warning("scoring has no effect, because forward returns only the loss")
+            return Decision()
+        device = self.sources["clients"].y.device
+        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
+            if (evidence := self._collect_evidence()) is None:
+                return Decision(stated, is_open=True)
+            decision = infer_scoring(stated, evidence)
+            decision = replace(decision, corrects_0_7=differs_from_0_7(decision, evidence))
+        # Placeholders for the examples of other machines would raise false alarms.
+        if not self._select_rows():
+            return replace(decision, conflicts=())
+        for conflict in decision.conflicts:
+            log.warning("%s", conflict)
+        return decision
+
+    def _collect_evidence(self) -> Evidence | None:
+        """Return None if the model cannot be called here, or only by a method's hooks."""
+        if self.task is not None and self.task.output is None:
+            return None
+        model = deep_copy(self.model).eval()
+        start = int(self._select_rows().get("clients", [0])[0])
+        # A model or a collate function may refuse a batch that is smaller than the run's.
+        for size in (2, self.data.batch_size or self.data.evaluate.batch_size):
+            if (pair := self._run_batch(model, "clients", start, size)) is not None:
+                break
+        else:
+            return None
+        output, targets = pair
+
+        def compute_output() -> Tensor:
+            return (self._run_batch(model, "clients", start, size) or pair)[0]
+
+        return Evidence(
+            output=output.clone(),
+            targets=targets,
+            loss=without_context(self.loss),
+            is_bounded=has_bounded_outputs(model, output, compute_output),
+            read_targets=lambda: self._read_targets(model, size) or [targets],
+        )
+
+    def _run_batch(
+        self, model: nn.Module, name: str, start: int, size: int
+    ) -> tuple[Tensor, Tensor] | None:
+        """Return the output and the targets of a batch; None if they cannot be computed."""
+        source = self.sources[name]
+        try:
+            batch = source.read(select_batch(source, size, start))
+            if self.trimming is not None:
+                batch = trim_examples(self.trimming, *batch)
+            return (self.task or Task()).compute_tensors(model, batch)
+        except Exception:  # The other trials and the rounds report the errors of user code.
+            return None
+
+    def _select_rows(self) -> dict[str, IntArray | range]:
+        """Return the rows of each set that are on this machine."""
+        rows: dict[str, IntArray | range] = {
+            name: range(len(source.y)) for name, source in self.sources.items()
+        }
+        clients = self.data.clients
+        if clients.here is not None:
+            none = np.zeros(0, np.int64)
+            rows["clients"] = np.concatenate([none, *map(clients.examples, clients.here)])
+            if "client_test" in rows and (held_out := self.data.client_test) is not None:
+                rows["client_test"] = np.concatenate(
+                    [none, *(held_out.rows[k] for k in clients.here)]
+                )
+        return {name: own for name, own in rows.items() if len(own)}
+
+    def _read_targets(self, model: nn.Module, size: int) -> list[Tensor]:
+        """Return targets from all sets, without training labels that are smoothed or mixed."""
+        samples = {
+            name: self._sample_targets(model, size, name, rows)
+            for name, rows in self._select_rows().items()
+        }
+        training = samples.pop("clients", [])
+        if self.task is not None and not self.task.has_labels:
+            training.append(self.task.targets)
+        held_out = [targets for batches in samples.values() for targets in batches]
+        are_labels = all(
+            are_whole(one) and (one >= 0).all() and (one <= 1).all() for one in held_out
+        )
+        if held_out and are_labels and not all(map(are_whole, training)):
+            return held_out
+        return training + held_out
+
+    def _sample_targets(
+        self, model: nn.Module, size: int, name: str, rows: IntArray | range
+    ) -> list[Tensor]:
+        y = self.sources[name].y
+        if self.task is None or self.task.has_labels:
+            count = max(2, _MOST_VALUES // max(1, prod(y.shape[1:])))
+            return [y[torch.from_numpy(_spread_rows(rows, count)).to(y.device)].clone()]
+        starts = _spread_rows(rows, _BATCHES).tolist()
+        pairs = (self._run_batch(model, name, start, size) for start in starts)
+        return [pair[1] for pair in pairs if pair is not None]
+
+
+def _spread_rows(rows: IntArray | range, count: int) -> IntArray:
+    """Return at most `count` rows at equal distances; a range begins at 0."""
+    places = np.linspace(0, len(rows), min(count, len(rows)), endpoint=False).astype(np.int64)
+    return places if isinstance(rows, range) else rows[places]

@@ -1,0 +1,39 @@
+"""Read the optional keys `scoring.*`."""
+
+import logging
+from dataclasses import fields
+
+from omegaconf import DictConfig, OmegaConf
+
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.utils.checks import did_you_mean
+
+log = logging.getLogger(__name__)
+
+_KEYS = [field.name for field in fields(Scoring)]
+
+
+def has_scoring(cfg: DictConfig) -> bool:
+    """Return whether the key `scoring` holds settings; it may be a user's value or component."""
+    given = cfg.get("scoring")
+    return isinstance(given, DictConfig) and "_target_" not in given
+
+
+def build_scoring(cfg: DictConfig) -> Scoring:
+    """Return the user's statement.
+
+    Raises:
+        ValueError: A value is invalid, and nothing refers to it as a variable.
+    """
+    if not has_scoring(cfg):
+        return Scoring()
+    is_variable = "${scoring" in str(OmegaConf.to_container(cfg, resolve=False))
+    for key in cfg.scoring:
+        if key not in _KEYS and not is_variable:
+            log.warning("nothing reads the key scoring.%s%s", key, did_you_mean(str(key), _KEYS))
+    try:
+        return Scoring(**{key: cfg.scoring.get(key) for key in _KEYS})
+    except ValueError:
+        if is_variable:
+            return Scoring()
+        raise

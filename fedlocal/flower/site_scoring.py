@@ -1,0 +1,84 @@
+"""Agree on the scoring of a run whose sites each decide it from their own rows."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+from fedlocal.config.errors import ConfigError
+from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.methods.simulation import AnySimulation, get_decision, replace_decision
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.settings import Scoring
+
+log = logging.getLogger(__name__)
+
+
+def describe_decision(sim: AnySimulation) -> dict[str, Any]:
+    """Return the entry `scoring` of a site's outline; {} if the site has not decided."""
+    decision = get_decision(sim)
+    if decision.is_open:
+        return {}
+    return {"settings": asdict(decision.scoring), "corrects_0_7": decision.corrects_0_7}
+
+
+def read_decision(outline: str) -> Decision | None:
+    """Return a site's decision; None if its outline has none.
+
+    Raises:
+        KeyError, TypeError, ValueError: The entry is invalid.
+    """
+    if not (entry := read_outline(outline).get("scoring")):
+        return None
+    return Decision(Scoring(**entry["settings"]), corrects_0_7=bool(entry["corrects_0_7"]))
+
+
+def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]) -> None:
+    """Warn if machines decide differently; `outlines` are by the sites' names.
+
+    Raises:
+        ConfigError: They do, and the run would average the sites' scores.
+    """
+    decisions = _list_decisions(sim, outlines)
+    for key in (key for key, value in asdict(stated).items() if value is None):
+        machines = {getattr(one.scoring, key): name for name, one in reversed(decisions.items())}
+        if key != "task":
+            # A site that lacks an ignored value cannot infer it, and does not need to.
+            machines.pop(None, None)
+        if len(machines) < 2:
+            continue
+        found = ", and ".join(sorted(f"{name} {key}={value}" for value, name in machines.items()))
+        message = f"the machines infer different scoring: {found}; set scoring.{key} for the run"
+        if sim.client_test is not None:
+            raise ConfigError(f"{message}, and repeat the command")
+        log.warning("%s", message)
+        return
+
+
+def adopt_site_scoring(
+    sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]
+) -> AnySimulation:
+    """Return the run with the sites' decision, unless the server has examples of its own."""
+    decisions = _list_decisions(sim, outlines).values()
+    agreeing = [one for one in decisions if _follows(one.scoring, stated)]
+    if _has_examples(sim) or not agreeing:
+        return sim
+    return replace_decision(
+        sim, max(agreeing, key=lambda one: one.scoring.ignore_index is not None)
+    )
+
+
+def _follows(scoring: Scoring, stated: Scoring) -> bool:
+    """Return whether a decision has the stated values; an absent site's may be out of date."""
+    return all(value in (None, getattr(scoring, key)) for key, value in asdict(stated).items())
+
+
+def _has_examples(sim: AnySimulation) -> bool:
+    return sim.test is not None or sim.validation is not None
+
+
+def _list_decisions(sim: AnySimulation, outlines: Mapping[str, str]) -> dict[str, Decision]:
+    found = {f"site {name}": read_decision(outline) for name, outline in outlines.items()}
+    if _has_examples(sim) and not get_decision(sim).is_open:
+        found["the server"] = get_decision(sim)
+    return {name: decision for name, decision in found.items() if decision is not None}

@@ -1,0 +1,1 @@
+"""Decide what a run's outputs and targets mean, and read them accordingly."""

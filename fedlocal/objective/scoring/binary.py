@@ -1,0 +1,88 @@
+"""Infer the scoring of a model that has one output for each label of two values."""
+
+from dataclasses import replace
+from typing import Literal
+
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.evidence import Evidence
+from fedlocal.objective.scoring.loss_probe import LossProbe, are_equal, is_lower
+from fedlocal.objective.scoring.settings import Scoring
+
+# What a loss takes. A loss of "numbers" is a distance from the target, such as the squared error.
+Argument = Literal["logits", "probabilities", "numbers", "unknown"]
+# A probability near 0 that bfloat16 can subtract from 1.
+_SMALL = 2.0**-7
+
+
+def infer_binary(stated: Scoring, evidence: Evidence, lowest: int) -> Decision:
+    """Return the decision for the labels `lowest` and 1; `stated` has the ignored value."""
+    argument = find_argument(evidence, lowest)
+    shape = evidence.targets.shape
+    task = "multilabel" if len(shape) == 2 and shape[1] > 1 else "binary"
+    is_probability = argument == "probabilities" or (argument == "numbers" and lowest == 0)
+    outputs = "probabilities" if evidence.is_bounded or is_probability else "logits"
+    scoring = replace(stated, task=stated.task or task, outputs=stated.outputs or outputs)
+    decision = Decision(scoring, lowest=lowest)
+    if stated.outputs is not None:
+        return decision
+    if argument in ("numbers", "unknown") and stated.task is None:
+        if evidence.targets.is_floating_point():
+            decision = Decision(replace(stated, task="regression"))
+        return decision.add_conflict(
+            f"the targets are {lowest} and 1, but the loss does not act like a classifier's, and"
+            f" the run is scored as {decision.scoring.task}; give scoring.task={task} for an"
+            " accuracy, or scoring.task=regression for an R2"
+        )
+    if argument == "unknown":
+        return decision.add_conflict(
+            f"the outputs are read as {outputs}, which the loss does not confirm; give"
+            " scoring.outputs=logits or scoring.outputs=probabilities"
+        )
+    if argument == "logits" and evidence.is_bounded:
+        return decision.add_conflict(
+            "the model's outputs stay between 0 and 1, but the loss takes logits; remove the"
+            " model's final sigmoid, or confirm its outputs with scoring.outputs=probabilities"
+        )
+    return decision
+
+
+def find_argument(evidence: Evidence, lowest: int) -> Argument:
+    """Return the kind of output that the loss takes for the labels `lowest` and 1."""
+    probe = evidence.probe
+
+    def cost(negative: float, positive: float) -> float:
+        return probe.compute_halves((negative, positive), (lowest, 1))
+
+    right = cost(_SMALL, 1 - _SMALL)
+    wrong = cost(1 - _SMALL, _SMALL)
+    if not is_lower(right, wrong):
+        return "unknown"
+    # The logarithm of a probability makes a loss far steeper near a certain mistake.
+    slope = (wrong - cost(1 - 2 * _SMALL, 2 * _SMALL)) / _SMALL
+    if slope > 6 * (wrong - right):
+        return "probabilities"
+    if lowest == 0 and _is_distance(probe):
+        return "numbers"
+    if evidence.is_bounded:
+        # As logits, 0 and 1 are too close for the loss to fall to a small part of its value.
+        return "logits" if 0 < 0.05 * wrong < right else "probabilities"
+    if is_even(probe, 0.0, lowest):
+        overshoots = lowest < 0 and is_lower(cost(-1, 1), cost(-1.25, 1.25))
+        return "numbers" if overshoots else "logits"
+    if is_lower(cost(-0.25, 1), cost(0, 1)):
+        return "logits" if is_lower(cost(0, 0.25), cost(0, 0)) else "unknown"
+    return "numbers" if is_lower(cost(0, 1), cost(-0.25, 1)) else "unknown"
+
+
+def is_even(probe: LossProbe, score: float, lowest: int = 0) -> bool:
+    """Return whether a score costs the same for both labels."""
+    scores = (score, score)
+    negative = probe.compute_halves(scores, (lowest, lowest))
+    return are_equal(negative, probe.compute_halves(scores, (1, 1)))
+
+
+def _is_distance(probe: LossProbe) -> bool:
+    """Return whether errors of equal size cost the same for the labels 0 and 1."""
+    negative = probe.compute_halves((0.25, 0.25), (0, 0))
+    positive = probe.compute_halves((0.75, 0.75), (1, 1))
+    return are_equal(negative, positive) and is_even(probe, 0.5)

@@ -1,0 +1,101 @@
+"""A run's decision on what its outputs and targets mean."""
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from fedlocal.objective.accuracy import PROBABILITY_THRESHOLD, Rule
+from fedlocal.objective.metrics import Evaluated
+from fedlocal.objective.scoring.settings import Scoring, describe_scoring
+
+
+@dataclass(frozen=True)
+class Decision:
+    """The stated and the inferred meaning of outputs and targets.
+
+    Attributes:
+        scoring: The meaning. Without a task there is neither an accuracy nor an R².
+        axis: The output's class axis; None if each target has one output.
+        lowest: The smallest label: -1 for binary labels -1 and 1, and otherwise 0.
+        is_one_hot: Whether the targets have the class axis too.
+        conflicts: A warning for each observation that contradicts the decision.
+        is_open: Whether no output was available, so that `scoring` is only the user's statement.
+        corrects_0_7: Whether versions up to 0.7 read such outputs and targets differently.
+    """
+
+    scoring: Scoring = field(default_factory=Scoring)
+    axis: int | None = None
+    lowest: int = 0
+    is_one_hot: bool = False
+    conflicts: tuple[str, ...] = ()
+    is_open: bool = False
+    corrects_0_7: bool = False
+
+    @property
+    def has_classes(self) -> bool:
+        """Whether the task is a classification."""
+        return self.scoring.task not in (None, "regression")
+
+    @property
+    def rule(self) -> Rule | None:
+        """The rule that converts outputs into classes; None without classes."""
+        if not self.has_classes:
+            return None
+        threshold = PROBABILITY_THRESHOLD if self.scoring.outputs == "probabilities" else 0.0
+        return Rule(self.axis, threshold, self.scoring.ignore_index, self.lowest)
+
+    def add_conflict(self, warning: str) -> "Decision":
+        """Return the decision with a further warning."""
+        return replace(self, conflicts=(*self.conflicts, warning))
+
+    def describe(self) -> str:
+        """Return the line that a run prints."""
+        if self.scoring.task is not None:
+            return f"scoring: {describe_scoring(self.scoring)}"
+        if self.is_open:
+            return "scoring: left to each evaluation, as the model could not be tried here"
+        return "scoring: no task, so neither accuracy nor R2"
+
+
+OPEN = Decision(is_open=True)
+
+
+class ScoredSet(Evaluated):
+    """Outputs and targets with their `Scoring`, for which the released tuple has no field."""
+
+    scoring: Scoring
+
+    def _replace(self, **changes: Any) -> "ScoredSet":  # type: ignore[override]
+        replaced = super()._replace(**changes)
+        replaced.scoring = self.scoring
+        return replaced
+
+    def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
+        return self._tabulate_labels().labels() if self.scoring.task == "multilabel" else None
+
+    def each_label(self) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]] | None:
+        return self._tabulate_labels().each_label() if self.scoring.task == "multilabel" else None
+
+    def _tabulate_labels(self) -> Evaluated:
+        """Return a column for each label: the channels of images, and otherwise the last axis."""
+        if self.targets.dim() < 2:
+            return Evaluated(*self)
+        axis = 1 if self.targets.dim() > 3 else -1
+        outputs = self.outputs.reshape(self.targets.shape).movedim(axis, -1)
+        targets = self.targets.movedim(axis, -1)
+        return Evaluated(outputs.flatten(end_dim=-2), targets.flatten(end_dim=-2), self.rule)
+
+    def _find_counted_numbers(self) -> Tensor | None:
+        counted = ~self.targets.isnan()
+        if self.scoring.ignore_index is not None:
+            counted &= self.targets != self.scoring.ignore_index
+        return None if counted.all() else counted
+
+
+def apply_decision(decision: Decision, output: Tensor, targets: Tensor) -> ScoredSet:
+    """Return outputs and targets as the metrics take them."""
+    scored = ScoredSet(output, targets, decision.rule)
+    scored.scoring = decision.scoring
+    return scored

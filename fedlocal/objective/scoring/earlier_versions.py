@@ -1,0 +1,44 @@
+"""Recognize the runs whose scores versions up to 0.7 computed with another meaning."""
+
+from fedlocal.objective.accuracy import ignored_target
+from fedlocal.objective.scoring.binary import find_argument, is_even
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.evidence import Evidence, are_whole
+from fedlocal.objective.scoring.multiclass import order_axes
+from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise, remove_axis
+
+
+def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
+    """Return whether a decision changes the scores of a run that an earlier version began."""
+    output = tuple(evidence.output.shape)
+    targets = tuple(evidence.targets.shape)
+    are_floats = evidence.targets.is_floating_point()
+    ignored = decision.scoring.ignore_index
+    rule = decision.rule
+    if decision.scoring.task is None:
+        return is_elementwise(output, targets)
+    if rule is None:
+        return ignored is not None or not (are_floats or evidence.targets.is_complex())
+    # These versions left out negative integers, and the attribute `ignore_index` of the loss.
+    if _drop_negative(ignored) != _drop_negative(ignored_target(evidence.loss)):
+        return True
+    if rule.axis is not None:
+        # They took logits, with integer labels that lack the usual class axis.
+        usual = order_axes(evidence, find_class_axes(output, targets))[0]
+        is_usual = rule.axis == usual and remove_axis(output, usual) == targets
+        return are_floats or not is_usual or rule.threshold > 0
+    has_columns = len(targets) == 2 and targets[1] > 1
+    if targets not in (output, output[:-1]) or has_columns != (
+        decision.scoring.task == "multilabel"
+    ):
+        return True
+    if are_floats and (ignored is not None or rule.lowest < 0 or not are_whole(evidence.values)):
+        return True
+    if are_floats and find_argument(evidence, rule.lowest) == "numbers":
+        return True
+    # Their threshold was the score at which both labels cost the same.
+    return not is_even(evidence.probe, rule.threshold, rule.lowest)
+
+
+def _drop_negative(value: int | None) -> int | None:
+    return None if value is None or value < 0 else value

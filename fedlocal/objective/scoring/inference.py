@@ -1,0 +1,181 @@
+"""Complete the user's statement from shapes, targets, the range of outputs and the loss."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from torch import Tensor
+
+from fedlocal.objective.accuracy import ignored_target
+from fedlocal.objective.scoring.binary import find_argument, infer_binary
+from fedlocal.objective.scoring.decision import Decision, ScoredSet, apply_decision
+from fedlocal.objective.scoring.evidence import Evidence, are_whole, is_in_unit_range
+from fedlocal.objective.scoring.multiclass import (
+    applies_softmax,
+    are_one_hot,
+    infer_from_labels,
+    infer_from_one_hot,
+)
+from fedlocal.objective.scoring.regression import decline_soft_labels, infer_regression
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise
+
+
+def interpret(
+    decision: Decision, loss: Callable[..., Tensor], output: Tensor, targets: Tensor
+) -> ScoredSet:
+    """Return outputs and targets as the metrics take them.
+
+    A method's hooks may score a model that the run could not try, or one of another form. These
+    tensors then decide.
+    """
+    if decision.is_open or not _fits(decision, output, targets):
+        stated = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
+        evidence = Evidence(output, targets, loss, is_bounded=False, read_targets=lambda: [targets])
+        decision = infer_scoring(stated, evidence)
+    return apply_decision(decision, output, targets)
+
+
+def _fits(decision: Decision, output: Tensor, targets: Tensor) -> bool:
+    if decision.axis is not None:
+        return decision.axis in find_class_axes(output.shape, targets.shape)
+    return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
+
+
+def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
+    """Return the decision, with a conflict wherever the evidence contradicts it.
+
+    Raises:
+        ValueError: The stated task does not fit the shapes of output and targets.
+    """
+    output = evidence.output.shape
+    targets = evidence.targets.shape
+    axes = find_class_axes(output, targets)
+    if is_elementwise(output, targets):
+        if stated.task != "multiclass" or axes:
+            return _check_range(_infer_elementwise(stated, evidence, axes), stated, evidence)
+    elif axes := [axis for axis in axes if _admits_classes(stated, output[axis])]:
+        return _check_range(infer_from_labels(stated, evidence, axes), stated, evidence)
+    if stated.task is None:
+        return _decline_shapes(stated, evidence)
+    needed = "for each class" if stated.task == "multiclass" else "for each target"
+    raise ValueError(
+        f"scoring.task={stated.task} needs one output {needed}, but a batch has outputs {[*output]}"
+        f" and targets {[*targets]}; give another task, or leave it out"
+    )
+
+
+def _decline_shapes(stated: Scoring, evidence: Evidence) -> Decision:
+    """Return the decision without a task; it warns if the targets may be labels."""
+    decision = Decision(Scoring(ignore_index=stated.ignore_index))
+    if evidence.targets.is_floating_point() and stated == Scoring():
+        return decision
+    return decision.add_conflict(
+        f"there is no accuracy, because no scoring.task fits a batch with outputs"
+        f" {[*evidence.output.shape]} and targets {[*evidence.targets.shape]}; let forward return"
+        " the scores of all classes for each target, or write a metric of your own"
+    )
+
+
+def _admits_classes(stated: Scoring, count: int) -> bool:
+    return stated.task in (None, "multiclass") or (stated.task == "binary" and count == 2)
+
+
+def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
+    """Return the decision for one output per target; one-hot classes may lie along the `axes`."""
+    if evidence.output.is_complex() or evidence.targets.is_complex():
+        return Decision(Scoring("regression"))
+    ignored = _find_ignored(evidence)
+    if stated.ignore_index is None:
+        stated = replace(stated, ignore_index=next(iter(ignored), ignored_target(evidence.loss)))
+    if stated.task == "regression":
+        return Decision(stated)
+    values = evidence.values
+    for value in {*ignored, stated.ignore_index} - {None}:
+        values = values[values != value]
+    if stated.task == "multiclass" or is_in_unit_range(values):
+        if (decision := _infer_one_hot(stated, evidence, axes)) is not None:
+            return decision
+    lowest = -1 if values[:3].tolist() in ([-1], [-1, 1]) else 0
+    are_labels = lowest < 0 or (is_in_unit_range(values) and are_whole(values))
+    if not (are_labels or stated.task or stated.outputs):
+        return infer_regression(stated, evidence, values)
+    decision = infer_binary(stated, evidence, lowest)
+    if not (are_labels or is_in_unit_range(values)):
+        return decision.add_conflict(
+            f"the targets range from {values[0]:g} to {values[-1]:g}, and the metrics leave out"
+            " those outside [0, 1]; give labels as 0 and 1, or name one with scoring.ignore_index"
+        )
+    if stated.task is None and any(are_one_hot(evidence, axis) for axis in axes):
+        return replace(decision, conflicts=()).add_conflict(
+            "the targets are one-hot, but neither the model nor the loss applies a softmax, and the"
+            f" run is scored as {decision.scoring.task}; give scoring.task=multiclass to predict"
+            f" the largest output, or confirm scoring.task={decision.scoring.task}"
+        )
+    return decision
+
+
+def _infer_one_hot(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision | None:
+    """Return the decision if the classes exclude each other along an axis; otherwise None."""
+    axes = [axis for axis in axes if _admits_classes(stated, evidence.output.shape[axis])]
+    normalized = [
+        one for one in axes if evidence.is_normalized(one) or applies_softmax(evidence, one)
+    ]
+    if stated.task == "multiclass":
+        one_hot = [axis for axis in axes if are_one_hot(evidence, axis)]
+        return infer_from_one_hot(stated, evidence, (normalized + one_hot + axes)[0])
+    if not normalized:
+        return None
+    decision = infer_from_one_hot(stated, evidence, normalized[0])
+    if stated.task is not None:
+        return decision
+    if not are_whole(evidence.values):
+        if stated.outputs is not None:
+            return decision
+        # Probabilities can be compared with fractions as numbers.
+        return None if evidence.is_bounded else decline_soft_labels(stated)
+    if all(((sample == 1).sum(decision.axis) <= 1).all() for sample in evidence.samples):
+        return decision
+    return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
+        "there is no accuracy, because a softmax makes the classes exclusive and some examples have"
+        " several; give scoring.task=multilabel to score each label by itself"
+    )
+
+
+def _find_ignored(evidence: Evidence) -> list[int]:
+    """Return the target values at which the outputs do not change the loss."""
+    probe = evidence.probe
+    values = evidence.values
+    candidates = evidence.special_values
+    # Between the labels -1 and 1, the value 0 may mark a missing one.
+    if len(values) <= 4 and are_whole(values) and values.tolist() != [-1, 0, 1]:
+        # A loss may be flat for a label, as a hinge is. Its examples still count.
+        candidates = [value for value in candidates if value not in (0, 1)]
+
+    def is_ignored(value: int) -> bool:
+        others = values[values != value]
+        if not len(others):
+            return False
+        other = float(others[len(others) // 2])
+        tried = [probe.draw_output(), 1 - probe.draw_output()]
+        if not evidence.is_bounded and not is_in_unit_range(values):
+            # A loss may be flat far from the target, or close to it.
+            tried += [probe.fill_targets(0, one).view_as(tried[0]) for one in (value, other)]
+        right = probe.fill_targets(other, other).view_as(tried[0])
+        first = right.clamp(0.125, 0.875) if len(tried) == 2 else right
+        return not probe.reads_second_half(first, tried, probe.fill_targets(other, value))
+
+    ignored = [*filter(is_ignored, candidates)]
+    return [] if len(ignored) > 2 else ignored
+
+
+def _check_range(decision: Decision, stated: Scoring, evidence: Evidence) -> Decision:
+    """Add a conflict if stated probabilities are none; least squares may overshoot, though."""
+    if stated.outputs != "probabilities" or evidence.is_bounded:
+        return decision
+    has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)
+    if has_one_output and find_argument(evidence, decision.lowest) != "logits":
+        return decision
+    return decision.add_conflict(
+        "scoring.outputs=probabilities, but the model's outputs do not stay between 0 and 1; give"
+        " scoring.outputs=logits for logits and log-probabilities"
+    )

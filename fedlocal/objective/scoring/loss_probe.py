@@ -1,0 +1,128 @@
+"""Try a loss on made-up outputs, to learn which outputs it asks for.
+
+On a GPU, an invalid label or probability ends the process. Callers therefore pass only target
+values that the data have, and outputs outside [0, 1] only to a loss that takes no probabilities.
+"""
+
+import warnings
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from math import isclose, isfinite, nan
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.scoring.shapes import remove_axis
+from fedlocal.objective.widening import call_widened
+from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.trial_noise import draw_noise
+
+# Examples in a probe, unless the output of one has more than `_LARGE` elements.
+_EXAMPLES = 8
+_LARGE = 1 << 18
+
+
+class LossProbe:
+    """A loss, and the form of its arguments.
+
+    Attributes:
+        output_shape: Shape of the outputs of a probe, with an even number of examples.
+        target_shape: Shape of its targets.
+    """
+
+    def __init__(self, loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> None:
+        """Take shapes, dtypes and the device from a real batch."""
+        count = _EXAMPLES if output[:1].numel() <= _LARGE else 2
+        self.output_shape = (count, *output.shape[1:])
+        self.target_shape = (count, *targets.shape[1:])
+        self._loss = loss
+        self._output = output
+        self._targets = targets
+
+    @torch.no_grad()
+    def compute(self, output: Tensor, targets: Tensor) -> float:
+        """Return the loss; NaN if it fails, so that every comparison with the result is false."""
+        output = output.to(self._output, copy=True).reshape(-1, *self.output_shape[1:])
+        targets = targets.to(self._targets, copy=True).reshape(-1, *self.target_shape[1:])
+        with (
+            suppress(Exception),
+            warnings.catch_warnings(action="ignore"),
+            seed_globals(KEY),
+            seed_generators(torch.tensor(KEY, device="cpu"), output.device),
+        ):
+            return float(call_widened(self._copy_loss(), output.contiguous(), targets.contiguous()))
+        return nan
+
+    def _copy_loss(self) -> Callable[..., Tensor]:
+        """Return a copy of a module, which may keep statistics of the batches that it gets."""
+        with suppress(RuntimeError, TypeError):
+            if isinstance(self._loss, nn.Module):
+                return deepcopy(self._loss)
+        return self._loss
+
+    def fill_targets(self, first: float, second: float) -> Tensor:
+        """Return targets with one value in the first half of the examples, and one in the rest."""
+        return _fill_halves(self.target_shape, first, second)
+
+    def compute_halves(self, scores: tuple[float, float], labels: tuple[float, float]) -> float:
+        """Return the loss of a batch whose halves each have one score and one label."""
+        return self.compute(_fill_halves(self.output_shape, *scores), self.fill_targets(*labels))
+
+    def draw_output(self, seed: int = 0) -> Tensor:
+        """Return outputs between 0.1 and 0.5."""
+        generator = torch.Generator().manual_seed(KEY + seed)
+        like = torch.empty(self.output_shape, device="cpu")
+        # With few digits, sums are exact in bfloat16.
+        return draw_noise(like, generator, is_uniform=True).mul_(12).round_().add_(20).div_(64)
+
+    def draw_labels(self, classes: Tensor, axis: int) -> Tensor:
+        """Return labels among these classes, in the output's shape without its class axis."""
+        generator = torch.Generator().manual_seed(KEY)
+        shape = remove_axis(self.output_shape, axis)
+        return classes[torch.randint(len(classes), shape, generator=generator, device="cpu")].long()
+
+    def encode(self, labels: Tensor, axis: int, certainty: float = 1.0) -> Tensor:
+        """Return probabilities that give these labels the `certainty`, in the output's shape."""
+        rest = (1 - certainty) / (self.output_shape[axis] - 1)
+        output = torch.full(self.output_shape, rest, device="cpu")
+        return output.scatter_(axis, labels.unsqueeze(axis), certainty)
+
+    def reads_second_half(self, first: Tensor, second: list[Tensor], targets: Tensor) -> bool:
+        """Return False if the loss provably does not depend on the outputs of half of a batch.
+
+        Args:
+            first: Outputs of a batch, whose first half is used.
+            second: Outputs of several batches, whose second halves are tried.
+            targets: The targets of the batch.
+        """
+        half = len(first) // 2
+        losses = [self.compute(torch.cat([first[:half], one[half:]]), targets) for one in second]
+        return not all(isfinite(loss) and loss == losses[0] for loss in losses)
+
+    def applies_softmax(self, targets: Tensor, axis: int) -> bool:
+        """Return whether the loss depends only on the differences of outputs along an axis."""
+        output = self.draw_output()
+        shifts = self.draw_output(seed=1).narrow(axis, 0, 1)
+        loss = self.compute(output, targets)
+        if are_equal(loss, self.compute(2 * output, targets)):
+            return False
+        return are_equal(loss, self.compute(output + shifts, targets))
+
+
+def are_equal(first: float, second: float) -> bool:
+    """Return whether two losses are finite, and equal up to rounding."""
+    return isfinite(first) and isclose(first, second, rel_tol=1e-5)
+
+
+def is_lower(first: float, second: float) -> bool:
+    """Return whether a loss is below another by more than rounding."""
+    return first < second and not are_equal(first, second)
+
+
+def _fill_halves(shape: tuple[int, ...], first: float, second: float) -> Tensor:
+    values = torch.full(shape, first, dtype=torch.float64, device="cpu")
+    values[shape[0] // 2 :] = second
+    return values

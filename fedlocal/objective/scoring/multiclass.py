@@ -1,0 +1,181 @@
+"""Infer the scoring of a model that has an output for each class."""
+
+from dataclasses import replace
+from math import inf
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.objective.class_criteria import Classes
+from fedlocal.objective.losses import cross_entropy
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.evidence import Evidence, are_whole, sums_to_one
+from fedlocal.objective.scoring.loss_probe import is_lower
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.objective.scoring.shapes import remove_axis
+from fedlocal.objective.steps.target_weights import has_known_weights
+
+# Probability of the predicted class in a probe.
+_CERTAINTY = 0.875
+
+
+def infer_from_labels(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
+    """Return the decision for targets that lack one of these `axes` of the output."""
+    axes = order_axes(evidence, axes)
+    declared = ignored_target(evidence.loss)
+    if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
+        return _decide(stated, evidence, axes[0], declared)
+    if not are_whole(evidence.values):
+        return _decline(stated, evidence)
+    costs = {axis: _try_right_outputs(evidence, axis) for axis in axes}
+    rewarded = min(
+        (axis for axis in axes if costs[axis] < inf), key=costs.__getitem__, default=None
+    )
+    is_classifier = stated.task or stated.outputs or not evidence.targets.is_floating_point()
+    if rewarded is None and not is_classifier:
+        return _decline(stated, evidence)
+    axis = rewarded or axes[0]
+    ignored = _find_ignored(evidence, axis)
+    decision = _decide(stated, evidence, axis, _choose_ignored(evidence, axis, ignored, declared))
+    if rewarded is None and stated.task is None:
+        return decision.add_conflict(
+            "the largest output counts as the predicted class, but the loss does not ask for the"
+            " largest output at each label, as with shifted, ordinal or renumbered labels; confirm"
+            " this reading with scoring.task=multiclass, or write a metric of your own"
+        )
+    return _check_ignored(decision, stated, evidence, ignored)
+
+
+def infer_from_one_hot(stated: Scoring, evidence: Evidence, axis: int) -> Decision:
+    """Return the decision for targets of the output's shape, with classes along an axis."""
+    return replace(_decide(stated, evidence, axis, None), is_one_hot=True)
+
+
+def order_axes(evidence: Evidence, axes: list[int]) -> list[int]:
+    """Put the likely class axis first: the last for our cross-entropy, and axis 1 for torch's."""
+    loss = evidence.loss
+    is_last = function_of(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
+    return sorted(axes, reverse=is_last)
+
+
+def are_one_hot(evidence: Evidence, axis: int) -> bool:
+    """Return whether the targets sum to 1 along an axis."""
+    return all(sums_to_one(sample, axis) for sample in evidence.samples)
+
+
+def applies_softmax(evidence: Evidence, axis: int) -> bool:
+    """Return whether the loss normalizes the outputs along an axis."""
+    probe = evidence.probe
+    if probe.output_shape != probe.target_shape:
+        return probe.applies_softmax(probe.draw_labels(_list_classes(evidence, axis), axis), axis)
+    labels = probe.draw_labels(torch.arange(probe.output_shape[axis], device="cpu"), axis)
+    return probe.applies_softmax(probe.encode(labels, axis), axis)
+
+
+def _decide(stated: Scoring, evidence: Evidence, axis: int, ignored: int | None) -> Decision:
+    if stated.ignore_index is not None:
+        ignored = stated.ignore_index
+    scoring = Scoring(stated.task or "multiclass", stated.outputs or "logits", ignored)
+    if stated.outputs is not None or not evidence.is_bounded:
+        return Decision(scoring, axis)
+    decision = Decision(replace(scoring, outputs="probabilities"), axis)
+    if not applies_softmax(evidence, axis):
+        return decision
+    if not evidence.is_normalized(axis):
+        # Only the loss turns these outputs into probabilities of exclusive classes.
+        return Decision(scoring, axis)
+    return decision.add_conflict(
+        "the model ends in a softmax, and the loss applies another; remove the model's softmax, or"
+        " confirm its outputs with scoring.outputs=probabilities"
+    )
+
+
+def _decline(stated: Scoring, evidence: Evidence) -> Decision:
+    return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
+        "there is neither an accuracy nor an R2, because the outputs"
+        f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
+        " each target; give scoring.task=multiclass for class numbers, or write your own metric"
+    )
+
+
+def _list_classes(evidence: Evidence, axis: int) -> Tensor:
+    """Return the classes that occur among the targets; class 0 if none does."""
+    values = evidence.values
+    classes = values[(values >= 0) & (values < evidence.output.shape[axis])]
+    return classes if len(classes) else values.new_zeros(1)
+
+
+def _try_right_outputs(evidence: Evidence, axis: int) -> float:
+    """Return the loss of predicting the labels; inf unless their neighbors cost more."""
+    probe = evidence.probe
+    labels = probe.draw_labels(_list_classes(evidence, axis), axis)
+    count = probe.output_shape[axis]
+    mistakes = [(labels + 1) % count, (labels - 1) % count]
+    if labels.dim() > 1:
+        mistakes += [labels.roll(-1, 1), labels.transpose(1, -1).reshape(labels.shape)]
+    right = probe.compute(probe.encode(labels, axis, _CERTAINTY), labels)
+    is_best = all(
+        is_lower(right, probe.compute(probe.encode(mistake, axis, _CERTAINTY), labels))
+        for mistake in mistakes
+        if not mistake.equal(labels)
+    )
+    return right if is_best else inf
+
+
+def _find_ignored(evidence: Evidence, axis: int) -> list[int]:
+    """Return the target values at which the outputs do not change the loss."""
+    probe = evidence.probe
+    classes = _list_classes(evidence, axis)
+    shape = remove_axis(probe.output_shape, axis)
+    count = probe.output_shape[axis]
+
+    def predict(label: int) -> Tensor:
+        return probe.encode(torch.full(shape, label % count, device="cpu"), axis, _CERTAINTY)
+
+    def is_ignored(value: int) -> bool:
+        others = classes[classes != value]
+        if not len(others):
+            return False
+        other = int(others[len(others) // 2])
+        # The other half is right, so that a loss of the hardest examples reads this one.
+        tried = [predict(value + 1), probe.draw_output()]
+        return not probe.reads_second_half(predict(other), tried, probe.fill_targets(other, value))
+
+    ignored = [*filter(is_ignored, evidence.special_values)]
+    # A loss that ignores every value has not read these examples at all.
+    return [] if ignored == evidence.special_values else ignored
+
+
+def _choose_ignored(
+    evidence: Evidence, axis: int, ignored: list[int], declared: int | None
+) -> int | None:
+    """Prefer an ignored class, since metrics leave out all values that are no class."""
+    values = ignored if declared is None else [declared, *ignored]
+    classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
+    return next(iter(classes + ignored + values), None)
+
+
+def _check_ignored(
+    decision: Decision, stated: Scoring, evidence: Evidence, ignored: list[int]
+) -> Decision:
+    """Add a conflict if the loss and the metrics may leave out different targets."""
+    assert decision.axis is not None
+    classes = range(evidence.output.shape[decision.axis])
+    known = {*ignored, decision.scoring.ignore_index}
+    if stray := [one for one in evidence.special_values if one not in classes and one not in known]:
+        return decision.add_conflict(
+            f"the metrics leave out the target {stray[0]}, which is none of the classes 0 to"
+            f" {classes[-1]}, although the loss reads it; number the classes from 0, or confirm"
+            f" this with scoring.ignore_index={stray[0]}"
+        )
+    found = [one for one in ignored if one in classes and one != ignored_target(evidence.loss)]
+    # One ignored class among tokens or pixels is padding or background.
+    is_padding = found == [decision.scoring.ignore_index] and evidence.output.dim() > 2
+    if not found or is_padding or stated.ignore_index is not None:
+        return decision
+    return decision.add_conflict(
+        f"the loss ignores the classes {found}, and the metrics leave out class"
+        f" {decision.scoring.ignore_index}; confirm this with scoring.ignore_index, or count all"
+        " classes with scoring.ignore_index=-100"
+    )

@@ -1,0 +1,62 @@
+"""Check that a loss asks for outputs that equal their targets."""
+
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.evidence import Evidence, are_whole, is_in_unit_range
+from fedlocal.objective.scoring.loss_probe import is_lower
+from fedlocal.objective.scoring.settings import Scoring
+
+# Keeps logarithms finite.
+_SMALL = 1e-3
+
+
+def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Decision:
+    """Return the decision for targets with these distinct `values`, which are no labels."""
+    regression = Decision(replace(stated, task="regression"))
+    probe = evidence.probe
+    like = probe.fill_targets(0, 0)
+    places = torch.linspace(0, len(values) - 1, like.numel(), dtype=torch.float64, device="cpu")
+    targets = values[places.round().long()].view_as(like)
+    if evidence.is_bounded and not is_in_unit_range(values):
+        return regression.add_conflict(
+            f"the targets range from {values[0]:g} to {values[-1]:g}, but the model's outputs stay"
+            " between 0 and 1; give labels as 0 and 1, or confirm an R2 with"
+            " scoring.task=regression"
+        )
+    exact = probe.compute(targets, targets)
+    if exact == 0:
+        return regression
+    if len(values) == 2 and are_whole(values):
+        return regression.add_conflict(
+            f"the targets are only {values[0]:g} and {values[1]:g}, and get no accuracy; give"
+            " labels as 0 and 1, or confirm an R2 with scoring.task=regression"
+        )
+
+    def is_better(output: Tensor) -> bool:
+        output = output.clamp(_SMALL, 1 - _SMALL) if evidence.is_bounded else output
+        return is_lower(probe.compute(output, targets), exact)
+
+    if is_in_unit_range(values) and is_better(targets.logit(_SMALL)):
+        return decline_soft_labels(stated)
+    centered = targets - targets.mean()
+    spread = centered.abs().mean()
+    others = [targets + spread, targets - spread, centered, targets.clamp(_SMALL).log()]
+    if not any(map(is_better, others)):
+        return regression
+    return regression.add_conflict(
+        "R2, mse and mae compare the outputs with the targets, but the loss asks for other outputs,"
+        " such as logarithms or logits; confirm this reading with scoring.task=regression, or write"
+        " a metric of your own"
+    )
+
+
+def decline_soft_labels(stated: Scoring) -> Decision:
+    """Return the decision for a classifier's logits whose targets are fractions."""
+    return Decision(stated).add_conflict(
+        "there is neither an accuracy nor an R2, because the loss is a classifier's and the targets"
+        " are fractions; scoring.task=multiclass, binary or multilabel rounds them to labels"
+    )

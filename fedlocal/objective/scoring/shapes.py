@@ -1,0 +1,39 @@
+"""Find the ways in which the shape of an output fits that of its targets."""
+
+from math import prod
+
+Shape = tuple[int, ...]
+
+
+def is_elementwise(output: Shape, targets: Shape) -> bool:
+    """Return whether each target has one output; either side may be flattened or have axes of 1.
+
+    >>> is_elementwise((8, 1, 4, 5), (8, 4, 5)), is_elementwise((8, 5, 4), (8, 4, 5))
+    (True, False)
+    """
+    if output[:1] != targets[:1] or prod(output) != prod(targets):
+        return False
+    return 2 in (len(output), len(targets)) or _squeeze(output) == _squeeze(targets)
+
+
+def find_class_axes(output: Shape, targets: Shape) -> list[int]:
+    """Return the axes of the output that may hold the classes, for labels or one-hot targets.
+
+    >>> find_class_axes((8, 5, 90), (8, 5)), find_class_axes((8, 3, 3), (8, 3))
+    ([2], [1, 2])
+    """
+    if len(output) < 2 or output[:1] != targets[:1]:
+        return []
+    axes = [axis for axis in sorted({1, len(output) - 1}) if output[axis] > 1]
+    if output == targets:
+        return axes
+    return [axis for axis in axes if _squeeze(remove_axis(output, axis)) == _squeeze(targets)]
+
+
+def remove_axis(shape: Shape, axis: int) -> Shape:
+    """Return a shape without one of its axes."""
+    return (*shape[:axis], *shape[axis + 1 :])
+
+
+def _squeeze(shape: Shape) -> Shape:
+    return tuple(size for size in shape[1:] if size != 1)

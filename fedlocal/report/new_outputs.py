@@ -1,0 +1,80 @@
+"""Compute the outputs that `fedlocal.predict` tabulates: logits, or the numbers of a regression."""
+
+import logging
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.objective.accuracy import convert_to_logits
+from fedlocal.objective.scoring.evidence import has_bounded_outputs, is_in_unit_range, sums_to_one
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.report.new_inputs import NewInputs
+from fedlocal.runs.scoring_record import read_scoring
+from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.checksums import check_unchanged
+from fedlocal.utils.run_layout import SCORING
+
+log = logging.getLogger(__name__)
+
+
+@torch.no_grad()
+def compute_outputs(
+    folder: Path, model: nn.Module, inputs: NewInputs, stated: Scoring
+) -> FloatArray:
+    """Return a row of outputs for each input; this may change the model's parameters.
+
+    Args:
+        folder: The folder of the run, with its scoring.
+        model: The trained model.
+        inputs: The new rows or images.
+        stated: Fields that take precedence over the stored scoring.
+
+    Raises:
+        ValueError: The outputs are not finite, or do not fit the scoring.
+    """
+    parts = list[Tensor]()
+    batch = torch.empty(0)
+    for batch in inputs.batches:
+        output = model(batch.clone()).double()
+        parts.append(output.reshape(len(batch), -1) if len(batch) else output)
+    outputs = torch.cat(parts)
+    if not outputs.isfinite().all():
+        raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
+    stored = _read_stored(folder)
+    if inputs.classes is None:
+        is_logit = (stated.outputs or stored.outputs) == "logits" and stated.task != "regression"
+        return (outputs.sigmoid() if is_logit else outputs).numpy()
+    if (stated.task or stored.task) == "regression":
+        raise ValueError(
+            f"{folder}: the targets are classes, but scoring.task is regression; train with"
+            " dataset.task=regression, or give scoring=fedlocal.Scoring(task=..., outputs=...)"
+        )
+    if stated.outputs == "probabilities" and not is_in_unit_range(outputs):
+        log.warning("scoring states probabilities, but some outputs are not between 0 and 1")
+    meaning = stated.outputs or stored.outputs or _infer_meaning(folder, model, batch, outputs)
+    if meaning == "probabilities":
+        outputs = convert_to_logits(outputs.squeeze(1)).reshape(outputs.shape)
+    return outputs.numpy()
+
+
+def _read_stored(folder: Path) -> Scoring:
+    if (record := read_scoring(folder)) is None:
+        return Scoring()
+    check_unchanged(folder / SCORING)
+    return record.scoring
+
+
+def _infer_meaning(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
+    """Return "logits" or "probabilities" for a folder that does not say."""
+    is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
+    if not (len(batch) and is_normalized):
+        return "logits"
+    if not has_bounded_outputs(model, outputs, lambda: model(batch.clone())):
+        return "logits"
+    log.warning(
+        "%s does not record its scoring, and its outputs are read as probabilities because they"
+        " stay between 0 and 1; confirm with scoring=fedlocal.Scoring(outputs='probabilities')",
+        folder,
+    )
+    return "probabilities"

@@ -1,0 +1,37 @@
+"""Notes on runs whose scores do not have one meaning."""
+
+from fedlocal.report.overrides import resolved_value
+from fedlocal.report.runs import FinishedRun
+from fedlocal.report.selection.groups import OF_DATA
+
+
+def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
+    """Return notes if the scoring changed within a run, or differs between runs on equal data."""
+    scored = [run for run in runs if isinstance(run.summary.get("scoring"), dict)]
+    changes = [
+        f"run {run.label} has another scoring from round {first} on, so its earlier scores are not"
+        " comparable; run it again"
+        for run in scored
+        if (first := run.summary["scoring"].get("first_round", 1)) != 1
+    ]
+    first_runs: dict[tuple[str, ...], FinishedRun] = {}
+    for run in (run for run in scored if run.summary["scoring"].get("task")):
+        other = first_runs.setdefault(tuple(resolved_value(run, key) for key in OF_DATA), run)
+        if _describe_scores(run) != _describe_scores(other):
+            difference = (
+                f"run {other.label} scores {_describe_scores(other)}, and run {run.label}"
+                f" {_describe_scores(run)}; to compare them, give all runs the same scoring"
+            )
+            return [*changes, difference]
+    return changes
+
+
+def _describe_scores(run: FinishedRun) -> str:
+    """Return what a run's scores cover; one logit and two logits give comparable scores."""
+    scoring = run.summary["scoring"]
+    kind = {"regression": "numbers", "multilabel": "several labels"}.get(scoring["task"], "classes")
+    ignored = scoring.get("ignore_index")
+    # A negative value is never a class.
+    if not isinstance(ignored, int) or (ignored < 0 and kind != "numbers"):
+        return kind
+    return f"{kind} without the target {ignored}"

@@ -1,0 +1,93 @@
+"""Store a run's scoring in its folder, and warn if a resume changes it."""
+
+import json
+import logging
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from fedlocal.objective.scoring.decision import Decision
+from fedlocal.objective.scoring.settings import Scoring, describe_scoring
+from fedlocal.runs.results.result import Result
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import SCORING
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class ScoringRecord:
+    """A run's scoring, and the first round whose scores follow it."""
+
+    scoring: Scoring
+    first_round: int = 1
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the summary's entry `scoring`."""
+        return asdict(self.scoring) | {"first_round": self.first_round}
+
+    def to_json(self) -> str:
+        """Return the text that `read_scoring` reads."""
+        return json.dumps({"format": FORMAT} | self.to_dict(), indent=1) + "\n"
+
+
+def read_scoring(folder: Path) -> ScoringRecord | None:
+    """Return the record in a folder; None for a run of a version up to 0.7.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / SCORING
+    if not path.is_file():
+        return None
+    with parsing(path, "the scoring of a run", "remove the file"):
+        content = read_json(path)
+        check_format(path, content["format"])
+        scoring = Scoring(content["task"], content["outputs"], content["ignore_index"])
+        return ScoringRecord(scoring, int(content["first_round"]))
+
+
+def record_scoring(folder: Path, decision: Decision, done: int) -> ScoringRecord:
+    """Store the scoring of a run that continues after `done` rounds; return the record."""
+    stored = read_scoring(folder) if done else None
+    first_round = min(stored.first_round, done + 1) if stored else 1
+    if done and (change := _describe_change(stored, decision)):
+        first_round = done + 1
+        log.warning(
+            "%s: the scores change from round %d on, because %s. Earlier rounds keep their scores,"
+            " which a goal and the best round still use; run again in a new folder to correct them",
+            folder,
+            first_round,
+            change,
+        )
+    record = ScoringRecord(decision.scoring, first_round)
+    write_atomically(folder / SCORING, record.to_json())
+    return record
+
+
+def attach_scoring(result: Result, record: ScoringRecord) -> None:
+    """Give a result and its best round the summary's entry; the fields of `Result` are fixed."""
+    for one in (result, result.best or result):
+        vars(one)["_scoring"] = record.to_dict()
+
+
+def warn_of_finished_scores(folder: Path, decision: Decision) -> None:
+    """Warn if a finished run, which is not computed again, has scores of another meaning."""
+    if change := _describe_change(read_scoring(folder), decision):
+        log.warning(
+            "%s is finished and keeps its scores, although %s; run again in a new folder",
+            folder,
+            change,
+        )
+
+
+def _describe_change(stored: ScoringRecord | None, decision: Decision) -> str:
+    now = f"the scoring is now {describe_scoring(decision.scoring)}"
+    if stored is None:
+        cause = "versions before 0.8 read its outputs or targets differently"
+        return f"{now}, and {cause}" if decision.corrects_0_7 else ""
+    if stored.scoring == decision.scoring:
+        return ""
+    return f"{now}, and was {describe_scoring(stored.scoring)}"

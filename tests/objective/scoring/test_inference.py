@@ -1,0 +1,73 @@
+"""The scores of both kinds of method, against scikit-learn on the saved model."""
+
+import pytest
+from safetensors.torch import load_file
+
+from tests.support.scoring import further_public_pairs, public_pairs, usual_pairs
+from tests.support.scoring.runs import (
+    METHODS,
+    Network,
+    assert_right,
+    list_warnings,
+    train,
+)
+
+PAIRS = usual_pairs.PAIRS | public_pairs.PAIRS | further_public_pairs.PAIRS
+# The setting that a warning names.
+WARNED = {
+    "tokens_shifted_in_the_loss": "scoring.task=multiclass",
+    "capsule_margins": "scoring.task=multiclass",
+    "labels_smoothed_in_the_data": "scoring.task=multiclass",
+    "quantile_forecast": "scoring.task",
+    "supervised_contrastive": "no scoring.task fits",
+}
+FLATTENED = ("flattened_tags_with_negative_padding", "padding_with_zero_weight")
+WITH_NAN = "assays_with_nan"
+
+
+@pytest.mark.parametrize("kind", METHODS)
+@pytest.mark.parametrize(
+    "name", [name for name in PAIRS if name not in (*WARNED, *FLATTENED, WITH_NAN)]
+)
+def test_scores_are_right_without_a_statement(name, kind, tmp_path, caplog):
+    pair = PAIRS[name]
+    result = train(pair, kind)
+    model = Network(pair)
+    model.load_state_dict(load_file(result.save(tmp_path) / "model.safetensors"))
+    assert_right(result, pair, model)
+    assert result.summary()["scoring"]["task"] == pair.task
+    assert not list_warnings(caplog)
+
+
+@pytest.mark.parametrize("kind", METHODS)
+@pytest.mark.parametrize("name", WARNED)
+def test_other_pairs_get_a_warning(name, kind, caplog):
+    train(PAIRS[name], kind)
+    (warning,) = list_warnings(caplog)
+    assert WARNED[name] in warning
+
+
+@pytest.mark.parametrize("name", FLATTENED)
+def test_flattened_outputs_are_told_to_flatten_the_targets(name, caplog):
+    pair = PAIRS[name]
+    with pytest.raises(ValueError, match="for scoring flattened outputs, let forward= return"):
+        train(pair)
+    train(pair, "method")
+    assert "no scoring.task fits" in caplog.text
+    for kind in METHODS:
+        result = train(
+            pair, kind, forward=lambda model, batch: (model(batch[0]), batch[1].flatten())
+        )
+        assert_right(result, pair)
+
+
+@pytest.mark.parametrize("kind", METHODS)
+def test_targets_that_are_nan_are_told_to_use_an_ignored_value(kind):
+    pair = PAIRS[WITH_NAN]
+    with pytest.raises(ValueError, match=r"scoring\.ignore_index"):
+        train(pair, kind)
+    marked = pair._replace(
+        targets=pair.targets.nan_to_num(-1),
+        loss=lambda output, y: pair.loss(output, y.masked_fill(y == -1, float("nan"))),
+    )
+    assert_right(train(marked, kind), marked)
