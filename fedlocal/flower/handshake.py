@@ -18,6 +18,7 @@ from fedlocal.utils.version import __version__
 MOST_PARTITIONS = 100_000
 # Characters that are kept of a node's name, version and device.
 LONGEST_TEXT = 100
+_KNOWN_SITES = "known sites"
 
 
 class Greeting(NamedTuple):
@@ -47,6 +48,17 @@ class Objection(NamedTuple):
 def write_handshake(run_spec: RunSpec, run: str) -> RecordDict:
     """Return the content of the server's first message to a node; `run` is the run's token."""
     return RecordDict({"pact": ConfigRecord({**write_run_spec(run_spec), "run": run})})
+
+
+def add_known_sites(handshake: RecordDict, partitions: list[int]) -> None:
+    """State in a handshake the sites whose data the run already uses."""
+    handshake[_KNOWN_SITES] = ConfigRecord({"partitions": " ".join(map(str, partitions))})
+
+
+def is_new_site(content: RecordDict, partition: int) -> bool:
+    """Return whether a message states that the run does not use a site's data yet."""
+    known = content.config_records.get(_KNOWN_SITES, {}).get("partitions")
+    return known is not None and str(partition) not in str(known).split()
 
 
 def read_token(content: RecordDict) -> str:

@@ -57,6 +57,11 @@ class DataHistory:
             self._data = {"run": run, "digests": [], "last": ""}
             self._stamps = {used.digest: np.full(len(used.files), UNUSED)} if used else {}
 
+    @property
+    def is_empty(self) -> bool:
+        """True if the node knows of no data in this run."""
+        return not self._data["digests"]
+
     def find_version(self, digest: str, rows: int, report: Callable[[str], None]) -> int:
         """Return the version of the present data, and report if they have changed."""
         data, digests = self._data, self._data["digests"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedlocal.flower.client import handlers, node_build
+from fedlocal.flower.client import handlers, node_build, site_split
 from fedlocal.jobs import run_files
 from tests.support.flower.fixtures import (
     lab,  # noqa: F401
@@ -14,6 +14,13 @@ from tests.support.flower.fixtures import (
 def nothing_is_drawn(monkeypatch):
     """A run's curves take half a second, and nobody looks at them here."""
     monkeypatch.setattr(run_files, "draw", lambda groups, path, *_: path.write_bytes(b""))
+
+
+@pytest.fixture(autouse=True)
+def cache_is_temporary(monkeypatch, tmp_path_factory):
+    """A site without a state folder records its held-out rows in the user's cache."""
+    folder = tmp_path_factory.getbasetemp() / "cache"
+    monkeypatch.setattr(site_split, "find_cache_folder", lambda: folder)
 
 
 @pytest.fixture(autouse=True)

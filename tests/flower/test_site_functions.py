@@ -222,7 +222,7 @@ def test_the_template_of_a_node_names_functions(tmp_path):
 
 def test_a_changed_test_set_is_named_as_a_possible_cause(lab):
     give_functions(lab, "arrays")
-    body = "train, (x, y) = create_sets('arrays', [2]); return train, (-x, y)"
+    body = "train, (x, y) = create_sets('arrays', [2]); return train, (x, 1 - y)"
     lab.events[1] = lambda: (write_function(lab.home / "west", body), forget_nodes())
     with pytest.raises(ConfigError, match=r"still has 14 rows.* may be in the test set"):
         lab.run("strategy=vrl_sgd evaluate.clients=true")

@@ -2,13 +2,13 @@
 
 import hashlib
 import json
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.cache_folder import find_cache_folder
 
 # A pass over fewer tokens takes milliseconds, and leaves no file.
 LARGE = 1 << 20
@@ -39,8 +39,7 @@ def cached(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
 
 
 def _entry(key: str) -> Path:
-    root = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(root, "fedlocal", "scans", f"{_sha256(key)}.json")
+    return find_cache_folder() / "scans" / f"{_sha256(key)}.json"
 
 
 def _sha256(*values: Any) -> str:

@@ -18,6 +18,7 @@ from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_build import node_of
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.client.responder import SiteTask
+from fedlocal.flower.client.site_split import SiteSplit
 from fedlocal.flower.client.slot_responder import SlotResponder
 from fedlocal.flower.event_log import add_time, append_error, append_event, list_causes
 from fedlocal.flower.handshake import read_token, write_greeting
@@ -48,6 +49,7 @@ from fedlocal.flower.refusals import (
 )
 from fedlocal.flower.run_parts import explain_mismatch
 from fedlocal.flower.secure.messages import NEW_OFFER, write_masked
+from fedlocal.flower.split_status import RECORDED, add_split_status
 from fedlocal.flower.transport import Machine
 from fedlocal.flower.used_files import track_files
 from fedlocal.methods.simulation import AnySimulation, get_device
@@ -68,7 +70,7 @@ def answer(
         state = Path(node_request.state or Path(limits.folder, "state"), "budget")
         node_request = node_request._replace(state=str(state))
     try:
-        node, digest, deterministic = node_of(node_request, limits)
+        node, digest, deterministic, split = node_of(node_request, limits)
     except Refused as error:
         _log(site, f"this site refuses the run: {error}")
         refusal = with_sender(write_refusal(DIFFERENT, str(error)), site.name)
@@ -78,7 +80,7 @@ def answer(
             _mark_if_lasting(refusal, error)
         return refusal, node_request.kept
     with cudnn_mode(deterministic):
-        return answer_as(node, digest, node_request, site, limits)
+        return answer_as(node, digest, node_request, site, limits, split)
 
 
 def answer_as(
@@ -87,6 +89,7 @@ def answer_as(
     node_request: NodeRequest,
     site: OwnSite,
     limits: Limits = NO_LIMITS,
+    split: SiteSplit | None = None,
 ) -> tuple[RecordDict, RecordDict]:
     """Return the reply of a given node; see `answer`."""
     kept = RecordDict(dict(node_request.kept))
@@ -95,7 +98,7 @@ def answer_as(
         if reason := explain_mismatch(node.sim, digests, node_request.content, kept):
             reply = write_refusal(DIFFERENT, reason)
         else:
-            reply = _reply(node, node_request._replace(kept=kept), site, limits)
+            reply = _reply(node, node_request._replace(kept=kept), site, limits, split)
     except StaleError as error:
         reply = write_refusal(STALE, str(error))
     except (LostError, DamagedState) as error:
@@ -139,19 +142,28 @@ def _failure(node: Node | MethodNode, error: Exception) -> str:
 
 
 def _reply(
-    node: Node | MethodNode, node_request: NodeRequest, site: OwnSite, limits: Limits
+    node: Node | MethodNode,
+    node_request: NodeRequest,
+    site: OwnSite,
+    limits: Limits,
+    split: SiteSplit | None,
 ) -> RecordDict:
     """Do what a message asks for; `node_request.kept` is updated in place."""
     content, kept = node_request.content, node_request.kept
     masker = masker_of(node, node_request, site)
     history, rows, version = None, 0, 0
+    outline = node.outline
+    report = partial(_log, site)
     if node.data_digest:
         history, rows = _load_history(node, node_request), _held(node.sim, node_request.partition)
-        version = history.find_version(node.data_digest, rows, partial(_log, site))
+        if split is not None and node_request.kind == "query":
+            status = split.greet(node_request, node.data_digest, not history.is_empty, report)
+            outline = add_split_status(outline, status)
+        # A history that began now would later pass for proof that the data are unchanged.
+        if split is None or split.status == RECORDED or not history.is_empty:
+            version = history.find_version(node.data_digest, rows, report)
     if node_request.kind == "query":
-        machine = Machine(
-            0, node_request.partition, node_request.num_partitions, rows, node.outline
-        )
+        machine = Machine(0, node_request.partition, node_request.num_partitions, rows, outline)
         device = describe_device(get_device(node.sim))
         return write_greeting(machine, device, version, keeps_models=bool(site.folder))
     if masker is not None and NEW_OFFER in content:
@@ -159,6 +171,12 @@ def _reply(
     is_closing = CLOSING in content
     if rows and not is_closing and content.config_records[DATA] != expected_data(rows, version):
         return write_refusal(OTHER_DATA, f"its data have changed, and now have {rows} rows")
+    if split is not None and not is_closing:
+        if not split.is_usable(node_request, node.data_digest):
+            return write_refusal(OTHER_DATA, "it cannot tell which of its rows are held out")
+        split.save(node_request, report)
+        if history is not None and history.is_empty:
+            history.find_version(node.data_digest, rows, report)
     request = read_train_request(content)
     file = Path(node_request.state) / f"{request.run}.npz" if node_request.state else None
     before = load_records(file) if file else kept

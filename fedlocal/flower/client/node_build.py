@@ -2,8 +2,9 @@
 
 from copy import deepcopy
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 from omegaconf import DictConfig, open_dict
 
@@ -27,7 +28,9 @@ from fedlocal.flower.client.private_site import (
     get_site_gradients,
     read_budget_table,
 )
+from fedlocal.flower.client.site_split import SiteSplit, build_with_split, locate_record
 from fedlocal.flower.event_log import list_causes
+from fedlocal.flower.handshake import is_new_site
 from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows
 from fedlocal.flower.limits.required_settings import (
     NOISE,
@@ -48,10 +51,17 @@ from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 from fedlocal.utils.escaping import visible
 
 
-def node_of(
-    request: NodeRequest, limits: Limits = NO_LIMITS
-) -> tuple[Node | MethodNode, str, bool | None]:
-    """Return the node of a message's run, the run's digest, and its `deterministic`.
+class BuiltNode(NamedTuple):
+    """A node, the digest and `deterministic` of its run, and the split of its own scored data."""
+
+    node: Node | MethodNode
+    digest: str
+    deterministic: bool | None
+    split: SiteSplit | None
+
+
+def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
+    """Return the node of a message's run.
 
     Raises:
         Refused: The run cannot be built here.
@@ -62,7 +72,10 @@ def node_of(
         forget_nodes()
     try:
         overrides = read_run_spec(request.content).overrides
-        built = _node(overrides, request.partition, request.num_partitions, *own)
+        record = locate_record(request) if request.data else None
+        if record is not None and reads_data and is_new_site(request.content, request.partition):
+            record.unlink(missing_ok=True)
+        built = _node(overrides, request.partition, request.num_partitions, *own, record)
     except Refused:
         raise
     except Exception as error:
@@ -73,7 +86,7 @@ def node_of(
         else:
             raise
         raise Refused(reason) from error
-    if reads_data and (overview := _job(overrides, request.partition, *own)[0].overview):
+    if reads_data and (overview := _job(overrides, request.partition, *own, record)[0].overview):
         for line in overview.lines():
             print(visible(line), flush=True)
     return built
@@ -87,9 +100,15 @@ def forget_nodes() -> None:
 
 @lru_cache(maxsize=4)
 def _job(
-    overrides: str, partition: int, data: str, classes: str, columns: str, limits: Limits
-) -> tuple[Job, Dataset | None]:
-    """Return the job; under a budget, one on placeholder rows, and the site's table."""
+    overrides: str,
+    partition: int,
+    data: str,
+    classes: str,
+    columns: str,
+    limits: Limits,
+    record: Path | None,
+) -> tuple[Job, Dataset | None, SiteSplit | None]:
+    """Return the job, the site's table if a budget puts the job on placeholders, and the split."""
     composed = compose(overrides)
     cfg = composed.cfg
     if ("own" in cfg.dataset) != bool(data):
@@ -105,12 +124,15 @@ def _job(
     if limits.least_rows and cfg.get("loss") and not limits.epsilon:
         check_loss_weights(cfg.loss, limits.least_rows)
     if limits.epsilon:
-        return _build_on_placeholders(cfg, partition, read_budget_table(data, limits), limits)
-    if not data:
-        return build(cfg), None
+        table = read_budget_table(data, limits)
+        return _build_on_placeholders(cfg, partition, table, limits), table, None
+    if record is None:
+        return build(cfg), None, None
     files = {"own": data, "own_classes": classes or None, "columns": columns or None}
     options = {"own_options": select_opening_options(cfg)} if is_function else {}
-    return _build_at_site(cfg, own_client=partition, **files, **options), None
+    build_job = partial(_build_at_site, cfg, own_client=partition, **files, **options)
+    job, split = build_with_split(build_job, partition, record, limits.least_rows)
+    return job, None, split
 
 
 def _check_function_run(cfg: DictConfig, limits: Limits) -> None:
@@ -124,9 +146,7 @@ def _check_function_run(cfg: DictConfig, limits: Limits) -> None:
         )
 
 
-def _build_on_placeholders(
-    cfg: DictConfig, partition: int, table: Dataset, limits: Limits
-) -> tuple[Job, Dataset]:
+def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limits: Limits) -> Job:
     """Build a job that knows only the size of the site's table, and its pinned classes."""
     rows, *shape = table.x_train.shape
     sizes = [rows if client == partition else 1 for client in range(cfg.dataset.num_clients)]
@@ -134,7 +154,7 @@ def _build_on_placeholders(
         cfg, own=None, sizes=sizes, input_shape=shape, num_classes=table.num_classes
     )
     check_budget_run(job.simulation, table, limits)
-    return replace(job, preparation=table.preparation, overview=table.overview), table
+    return replace(job, preparation=table.preparation, overview=table.overview)
 
 
 def _build_at_site(cfg: DictConfig, **dataset: object) -> Job:
@@ -162,9 +182,11 @@ def _node(
     classes: str,
     columns: str,
     limits: Limits,
-) -> tuple[Node | MethodNode, str, bool | None]:
+    record: Path | None,
+) -> BuiltNode:
     # Nodes in one process share the dataset, except data of their own.
-    job, table = _job(overrides, partition if data else 0, data, classes, columns, limits)
+    owner = partition if data else 0
+    job, table, split = _job(overrides, owner, data, classes, columns, limits, record)
     sim = job.simulation
     if data:
         check_data_needs(sim, partition)
@@ -185,12 +207,13 @@ def _node(
         node = add_site_noise(node, partition, table, limits)
     private = get_site_gradients(node)
     check_value(NOISE, 0 if private is None else private.noise, limits)
-    if limits.least_rows:
+    # A node that cannot keep its split sends no score, and its handshake stops the run.
+    if limits.least_rows and not (split and split.has_failed):
         check_scored_rows(sim, clients, limits.least_rows)
     if isinstance(node, Node):
         # The trial behind the formats takes several models; the handshake itself holds none.
         _ = node.sim.messages
-    return node, digest_shared_run(sim), job.deterministic
+    return BuiltNode(node, digest_shared_run(sim), job.deterministic, split)
 
 
 def _outline_data(job: Job, client: int, data: str) -> str:

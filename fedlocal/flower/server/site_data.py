@@ -18,6 +18,7 @@ from fedlocal.flower.node_data import describe_change
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.server.site_noise import adopt_site_noise
 from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.server.split_checks import explain_unknown_split, has_other_data
 from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
@@ -33,12 +34,12 @@ class DataChanged(Exception):
 
 
 def unadopted(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
-    """Return the connected sites whose data are not those that the run uses."""
+    """Return the connected sites whose data or split may not be those that the run uses."""
     pairs = ((registry.sites[p], greeting) for p, greeting in sorted(registry.greetings.items()))
     return [
         (site, greeting)
         for site, greeting in pairs
-        if (site.examples, site.data_version) != (greeting.machine.examples, greeting.data_version)
+        if has_other_data(site, greeting) or explain_unknown_split(site, greeting)
     ]
 
 
@@ -50,6 +51,13 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
     changed = [(site, now) for site, now in unadopted(registry) if site.examples]
     if not changed:
         return
+    for site, now in changed:
+        if reason := explain_unknown_split(site, now):
+            raise ConfigError(
+                f"the run stops, because site {site.name} cannot keep its split: {reason}. Then"
+                " repeat the command to resume, or start a new run in another folder with another"
+                " seed"
+            )
     if is_masked(job):
         reason = "Masked sums from before and after the change could reveal that site's update"
     elif job.simulation.account is not None:

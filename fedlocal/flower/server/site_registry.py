@@ -12,12 +12,19 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
 from fedlocal.flower.event_log import append_event
-from fedlocal.flower.handshake import Greeting, Objection, read_greeting, write_handshake
+from fedlocal.flower.handshake import (
+    Greeting,
+    Objection,
+    add_known_sites,
+    read_greeting,
+    write_handshake,
+)
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import is_data_fault
 from fedlocal.flower.run_parts import PARTS
 from fedlocal.flower.server.objections import objection_to
 from fedlocal.flower.server.site_faults import SiteFaults
+from fedlocal.flower.server.split_checks import warn_of_earlier_split
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import CONTINUED, RESUMABLE, Site, Stopped, named, save_sites
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
@@ -238,6 +245,7 @@ class SiteRegistry:
 
     def _greet(self, nodes: list[int]) -> None:
         handshake = self.add_lost_sites(write_handshake(self.run_spec, self.token))
+        add_known_sites(handshake, [p for p, site in enumerate(self.sites) if site.examples])
         if self.parts:
             handshake[PARTS] = ConfigRecord({PARTS: self.parts})
         contents = dict.fromkeys(nodes, handshake)
@@ -276,7 +284,9 @@ class SiteRegistry:
         self._left_out.pop(machine.node, None)
         site = self.sites[machine.partition]
         site.name, site.version, site.device = greeting.name, greeting.version, greeting.device
-        site.outline, site.keeps_models = site.outline or machine.outline, greeting.keeps_models
+        site.outline = site.outline or machine.outline
+        site.keeps_models = greeting.keeps_models
+        warn_of_earlier_split(site, greeting)
         site.note_answer()
 
     def _leave_out(

@@ -19,6 +19,7 @@ from fedlocal.data.loaders.nodes.local_targets import (
     number_folders,
     read_class_names,
 )
+from fedlocal.data.loaders.nodes.node_dataset import FolderDataset
 from fedlocal.data.loaders.numpy_files import read_archive
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
@@ -29,7 +30,6 @@ from fedlocal.data.loaders.vision.imagefolder import (
     shared_inside,
     train_and_test,
 )
-from fedlocal.data.loaders.vision.scaling import ScaledImages
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import IMAGENET, standardise
 from fedlocal.data.tables.preparation import Preparation
@@ -113,7 +113,7 @@ def read_local(
         labels = np.concatenate([labels for _, labels in listings])
         targets, count, found = number_folders(path, labels, names, num_classes)
         x, *x_test = (_open_images(*listing, size, stream, workers) for listing in listings)
-        return ScaledImages(
+        return FolderDataset(
             *(str(path), x, targets[: len(x)]),
             *((x_test[0], targets[len(x) :]) if splits else (None, None)),
             num_classes=count,
@@ -121,6 +121,7 @@ def read_local(
             learnt=(),
             set_aside=(),
             scaling=IMAGENET,
+            files=[str(file) for files, _ in listings for file in files],
         )
     if path.suffix.lower() == ".npz":
         x, y = _read_npz(path)

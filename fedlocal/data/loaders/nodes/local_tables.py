@@ -10,8 +10,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.nodes.node_dataset import NamedTies
 from fedlocal.data.loaders.nodes.setup_checks import SetupError
-from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
 from fedlocal.data.tables.files.cells import MISSING, is_number
 from fedlocal.data.tables.files.frames import say_odd
@@ -151,9 +151,14 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         preparation=replace(made, notation=made.notation | Notation(units=sheet.units)),
         learnt=made.learnt,
         set_aside=(),
-        ties=Ties(groups_of(frame[group])) if group in frame else None,
+        ties=_read_groups(frame[group]) if group in frame else None,
         overview=overview_here(frame, made.target, [c.name for c in made.columns], group),
     )
+
+
+def _read_groups(column: Column) -> NamedTies:
+    names = [name.upper() if isinstance(name, str) else "" for name in texts_of(column)]
+    return NamedTies(groups_of(column), names=names)
 
 
 def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:

@@ -1,6 +1,8 @@
 """The dataset of one machine of a deployment, with placeholders for the examples of the others."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
@@ -11,6 +13,7 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.loaders.custom import OpenedDataset
 from fedlocal.data.loaders.vision.scaling import ScaledImages
+from fedlocal.data.split_constraints import Ties
 from fedlocal.utils.arrays import IntArray
 
 
@@ -42,6 +45,27 @@ class NodeDataset(ScaledImages, OpenedDataset):
         return self.num_classes or 1
 
 
+@dataclass(frozen=True, eq=False, repr=False)
+class FunctionDataset(NodeDataset):
+    """The examples of a site's function, with the `Dataset`s that they come from, if any."""
+
+    sets: Sequence[Any] = ()
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class FolderDataset(ScaledImages):
+    """The images of a site's folder, with the files of the training set and then the test set."""
+
+    files: Sequence[str] = ()
+
+
+@dataclass(frozen=True, eq=False)
+class NamedTies(Ties):
+    """The groups of a site's table, with the name of each row's group, or "" for none."""
+
+    names: Sequence[str] = ()
+
+
 def is_plain(data: Dataset) -> bool:
     """Return whether an example is one tensor of floats, with one class or one number."""
     x, y = data.x_train, data.y_train
@@ -62,7 +86,7 @@ def add_placeholders(mine: Dataset, rows: IntArray, count: int) -> tuple[Tensor,
     x, y = mine.x_train, mine.y_train
     if isinstance(x, CollatedInputs) and not x.stream.targets.is_floating_point():
         # A machine may hold a single class, which does not count as labels elsewhere.
-        y = x.stream.targets.long().clamp(0)
+        y = x.stream.targets[x.rows].long().clamp(0)
 
     def pad(values: Tensor) -> Tensor:
         nearest = (np.arange(count) - rows[0]).clip(0, len(rows) - 1)

@@ -1,6 +1,8 @@
 """Data that stay on the nodes: each client is a machine with a local file or folder."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any
 
@@ -38,6 +40,18 @@ from fedlocal.data.tables.public_file import read_public
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.spelling import accept_aliases
+
+_own_examples = ContextVar[list[Dataset]]("own_examples")
+
+
+@contextmanager
+def keep_own_examples() -> Iterator[list[Dataset]]:
+    """Yield a list in which `on_nodes` stores a site's examples, and later calls find them."""
+    token = _own_examples.set([])
+    try:
+        yield _own_examples.get()
+    finally:
+        _own_examples.reset(token)
 
 
 @accept_aliases
@@ -148,11 +162,13 @@ def on_nodes(
         num_classes = None if shared.target.classes is None else len(shared.target.classes)
     shape = tuple(input_shape)
     options = num_classes, common, num_classes is None, stream, workers, size
+    kept = [] if own is None else _own_examples.get([])
     try:
-        if own is not None and split_function(own)[1]:
+        if kept:
+            mine = kept[0]
+        elif own is not None and split_function(own)[1]:
             mine = load_from_function(own, stream=stream, workers=workers, **own_options or {})
             check_class_count(own, mine, num_classes)
-            learnt = [*learnt, *mine.learnt]
         else:
             mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
     except Exception as error:
@@ -165,6 +181,8 @@ def on_nodes(
     if own is not None and mine is not None:
         check_examples(own, mine, None if structured else shape, num_classes)
         counts[own_client] = len(mine.x_train)
+        learnt = [*learnt, *mine.learnt]
+        kept[:] = [mine]
     owners = np.repeat(np.arange(num_clients), counts)
     x_train, y_train = create_placeholders(len(owners), shape, num_classes)
     x_test, y_test = (None, None) if held_out is None else (held_out.x_train, held_out.y_train)

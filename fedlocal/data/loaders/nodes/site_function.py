@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from dataclasses import fields
 from hashlib import sha256
 from importlib import import_module, invalidate_caches
@@ -13,18 +13,20 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.datasets import can_stream
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
 from fedlocal.data.lazy.stream import Pairs, Stream, stack_pairs
 from fedlocal.data.lazy.structures import digest_values
 from fedlocal.data.loaders.class_lists import find_class_names
 from fedlocal.data.loaders.custom import as_dataset, get_origin
-from fedlocal.data.loaders.nodes.node_dataset import NodeDataset
+from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
 from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.pixels import standardise
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.target import Target
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import regular_file
 from fedlocal.vectors.global_rng import seed_globals
 
@@ -59,12 +61,22 @@ def load_from_function(data: str, **options: Any) -> Dataset:
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
     target = Target("class", _list_classes(made, dataset))
     parts |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
-    return NodeDataset(
+    return FunctionDataset(
         **parts,
         scaling=scaling_of(dataset),
         origin=get_origin(dataset),
         stated_shape=dataset.input_shape,
+        sets=_list_sets(made, dataset),
     )
+
+
+def _list_sets(made: Any, dataset: Dataset) -> list[Any]:
+    """Return the `Dataset`s of a function's result, with only the examples that loaders select."""
+    lazy = get_origin(dataset).lazy
+    given = made if isinstance(made, tuple) else (made,)
+    roles = zip(("clients", "test"), given, strict=False)
+    sets = [lazy[role].sets[0].items if role in lazy else one for role, one in roles]
+    return sets if all(can_stream(one) and isinstance(one, Sized) for one in sets) else []
 
 
 def _import_function(file: Path, name: str) -> Callable[[], Any]:
@@ -94,26 +106,36 @@ def _list_classes(made: Any, dataset: Dataset) -> tuple[str, ...] | None:
 
 def _digest_all_examples(stream: Stream) -> None:
     """Extend the digest of a stream, which covers only a sample, to every example."""
-    count = len(stream.targets)
-    blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
+    blocks = split_into_requests(np.arange(len(stream.targets)))
     stream.row_digests = np.concatenate([*stream.prefetcher.iterate([*map(_Digests, blocks)])])
     stream.digest = digest_values((stream.digest, stream.row_digests))
+
+
+def split_into_requests(rows: IntArray) -> list[IntArray]:
+    """Cut rows into the blocks of a pass that computes their digests."""
+    return np.split(rows, range(_BLOCK, len(rows), _BLOCK))
 
 
 class _Digests(Request):
     """A request for a digest of each row after its collation, in place of a batch."""
 
     def serve(self, examples: LazyExamples) -> list[int]:
-        batches = [_read_alone(examples, row) for row in self.rows]
+        batches = [read_alone(examples, row) for row in self.rows]
         if isinstance(batches[0], Pairs):
             # This refuses an example of another shape.
-            stack_pairs([_read_alone(examples, 0), *batches])
+            stack_pairs([read_alone(examples, 0), *batches])
         return [int(digest_values(batch)[:15], 16) for batch in batches]
 
 
-def _read_alone(examples: LazyExamples, row: int) -> Any:
+def read_alone(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
+    """Return a batch of one example; without a seed, under its fixed transforms."""
+
+    def read(copies: int) -> Any:
+        seeds = None if seed is None else np.full(copies, seed)
+        return Request(np.full(copies, row), seeds).serve(examples)
+
     try:
-        return Request(np.array([row])).serve(examples)
+        return read(1)
     except Exception:
         # Some `collate_fn`s mix examples, and need two. Any other error occurs again.
-        return Request(np.array([row, row])).serve(examples)
+        return read(2)

@@ -1,0 +1,101 @@
+"""Rearrange a site's examples into the training set and the test set of given sides."""
+
+from copy import copy
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import ConcatDataset, Subset
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.lazy.examples import LazyExamples
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.own_generators import OwnGenerators
+from fedlocal.data.lazy.prefetch import Prefetcher
+from fedlocal.data.lazy.stream import Stream
+from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
+from fedlocal.data.loaders.nodes.row_keys import list_files
+from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, TEST, TRAIN, UnknownSides
+from fedlocal.data.split_constraints import Ties
+from fedlocal.data.windows.lazy_windows import subset_of
+from fedlocal.utils.arrays import IntArray
+
+
+def apply_sides(data: Dataset, sides: IntArray) -> Dataset:
+    """Return the examples with the held-out rows as their test set; see `assign_sides`.
+
+    Raises:
+        UnknownSides: A row would have to move between sets that are read in different ways.
+    """
+    x_train, y_train = _select_side(data, sides, TRAIN)
+    x_test, y_test = _select_side(data, sides, TEST)
+    return replace(
+        data,
+        x_train=x_train,
+        y_train=y_train,
+        x_test=x_test,
+        y_test=y_test,
+        client_ids=None,
+        client_names=None,
+        test_client_ids=None,
+        # Without a test set, one group keeps the run from drawing another hold-out.
+        ties=None if len(x_test) else Ties(np.zeros(len(x_train), np.int64)),
+    )
+
+
+def _select_side(data: Dataset, sides: IntArray, side: int) -> tuple[Tensor, Tensor]:
+    parts = np.split(sides == side, [len(data.x_train)])
+    sets = [(data.x_train, data.y_train)]
+    if data.x_test is not None and data.y_test is not None:
+        sets.append((data.x_test, data.y_test))
+        if side == TEST:
+            sets.reverse()
+            parts.reverse()
+    x, y = sets[0]
+    if parts[1].any():
+        _check_same_transforms(data)
+        x = _append_inputs(x, sets[1][0])
+        y = torch.cat([y, sets[1][1]])
+    rows = np.flatnonzero(np.concatenate(parts))
+    return subset_of(x, rows), subset_of(y, rows)
+
+
+def _check_same_transforms(data: Dataset) -> None:
+    """Refuse to move files between two `Dataset`s; other rows are recognized after transforms."""
+    if isinstance(data, FunctionDataset) and list_files(data):
+        if _find_whole_set(data.sets[0]) is not _find_whole_set(data.sets[1]):
+            raise UnknownSides(IMMOVABLE)
+
+
+def _find_whole_set(given: Any) -> Any:
+    return _find_whole_set(given.dataset) if isinstance(given, Subset) else given
+
+
+def _append_inputs(x: Tensor, other: Tensor) -> Tensor:
+    if type(x) is not type(other) or x.shape[1:] != other.shape[1:]:
+        raise UnknownSides(IMMOVABLE)
+    if not (isinstance(x, StreamedInputs) and isinstance(other, StreamedInputs)):
+        return torch.cat([x, other])
+    rows = np.concatenate([x.rows, len(x.stream.targets) + other.rows])
+    return x.create(_append_stream(x.stream, other.stream), rows, x)
+
+
+def _append_stream(stream: Stream, other: Stream) -> Stream:
+    """Return the examples of both streams, with the collation and the loader of the first."""
+    sets = [*stream.examples.sets, *other.examples.sets]
+    has_weights = sets[0].options is not None and sets[0].options.weights is not None
+    if has_weights or any(is_hugging_face(one.items) for one in sets):
+        raise UnknownSides(IMMOVABLE)
+    generators = {id(each): each for one in sets for each in one.generators.generators}
+    items = ConcatDataset[Any]([one.items for one in sets])
+    source = replace(sets[0], items=items, generators=OwnGenerators([*generators.values()]))
+    joined = copy(stream)
+    Stream.__init__(joined, Prefetcher(LazyExamples([source]), stream.prefetcher.workers))
+    joined.targets = torch.cat([stream.targets, other.targets])
+    joined.digest = stream.digest + other.digest
+    # No file counts as repaired after a change, so the stamps of single rows are not needed.
+    joined.row_digests = None
+    return joined

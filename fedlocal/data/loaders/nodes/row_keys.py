@@ -1,0 +1,105 @@
+"""Compute the digests by which a site recognizes its rows at any position."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from hashlib import file_digest
+from os.path import isfile
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.examples import LazyExamples, Request, open_set
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.listings import find_file
+from fedlocal.data.lazy.stream import Pairs
+from fedlocal.data.lazy.structures import digest_values, is_plain_pair
+from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset, NamedTies
+from fedlocal.data.loaders.nodes.site_function import read_alone, split_into_requests
+
+# Digests of a row's inputs, its target, its group's name and its file's path, or 0 for none; and
+# whether the row is in the site's own test set.
+KEYS = [("inputs", "<i8"), ("target", "<i8"), ("group", "<i8"), ("file", "<i8"), ("in_test", "?")]
+
+
+def identify_rows(data: Dataset) -> NDArray[Any]:
+    """Return the `KEYS` of a site's training examples, followed by those of its test set."""
+    sets = [(data.x_train, data.y_train)]
+    if data.x_test is not None and data.y_test is not None:
+        sets.append((data.x_test, data.y_test))
+    keys = np.zeros(sum(len(x) for x, _ in sets), KEYS)
+    count = len(data.x_train)
+    keys["in_test"][count:] = True
+    keys["target"] = [key for _, y in sets for key in _digest_rows(y)]
+    if files := list_files(data):
+        keys["file"] = [_digest(ascii(file)) for file in files]
+        keys["inputs"] = [*map(_digest_file, files)]
+    else:
+        parts = (_digest_inputs(x, _find_random_set(data, at)) for at, (x, _) in enumerate(sets))
+        keys["inputs"] = [key for part in parts for key in part]
+    if isinstance(data.ties, NamedTies):
+        keys["group"][:count] = [_digest(ascii(name)) if name else 0 for name in data.ties.names]
+    return keys
+
+
+def list_files(data: Dataset) -> Sequence[str]:
+    """Return the file of each example; () unless each has a file of its own."""
+    if isinstance(data, FolderDataset):
+        return data.files
+    if not isinstance(data, FunctionDataset):
+        return ()
+    files = [find_file(one, row) or "" for one in data.sets for row in range(len(one))]
+    return files if len({*files}) == len(files) and all(map(isfile, files)) else ()
+
+
+def _find_random_set(data: Dataset, index: int) -> Any:
+    """Return a function's set if its loaded examples depend on their order; otherwise None."""
+    if isinstance(data, FunctionDataset) and data.sets:
+        if data.origin.is_random or data.origin.is_redrawn:
+            return data.sets[index]
+    return None
+
+
+def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
+    """Return a digest of each input. Random transforms get the same seed for every example."""
+    if isinstance(x, StreamedInputs):
+        requests = [*map(_InputDigests, split_into_requests(x.rows))]
+        return np.concatenate([*x.stream.prefetcher.iterate(requests)])
+    if random_set is None:
+        return _digest_rows(x)
+    rows = np.arange(len(x))
+    examples = LazyExamples([open_set(random_set, "the site's data")])
+    with examples.locate(Request(rows, np.zeros_like(rows))) as places:
+        return [_digest_example(source.read_item(row, seed)) for source, row, seed in places]
+
+
+class _InputDigests(Request):
+    """A request for a digest of each row's inputs, in place of a batch."""
+
+    def serve(self, examples: LazyExamples) -> list[int]:
+        return [_digest_example(read_alone(examples, row, seed=0)) for row in self.rows]
+
+
+def _digest_example(example: Any) -> int:
+    return _digest(example[0] if isinstance(example, Pairs) or is_plain_pair(example) else example)
+
+
+def _digest_rows(values: Tensor) -> Iterator[int]:
+    for rows in split_into_requests(np.arange(len(values))):
+        raw = values[rows].detach().cpu().reshape(-1).view(torch.uint8).numpy()
+        yield from map(_digest, raw.reshape(len(rows), -1))
+
+
+def _digest_file(path: str) -> int:
+    try:
+        with open(path, "rb") as file:
+            return _digest(file_digest(file, "sha256").digest())
+    except OSError:
+        # The run reports a streamed file when a batch needs it.
+        return _digest(ascii(path))
+
+
+def _digest(value: Any) -> int:
+    return int(digest_values(value)[:15], 16)

@@ -1,0 +1,123 @@
+"""Decide which rows of a site train and which are held out, after its data have changed.
+
+A record has an entry for every row that a run has known: the present rows in their order, and then
+the removed ones. Applying a record to the data from which it was made changes nothing.
+"""
+
+from collections import defaultdict
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fedlocal.data.loaders.nodes.row_keys import KEYS
+from fedlocal.data.split_constraints import Ties
+from fedlocal.utils.arrays import IntArray
+
+# The sides of a row. An unused row is neither trained on nor scored.
+TRAIN = 0
+TEST = 1
+UNUSED = 2
+ENTRY = np.dtype([*KEYS, ("side", "i1"), ("is_present", "?")])
+# Causes of `UnknownSides`.
+UNRECOGNIZED = "unrecognized"
+MIXED_GROUP = "mixed group"
+IMMOVABLE = "immovable"
+# The keys in which a row may equal its entry, from the strongest evidence to the weakest.
+_MATCHES = (
+    ["inputs", "target", "group", "file", "in_test"],
+    ["group", "inputs"],
+    ["inputs", "target"],
+    ["inputs"],
+    ["file"],
+)
+
+
+class UnknownSides(Exception):
+    """The rows cannot keep their sides. The text is a constant that quotes no data."""
+
+
+def create_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
+    """Return the entries of present rows with these keys and sides."""
+    record = np.ones(len(keys), ENTRY)
+    for name, _ in KEYS:
+        record[name] = keys[name]
+    record["side"] = sides
+    return record
+
+
+def assign_sides(
+    record: NDArray[Any], keys: NDArray[Any], ties: Ties | None, is_function: bool
+) -> tuple[IntArray, NDArray[Any]]:
+    """Return the side of each present row, and the record that holds once the run uses them.
+
+    Args:
+        record: The rows that the run has known.
+        keys: The present rows; see `identify_rows`.
+        ties: The groups of the rows outside the site's own test set, if they have any.
+        is_function: Whether a site's function has prepared the rows, and drawn any split.
+
+    Raises:
+        UnknownSides: Too few rows are recognized, or a group has rows on both sides.
+    """
+    entries = _match_rows(record, keys)
+    is_new = entries < 0
+    sides = np.where(is_new, TRAIN, record["side"][entries]).astype(np.int64)
+    has_moved = ~is_new & (sides == np.where(keys["in_test"], TRAIN, TEST))
+    if not (is_function and has_moved.any()):
+        # The site means these rows for tests, but they may be edited training rows.
+        sides[is_new & keys["in_test"]] = UNUSED
+    was_trained = record["side"] == TRAIN
+    untrained = np.setdiff1d(record["inputs"][~was_trained], record["inputs"][was_trained])
+    sides[is_new & np.isin(keys["inputs"], untrained)] = UNUSED
+    if ties is not None:
+        rows = _find_held_out_groups(record, keys, ties, entries)
+        sides[rows[is_new[rows]]] = TEST
+    # The earlier content of a replaced file keeps an entry, since it may return under any name.
+    removed = np.delete(record, entries[~is_new & (record["inputs"][entries] == keys["inputs"])])
+    if (sides[is_new] == TRAIN).any():
+        # A new training row may be a held-out row after an edit, which the site may undo later.
+        is_unnamed = (removed["group"] == 0) & (removed["file"] == 0)
+        is_suspect = removed["is_present"] & (removed["side"] == TEST) & is_unnamed
+        if is_function and is_suspect.sum() > (sides == TEST).sum():
+            raise UnknownSides(UNRECOGNIZED)
+        removed["side"][is_suspect] = UNUSED
+    if TRAIN not in sides or (TEST not in sides and TEST in record["side"]):
+        raise UnknownSides(UNRECOGNIZED)
+    removed["is_present"] = False
+    present = create_record(keys, sides)[~is_new | (sides != UNUSED)]
+    return sides, np.concatenate([present, removed])
+
+
+def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
+    """Return the entry of each row, or -1. Equal rows get their entries in order, one each."""
+    entries = np.full(len(keys), -1)
+    for names in _MATCHES:
+        free = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]
+        queues = defaultdict[Any, list[int]](list)
+        for entry, key in zip(free.tolist(), record[names][free].tolist(), strict=True):
+            queues[key].append(entry)
+        rows = np.flatnonzero(entries < 0)
+        if "inputs" not in names:
+            rows = rows[~np.isin(keys["inputs"][rows], record["inputs"])]
+        for row, key in zip(rows, keys[names][rows].tolist(), strict=True):
+            if queue := queues.get(key):
+                entries[row] = queue.pop()
+    return entries
+
+
+def _find_held_out_groups(
+    record: NDArray[Any], keys: NDArray[Any], ties: Ties, entries: IntArray
+) -> IntArray:
+    """Return the rows of all groups that their name or one of their rows shows as held out."""
+    names = keys["group"][: len(ties.groups)]
+    entries = entries[: len(ties.groups)]
+
+    def find_groups(is_chosen: NDArray[np.bool_]) -> IntArray:
+        has_name = (names != 0) & np.isin(names, record["group"][is_chosen])
+        return ties.groups[has_name | ((entries >= 0) & is_chosen[entries])]
+
+    held_out = find_groups(record["side"] != TRAIN)
+    if np.isin(held_out, find_groups(record["side"] == TRAIN)).any():
+        raise UnknownSides(MIXED_GROUP)
+    return np.flatnonzero(np.isin(ties.groups, held_out))

@@ -1,0 +1,169 @@
+"""Keep a site's split into training rows and held-out rows for the whole of a run.
+
+The record of the split never leaves the site. The handshake gives only a status, by which
+`fedlocal.flower.server.split_checks` decides whether the run continues.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from flwr.app import ConfigRecord
+from numpy.typing import NDArray
+
+from fedlocal.config.build import Job
+from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
+from fedlocal.data.loaders.nodes.on_nodes import keep_own_examples
+from fedlocal.data.loaders.nodes.resplit import apply_sides
+from fedlocal.data.loaders.nodes.row_keys import identify_rows
+from fedlocal.data.loaders.nodes.row_sides import (
+    ENTRY,
+    IMMOVABLE,
+    TEST,
+    TRAIN,
+    UnknownSides,
+    assign_sides,
+    create_record,
+)
+from fedlocal.flower.client.node_request import NodeRequest
+from fedlocal.flower.handshake import is_new_site, read_token
+from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNRECORDED
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.cache_folder import find_cache_folder
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import FileRefused, parsing
+
+
+@dataclass(eq=False)
+class SiteSplit:
+    """The split with which a node was built.
+
+    Attributes:
+        file: The run's record at this site.
+        record: What the file must hold before the node uses its rows.
+        status: `RECORDED`, `UNRECORDED`, or why the rows cannot keep their sides.
+        news: A line for the site's log, if the split follows changed data.
+    """
+
+    file: Path
+    record: NDArray[Any]
+    status: str
+    news: str = ""
+    _is_saved: bool = False
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the rows cannot keep their recorded sides."""
+        return self.status not in (RECORDED, UNRECORDED)
+
+    def greet(
+        self, request: NodeRequest, digest: str, has_history: bool, report: Callable[[str], None]
+    ) -> str:
+        """Return the status for a handshake; `has_history` if the node would notice a change."""
+        if self.has_failed:
+            report(f"this site's changed data cannot keep the run's split: {self.status}")
+        if self.status != UNRECORDED:
+            return self.status
+        if is_new_site(request.content, request.partition):
+            self.save(request, report)
+            return RECORDED
+        request.kept[SPLIT] = ConfigRecord({self.file.name: digest})
+        if has_history or self._confirmation.exists():
+            return UNRECORDED
+        self._create_folders()
+        report(
+            f"{self.file}, the record of the held-out rows, is missing or damaged. If the run"
+            " stops, restore that file. Or, if the rows and their order have never changed during"
+            f" the run, confirm that by creating the empty file {self._confirmation}"
+        )
+        return UNPROVEN
+
+    def is_usable(self, request: NodeRequest, digest: str) -> bool:
+        """Return whether the split is recorded, or the server has accepted it at a handshake."""
+        greeted = request.kept.config_records.get(SPLIT, {}).get(self.file.name)
+        return self.status == RECORDED or (self.status == UNRECORDED and greeted == digest)
+
+    def save(self, request: NodeRequest, report: Callable[[str], None]) -> None:
+        """Store the record, unless this node has already stored it."""
+        if self._is_saved and self.file.exists():
+            return
+        self._create_folders()
+        write_atomically(self.file, lambda path: np.savez(path, format=FORMAT, rows=self.record))
+        self._confirmation.unlink(missing_ok=True)
+        request.kept.pop(SPLIT, None)
+        self._is_saved = True
+        self.status = RECORDED
+        if self.news:
+            report(self.news)
+
+    def _create_folders(self) -> None:
+        for folder in reversed(self.file.parents[:2]):
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+
+    @property
+    def _confirmation(self) -> Path:
+        return self.file.with_suffix(".unchanged")
+
+
+def locate_record(request: NodeRequest) -> Path:
+    """Return the file of a run's record. Flower's context would not keep it for a resume."""
+    folder = Path(request.state) if request.state else find_cache_folder()
+    return folder / "held-out" / f"{read_token(request.content)}-{request.partition}.npz"
+
+
+def build_with_split(
+    build: Callable[[], Job], client: int, file: Path, least_rows: int
+) -> tuple[Job, SiteSplit | None]:
+    """Build a site's job so that its rows have their recorded sides; None if none is scored."""
+    with keep_own_examples() as examples:
+        job = build()
+        clients = job.simulation.clients
+        tests = job.simulation.client_test
+        if tests is None or not examples:
+            return job, None
+        data = examples[0]
+        trained = clients.examples(client)
+        tested = tests.rows[client]
+        if _has_test_set(job):
+            drawn = np.repeat([TRAIN, TEST], [len(trained), len(tested)])
+        else:
+            data = replace(data, x_test=None, y_test=None, test_client_ids=None)
+            drawn = np.where(np.isin(np.union1d(trained, tested), tested), TEST, TRAIN)
+        keys = identify_rows(data)
+        if (stored := _load_record(file)) is None:
+            return job, SiteSplit(file, create_record(keys, drawn), UNRECORDED)
+        try:
+            sides, record = assign_sides(stored, keys, data.ties, isinstance(data, FunctionDataset))
+            if np.array_equal(sides, drawn):
+                return job, SiteSplit(file, record, RECORDED)
+            counts = np.bincount(sides, minlength=3)
+            if 0 < counts[TEST] < least_rows:
+                raise UnknownSides(TOO_FEW)
+            examples[0] = apply_sides(data, sides)
+        except UnknownSides as error:
+            return job, SiteSplit(file, stored, str(error))
+        del job, clients, tests, data
+        job = build()
+    news = "the run keeps its split: {} rows train, {} are held out, and {} are not used"
+    status = RECORDED if _has_test_set(job) else IMMOVABLE
+    return job, SiteSplit(file, record, status, news.format(*counts))
+
+
+def _has_test_set(job: Job) -> bool:
+    """Return whether a job has held out none of the training examples that it was given."""
+    clients = job.simulation.clients
+    return clients.sizes.sum() == len(clients.x)
+
+
+def _load_record(file: Path) -> NDArray[Any] | None:
+    """Return the stored record; None if it is missing or damaged."""
+    try:
+        with parsing(file, "a record of rows"), file.open("rb") as raw, np.load(raw) as archive:
+            number = int(archive["format"])
+            record = archive["rows"]
+    except (FileRefused, OSError):
+        return None
+    check_format(file, number)
+    return record if record.dtype == ENTRY and record.size else None

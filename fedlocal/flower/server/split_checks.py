@@ -1,0 +1,80 @@
+"""Decide from a site's handshake whether its held-out rows are still those of the run."""
+
+import logging
+
+from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, MIXED_GROUP, UNRECOGNIZED
+from fedlocal.flower.handshake import Greeting
+from fedlocal.flower.sites import Site
+from fedlocal.flower.split_status import RECORDED, TOO_FEW, UNPROVEN, read_split_status
+
+log = logging.getLogger(__name__)
+
+_REASONS = {
+    UNRECOGNIZED: (
+        "its data have changed, and too few of its rows are recognized as held out or as training"
+        " rows. This also happens if a site's function fits a scaling or a vocabulary to the data."
+        " Restore the data"
+    ),
+    MIXED_GROUP: (
+        "its data have changed, and a group now has both held-out rows and rows that the run has"
+        " trained on. Remove that group or restore the data"
+    ),
+    IMMOVABLE: (
+        "its data have changed, and rows have moved between its training set and its test set,"
+        " which are read in different ways. Return each row to its earlier set"
+    ),
+    TOO_FEW: (
+        "its data have changed, and fewer held-out rows remain than its rule allow.least_rows"
+        " needs. Restore the data"
+    ),
+}
+
+
+def has_other_data(site: Site, greeting: Greeting) -> bool:
+    """Return whether a site reports other data than the run uses."""
+    return (site.examples, site.data_version) != (greeting.machine.examples, greeting.data_version)
+
+
+def explain_unknown_split(site: Site, greeting: Greeting) -> str:
+    """Return why a site's rows may have changed sides, and the remedy; "" if the run continues."""
+    status = read_split_status(greeting.machine.outline)
+    if not site.examples or status in ("", RECORDED):
+        return ""
+    if status in _REASONS:
+        return _REASONS[status]
+    has_changed = has_other_data(site, greeting)
+    if read_split_status(site.outline) != RECORDED:
+        return has_changed * (
+            "its data have changed, and fedlocal 0.7 and earlier did not record the held-out rows."
+            " Restore the earlier data until the site has taken part in one more round"
+        )
+    lost = "it has lost its record of the held-out rows. Restore the site's state folder"
+    if site.data_changes:
+        return lost
+    if has_changed:
+        return f"{lost}, or the data that the run began with"
+    if status == UNPROVEN:
+        return f"{lost}, or confirm there that the data are unchanged, as the site's log describes"
+    return ""
+
+
+def warn_of_earlier_split(site: Site, greeting: Greeting) -> None:
+    """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
+    status = read_split_status(greeting.machine.outline)
+    is_earlier = site.examples and status and read_split_status(site.outline) != RECORDED
+    if not is_earlier or explain_unknown_split(site, greeting):
+        return
+    if rounds := [one["after_round"] for one in site.data_changes if one["after_round"]]:
+        log.warning(
+            "the data of site %s changed under fedlocal 0.7 or earlier, which split them again; its"
+            " scores from round %d on may include rows that were trained on, so start a new run"
+            " before you publish them",
+            site.name,
+            min(rounds) + 1,
+        )
+    elif status == UNPROVEN:
+        log.warning(
+            "site %s has no record of the data with which an earlier version began this run; its"
+            " scores are valid only if its rows and their order are unchanged",
+            site.name,
+        )
