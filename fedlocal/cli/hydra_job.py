@@ -138,6 +138,7 @@ def _hide_records(cfg: DictConfig) -> None:
 def _build_job(cfg: DictConfig, folder: Path) -> "Job":
     """Build a job with the settings that the run in its folder began with."""
     from fedlocal.config.build import build
+    from fedlocal.config.stored_split import keep_split
     from fedlocal.jobs.kept_settings import keep_settings, stored_reading
 
     if is_distributed(cfg):
@@ -147,6 +148,7 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
     reading = None
     if not get_rank():
         keep_settings(cfg, _fill_overrides(cfg), folder)
+        keep_split(cfg, folder)
         if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None:
             tell(f"preparing {cfg.K:,} clients")
         reading = stored_reading(cfg, _fill_overrides(cfg), folder)

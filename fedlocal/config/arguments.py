@@ -118,11 +118,15 @@ def override_text(value: Any) -> str:
 def with_limit(arguments: Sequence[str]) -> list[str]:
     """Let every option accept `OF_EVERY_DATASET` or `OF_EVERY_MODEL`, by adding given keys.
 
+    `dataset=own` also accepts `dataset.seed`.
+
     >>> with_limit(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']
     """
     keys = tuple(f"dataset.{key}=" for key in OF_EVERY_DATASET)
     keys += tuple(f"model.{key}=" for key in OF_EVERY_MODEL)
+    if any(one.startswith("dataset=") and _is_own(one) for one in arguments):
+        keys += ("dataset.seed=",)
     return [f"++{one}" if one.startswith(keys) else one for one in arguments]
 
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.components import client_test_of, names_loss
+from fedlocal.config.data_function import DataFunction, has_data_function
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.model import find_forward
 from fedlocal.config.named_clients import assume_count, fill_open_settings
@@ -30,7 +31,7 @@ from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_evaluation
-from fedlocal.data.loaders.custom import get_origin, load_dataset
+from fedlocal.data.loaders.custom import as_dataset, get_origin
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.data.windows.lazy_windows import subset_of
@@ -61,11 +62,16 @@ def shared_datasets() -> Iterator[None]:
         _shared.reset(token)
 
 
-def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
+def dataset_of(
+    cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
+) -> Dataset:
     """Return the dataset, with a part of its training examples as a validation set if asked.
 
-    `stored` records how a resumed run read its table.
+    `stored` records how a resumed run read its table. `function` is the user's data function, if
+    the job has imported it already.
     """
+    if function is None and has_data_function(cfg.dataset):
+        function = DataFunction(cfg)
     shared = _shared.get()
     # Datasets of users may keep a state.
     if (
@@ -73,7 +79,7 @@ def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
         or shared is None
         or not str(cfg.dataset._target_).startswith("fedlocal.data.")
     ):
-        return _loaded(cfg, stored)
+        return _loaded(cfg, stored, function)
     key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
     if key not in shared:
         shared.clear()
@@ -82,7 +88,7 @@ def dataset_of(cfg: DictConfig, stored: Path | None = None) -> Dataset:
 
 
 def load_and_decide(
-    cfg: DictConfig, open_keys: Collection[str], stored: Path | None
+    cfg: DictConfig, open_keys: Collection[str], stored: Path | None, function: DataFunction | None
 ) -> tuple[Dataset, str]:
     """Load the data and let them decide; return them with the line of `fill_open_settings`.
 
@@ -90,9 +96,9 @@ def load_and_decide(
     """
     before = _resolve_dataset(cfg)
     with assume_count(cfg) if before is None else nullcontext():
-        dataset = dataset_of(cfg, stored)
+        dataset = dataset_of(cfg, stored, function)
     advice = fill_open_settings(cfg, open_keys, dataset)
-    return dataset if _resolve_dataset(cfg) == before else dataset_of(cfg, stored), advice
+    return dataset if _resolve_dataset(cfg) == before else dataset_of(cfg, stored, function), advice
 
 
 def _resolve_dataset(cfg: DictConfig) -> str | None:
@@ -124,22 +130,22 @@ def part_to_test(cfg: DictConfig) -> Fold | Site | None:
 
 
 def _chosen(group: DictConfig) -> dict[str, Any]:
-    """Return the settings of `OF_EVERY_DATASET` that the loader does not take itself."""
-    keys = [key for key in OF_EVERY_DATASET if key in group.keys()]
+    """Return the settings for any dataset that the loader does not take itself."""
+    keys = [key for key in (*OF_EVERY_DATASET, "seed") if key in group.keys()]
     return {key: group[key] for key in keys if not takes("dataset", group, key)}
 
 
-def _loaded(cfg: DictConfig, stored: Path | None = None) -> Dataset:
+def _loaded(
+    cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
+) -> Dataset:
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group, chosen = deepcopy(cfg.dataset), _chosen(cfg.dataset)
-    with open_dict(group):
-        fraction = group.pop(VALIDATION)
-        for key in chosen:
-            del group[key]
-        if stored is not None:
+    fraction = group[VALIDATION]
+    if stored is not None:
+        with open_dict(group):
             group.stored = str(stored).replace("${", "\\${")
     part, limit, train_limit = part_to_test(cfg), chosen.get("limit"), chosen.get("train_limit")
-    load = partial(_load, cfg, chosen)
+    load = partial(_load, cfg, function)
     dataset = load(group) if part is None else _tested_on(part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, chosen)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
@@ -180,12 +186,27 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
     }
 
 
-def _load(cfg: DictConfig, chosen: dict[str, Any], group: DictConfig) -> Dataset:
+def _load(cfg: DictConfig, function: DataFunction | None, group: DictConfig) -> Dataset:
+    if function is not None:
+        return function.load(group, partial(_bind_loader, cfg))
+    call, read = _bind_loader(cfg, group)
+    return read(call())
+
+
+def _bind_loader(
+    cfg: DictConfig, group: DictConfig
+) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
+    """Return a group's loader with its arguments, and `as_dataset` with its options."""
+    chosen = _chosen(group)
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
-    if not str(group._target_).startswith("fedlocal."):
+    if has_data_function(group):
         options |= select_opening_options(cfg)
-    load = partial(instantiate_group, "dataset", group)
-    return load_dataset(load, group._target_, cfg.get("seed", 0), **options)
+    arguments = deepcopy(group)
+    with open_dict(arguments):
+        for key in (VALIDATION, *chosen):
+            arguments.pop(key, None)
+    call = partial(instantiate_group, "dataset", arguments)
+    return call, partial(as_dataset, name=group._target_, **options)
 
 
 def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:

@@ -5,13 +5,22 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from partitions import Partition as Partition
     from partitions.statistics import credit as credit
+    from partitions.statistics import label_histogram as label_histogram
     from partitions.statistics import multiplicity as multiplicity
     from partitions.storage import digest as digest
     from partitions.storage import load_npz as load_npz
     from partitions.storage import save_npz as save_npz
 else:
     from fedlocal.partitions import Partition
-    from fedlocal.partitions.statistics import credit, multiplicity
+    from fedlocal.partitions.statistics import credit, label_histogram, multiplicity
     from fedlocal.partitions.storage import digest, load_npz, save_npz
 
-__all__ = ["Partition", "credit", "digest", "load_npz", "multiplicity", "save_npz"]
+__all__ = [
+    "Partition",
+    "credit",
+    "digest",
+    "label_histogram",
+    "load_npz",
+    "multiplicity",
+    "save_npz",
+]

@@ -1,13 +1,16 @@
 """Look up a `_target_` in a package, or in a user's file in the working directory."""
 
+import sys
+from contextlib import nullcontext
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal._compat.package_shadowing import full_name
+from fedlocal._compat.package_shadowing import PACKAGES, full_name, users_own
 from fedlocal.config.errors import instantiate_group, own_failure
+from fedlocal.config.user_modules import track_imports
 from fedlocal.utils.checks import did_you_mean
 
 # Largest number of names that a refusal lists.
@@ -43,8 +46,11 @@ def locate(place: str, path: str, key: str = "_target_") -> Any:
 
 
 def _imported(given: str, module: str) -> ModuleType:
+    package = module.partition(".")[0]
+    is_ours = package == "fedlocal" or (package in PACKAGES and users_own(package) is None)
     try:
-        return import_module(module)
+        with nullcontext() if is_ours or module in sys.modules else track_imports(module):
+            return import_module(module)
     except Exception as error:
         reason = own_failure(error) or str(error).partition("\n")[0]
         if isinstance(error, ModuleNotFoundError) and error.name == module:

@@ -14,6 +14,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL
+from fedlocal.config.data_function import has_data_function
 from fedlocal.config.errors import suggestion
 from fedlocal.config.target_lookup import locate
 from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client
@@ -83,6 +84,8 @@ def _check_group(name: str, group: Any) -> None:
     if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
         if is_method_class(locate(name, group._target_)):
             hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
+    if name == "dataset" and has_data_function(group) and not takes(name, group, "seed"):
+        hints["seed"] = int | None
     for key in keys:
         if key not in hints and Parameter.VAR_KEYWORD not in hints.values():
             near = suggestion(group, name, key, [*hints])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.partitions_used import digest, load_npz
+from fedlocal.config.stored_split import has_stored_partition
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.private_runs import as_finished, find_lost_attempt, list_round_bounds
@@ -29,10 +29,14 @@ from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.reading import read_json
-from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, PARTITION, SUMMARY
+from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, SUMMARY
 from fedlocal.utils.source_code import identify_code
 
 _REPAIR = "; checkpoint.strict=false accepts replaced files, but no added or removed ones"
+_UNSEEDED = (
+    ". If the data function drew its split without a seed of its own, the rows with which the run"
+    " began cannot be rebuilt"
+)
 
 
 def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> ActiveRun | None:
@@ -93,7 +97,7 @@ class _JobRules(ResumeRules):
         return ConfigError(
             f"{self.folder} holds another run: settings and code are the same, and {difference}"
             f" differ; an input file has changed{reader}. Restore that file, or run in another"
-            " folder" + _REPAIR * is_streamed
+            " folder" + _REPAIR * is_streamed + _UNSEEDED * (self.job.function is not None)
         )
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
@@ -109,10 +113,16 @@ class _JobRules(ResumeRules):
 
     def check(self, saved: Checkpoint, has_same_settings: bool) -> None:
         # The oldest checkpoints have no digest of the data.
-        if saved.identity.data:
-            return
-        if digest(load_npz(self.folder / PARTITION)) != digest(self.job.partition):
-            raise self.explain_difference("the partition", saved.identity)
+        if not saved.identity.data:
+            self.check_split(saved.identity)
+
+    def check_split(self, saved: Identity) -> bool:
+        # Without a digest, only `keep_split` can tell which call of a function gave the rows.
+        if self.job.function is not None and self.job.function.replay is None:
+            raise self.explain_difference("the data", saved)
+        if not has_stored_partition(self.job, self.folder):
+            raise self.explain_difference("the partition", saved)
+        return True
 
     def find_lost_attempt(self) -> str | None:
         return find_lost_attempt(self.folder, self.job, self.origin, self.unread)
@@ -128,5 +138,5 @@ def _check_data(folder: Path, job: Job) -> None:
     if before is not None and job.digest is not None and before != job.digest():
         raise ConfigError(
             f"{folder} holds a run on other data: an input file has changed."
-            " Restore that file, or run in another folder"
+            " Restore that file, or run in another folder" + _UNSEEDED * (job.function is not None)
         )

@@ -20,6 +20,7 @@ from fedlocal.jobs.job_names import line_name
 from fedlocal.jobs.provenance import Origin, origin_of, save_origin
 from fedlocal.jobs.resume import resume_job
 from fedlocal.jobs.run_files import write_data, write_outcome
+from fedlocal.jobs.split_record import record_split
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import get_decision
 from fedlocal.report.runs import read_rows
@@ -164,6 +165,7 @@ def _write_start(job: Job, origin: Origin, folder: Path, is_alone: bool) -> None
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
+    record_split(job, origin.config.get("dataset", {}), folder, is_alone)
     save_origin(folder, origin)
     write_data(job, folder)
     if job.template:

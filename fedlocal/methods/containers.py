@@ -64,7 +64,11 @@ def fill_container(container: Any, items: list[Any]) -> None:
 def _find_named_tuple(name: str, fields: tuple[str, ...]) -> Any:
     """Return a class that the program has defined, or else a new one with these fields."""
     module, _, short = name.partition(":")
-    kind = _NAMED_TUPLES.get(name) or getattr(sys.modules.get(module), "__dict__", {}).get(short)
+    kind = _NAMED_TUPLES.get(name)
+    defined = getattr(sys.modules.get(module), "__dict__", {}).get(short)
+    # A later job may have imported the module again.
+    if getattr(defined, "_fields", None) == fields and (kind is None or kind.__qualname__ == short):
+        return defined
     if getattr(kind, "_fields", None) == fields:
         return kind
     return namedtuple(short, fields, rename=True, module=module)

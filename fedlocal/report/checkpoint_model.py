@@ -20,6 +20,8 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.own_clients import TABLE
+from fedlocal.config.stored_split import UNRECORDED, keep_split
+from fedlocal.config.user_modules import keep_modules
 from fedlocal.data.clients.batch_sizes import list_sizes
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
@@ -40,21 +42,18 @@ from fedlocal.utils.formats import (
 )
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, ORIGIN, PREPARATION
+from fedlocal.vectors.global_rng import seed_globals
 
 log = logging.getLogger(__name__)
 
 # Fewest placeholders of a client.
 _PLACEHOLDERS = 10
 # Settings of where a run computes and records, which do not change its models.
-_HERE = {
-    "device": "cpu",
-    "spill": None,
-    "callbacks": {},
-    "tracking": {"_target_": "fedlocal.tracking.NoTracker"},
-    "runtime": {"_target_": "fedlocal.runtime.Loop"},
-}
+_HERE = {"device": "cpu", **UNRECORDED}
 
 
+@keep_modules()
+@seed_globals(0)
 def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str, Any]:
     """Write the models and the preprocessing of an unfinished run, as a finished one has them.
 
@@ -154,13 +153,16 @@ def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
         ConfigError: The data are missing, or are not those of the checkpoint.
     """
     stored = (folder / PREPARATION).absolute()
+    is_table = cfg.dataset.get("_target_") == TABLE and stored.exists()
     # A run of format 3 reads its table anew.
-    reading = stored if stored.exists() and read_preparation(stored).layouts else None
+    reading = stored if is_table and read_preparation(stored).layouts else None
     began = (read_record(folder, "hydra") or {}).get("hydra", {}).get("runtime", {}).get("cwd", ".")
     path = str(cfg.dataset.get("path"))
     is_there = not Path(path).expanduser().exists() and Path(began, path).exists()
+    kept = deepcopy(cfg)
     with chdir(began if is_there else "."):
-        job = build(deepcopy(cfg), reading)
+        keep_split(kept, stored.parent)
+        job = build(kept, reading)
     saved = _checkpoint(folder)
     trainer = create_trainer(job.simulation)
     if saved.identity.data not in ("", trainer.identify(saved.identity).data):

@@ -40,6 +40,10 @@ class ResumeRules(ABC):
         """Whether replaced files only warn in a streamed run, which may find damage late."""
         return False
 
+    def check_split(self, saved: Identity) -> bool:
+        """Refuse other rows without the data's digest; return whether a partition is stored."""
+        return False
+
     @abstractmethod
     def build_error(self, reason: str) -> Exception:
         """Return the error that refuses the folder for this reason."""
@@ -124,13 +128,23 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
         now = now._replace(data=saved.identity.data)
     sim, done = getattr(trainer, "sim", None), len(saved.progress.history)
     faults = list_changed_draws(sim, saved.identity, now) if sim else []
-    for fault in faults:
+    if faults and now.data != saved.identity.data:
+        has_partition = rules.check_split(saved.identity)
         log.warning(
-            "%s has other random transforms from round %d on, and its data cannot be compared,"
-            " because before 0.7 %s; run again in a new folder to correct all rounds",
-            *(rules.folder, done + 1, fault),
+            "%s: %s prove that the split into training and test rows is unchanged; if the data or"
+            " their split have changed, the run is tested on rows that it has trained on",
+            rules.folder,
+            "its partition is the same, but cannot" if has_partition else "no stored file can",
         )
         now = now._replace(data=saved.identity.data)
+    for fault in faults:
+        log.warning(
+            "%s has other random transforms from round %d on, because before 0.7 %s; run again in"
+            " a new folder to correct all rounds",
+            rules.folder,
+            done + 1,
+            fault,
+        )
     if difference := saved.identity.difference(now):
         raise rules.explain_difference(difference, saved.identity)
     is_upgrade = saved.identity.version != now.version

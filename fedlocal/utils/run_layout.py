@@ -7,6 +7,8 @@ This module imports nothing, so that every layer and the quick commands can use 
 ORIGIN = "origin.json"
 HYDRA_RECORDS = ".hydra"
 PARTITION = "partition.npz"
+# Only with a user's data function.
+SPLIT = "split.json"
 CLIENT_TEST = "client_test.npz"
 CLIENT_NAMES = "client_names.json"
 PREPARATION = "preparation.json"

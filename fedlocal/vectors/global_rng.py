@@ -1,24 +1,28 @@
 """Seed the global generators of Python, NumPy and PyTorch, for code that draws from them."""
 
+import pickle
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
+
+# Bound here, so that `record_seeding` does not take our own seeds for a user's.
+_seed_python = random.seed
+_seed_numpy = np.random.seed
 
 
 @contextmanager
 def seed_globals(seed: int) -> Iterator[None]:
     """Seed the generators on the CPU with a number below 2^32, and restore them afterwards."""
-    of_python, of_numpy, of_torch = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    states = get_global_states()
     try:
         set_global_seeds(seed)
         yield
     finally:
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
-        torch.set_rng_state(of_torch)
+        set_global_states(states)
 
 
 @contextmanager
@@ -36,7 +40,37 @@ def follow_torch_seed() -> Iterator[None]:
 
 def set_global_seeds(seed: int) -> None:
     """Seed the generators on the CPU with a number below 2^32."""
-    random.seed(seed)
-    np.random.seed(seed)
+    _seed_python(seed)
+    _seed_numpy(seed)
     # `torch.manual_seed` also visits all devices, which takes half a millisecond.
     torch.default_generator.manual_seed(seed)
+
+
+def get_global_states() -> dict[str, Any]:
+    """Return the states of the generators on the CPU, by the names of their libraries."""
+    return {
+        "python": random.getstate(),
+        "numpy": np.random.get_state(),
+        "torch": torch.get_rng_state(),
+    }
+
+
+def set_global_states(states: Mapping[str, Any]) -> None:
+    """Set some or all of the states that `get_global_states` has returned."""
+    setters = {
+        "python": random.setstate,
+        "numpy": np.random.set_state,
+        "torch": torch.set_rng_state,
+    }
+    for name, state in states.items():
+        setters[name](state)
+
+
+def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the present state of each generator that is no longer in its `earlier` state."""
+    now = get_global_states()
+    return {name: now[name] for name in earlier if _encode(now[name]) != _encode(earlier[name])}
+
+
+def _encode(state: Any) -> bytes:
+    return pickle.dumps(state.numpy() if isinstance(state, torch.Tensor) else state)

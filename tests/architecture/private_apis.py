@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch import nn
 
+from fedlocal.data.loaders.seeded_call import record_seeding
 from fedlocal.flower import flower_internals
 from fedlocal.flower.deploy.manager import RAISED
 from fedlocal.flower.deploy.proxy import FOR_NODES
@@ -23,6 +24,7 @@ from fedlocal.objective.network import uncompiled
 from fedlocal.objective.randomness import keyed_random
 from fedlocal.runtime.tracing.recorder import recorded
 from fedlocal.utils import torch_private
+from fedlocal.vectors.global_rng import seed_globals
 
 FLOWER = Path(flwr.__file__).parent
 
@@ -394,7 +396,24 @@ def lazy_help():
         assert get_args_parser().parse_args(["-sc"]).shell_completion
 
 
+def initializing():
+    with TemporaryDirectory() as folder, patch.object(sys, "path", [folder]):
+        Path(folder, "being_imported.py").write_text("during = __spec__._initializing")
+        importlib.import_module("being_imported")
+    module = sys.modules.pop("being_imported")
+    assert module.during and not module.__spec__._initializing
+
+
+def seeding():
+    original = torch.manual_seed
+    with seed_globals(0), record_seeding() as seeded:
+        torch.manual_seed(0)
+    assert [*seeded] == ["torch"] and torch.manual_seed is original
+
+
 CHECKS = {
+    "ModuleSpec._initializing": initializing,
+    "torch.manual_seed": seeding,
     "ArgumentParser._check_help": lazy_help,
     "torch._C._functorch.maybe_current_level": at_work,
     "Tensor._version": counted,

@@ -155,7 +155,7 @@ def test_data_of_ones_own(mine):
     )
     assert refused(f"{own}.data +dataset.sze=3") == (
         "dataset has no setting sze (did you mean size?); it takes size, validation_fraction,"
-        " limit, train_limit, folds, fold, held_out, public_examples, stream, workers"
+        " limit, train_limit, folds, fold, held_out, public_examples, stream, workers, seed"
     )
 
 

@@ -1,8 +1,7 @@
 """Convert the return value of a user's data function to a `Dataset`."""
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -21,7 +20,6 @@ from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.loaders.custom_arrays import PARTS, convert_arrays
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.data.target_check import count_classes
-from fedlocal.vectors.global_rng import seed_globals
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +43,7 @@ class _CollatedDataset(OpenedDataset):
         return self.x_train.stream.input_shape
 
 
-class _UnseededDraw(Exception):
+class UnseededDraw(Exception):
     """Loading draws random numbers before the run's seed is set."""
 
 
@@ -54,7 +52,7 @@ class _Opener(SetOpener):
     """Leaves the checks of loaded pairs to `Dataset`.
 
     Attributes:
-        is_seeded: Whether the run's seed has been set.
+        is_seeded: False stops at the first random transform, as the first call of 0.7 did.
         has_loss: Whether a user's model and a given loss decide which targets are valid.
         least_classes: Lower limit of the number of classes, for a part of a larger dataset.
     """
@@ -74,20 +72,8 @@ class _Opener(SetOpener):
 
     def note_draw(self) -> None:
         if not self.is_seeded:
-            raise _UnseededDraw
+            raise UnseededDraw
         super().note_draw()
-
-
-def load_dataset(load: Callable[[], Any], name: str, seed: int, **options: Any) -> Dataset:
-    """Call a loader, and return `as_dataset` of its result.
-
-    If loading draws random transforms, the loader is called again under the run's seed. A seed that
-    it sets itself therefore holds, and other loaders find the global generators untouched.
-    """
-    with suppress(_UnseededDraw):
-        return as_dataset(load(), name, is_seeded=False, **options)
-    with seed_globals(seed % (1 << 32)):
-        return as_dataset(load(), name, **options)
 
 
 def get_origin(dataset: Dataset) -> DataOrigin:

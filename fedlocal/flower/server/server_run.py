@@ -14,6 +14,7 @@ from fedlocal.config.build import Job, build
 from fedlocal.config.compose import Composed, compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.scoring import build_scoring
+from fedlocal.config.stored_split import keep_split
 from fedlocal.config.unused_settings import with_lengths
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.refusals import BudgetSpent
@@ -103,6 +104,7 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     composed, folder = compose(line), place.folder
     # Nodes have no folder of the run, so their line gives the settings that it keeps.
     kept = keep_settings(composed.cfg, composed.overrides, folder)
+    kept += keep_split(composed.cfg, folder)
     line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in kept)])
     job = build(composed.cfg)
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()

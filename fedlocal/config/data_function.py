@@ -1,0 +1,185 @@
+"""Give each job the data of a fresh, seeded import and one call of the user's function."""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from threading import RLock
+from typing import Any
+
+# Its first import draws from Python's generator. A data function that imports scikit-learn would
+# cause that draw, but only in the first job of a process.
+import rich.style  # noqa: F401
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.config.named_clients import assume_count
+from fedlocal.config.target_lookup import locate
+from fedlocal.config.user_modules import (
+    get_import_states,
+    list_libraries,
+    restore_modules,
+    track_imports,
+    unload_modules,
+)
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.seeded_call import CALLS, call_once, record_seeding
+from fedlocal.utils.flat_config import flatten
+from fedlocal.vectors.global_rng import (
+    get_global_states,
+    seed_globals,
+    select_changed_states,
+    set_global_states,
+)
+
+log = logging.getLogger(__name__)
+
+# Key in the group `dataset` that carries a `Replay` to all processes which build the run.
+REPLAY = "_replay_"
+# Returns the function of a dataset's settings with its arguments, and `as_dataset` for its result.
+Binder = Callable[[DictConfig], tuple[Callable[[], Any], Callable[..., Dataset]]]
+# Threads share the modules and the generators.
+_LOCK = RLock()
+
+
+@dataclass(frozen=True)
+class Replay:
+    """The calls that gave a run of an earlier release its rows.
+
+    Attributes:
+        release: A key of `CALLS`.
+        earlier: Dataset settings of the jobs that loaded their data before, in the same process.
+        redraws: Whether the transforms follow the run's seed, as the old draws cannot be repeated.
+        seed: Stands for the unknown states in which the old process found the generators.
+    """
+
+    release: str
+    earlier: Sequence[Mapping[str, Any]] = ()
+    redraws: bool = False
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for an unknown release."""
+        if self.release not in CALLS:
+            raise ValueError(f"the data of release {self.release!r} cannot be rebuilt")
+
+
+def has_data_function(dataset: Any) -> bool:
+    """Return whether the settings of a dataset name a user's function."""
+    is_named = isinstance(dataset, Mapping) and "_target_" in dataset
+    return is_named and not str(dataset["_target_"]).startswith("fedlocal.")
+
+
+class DataFunction:
+    """The user's data function of one job.
+
+    Create it before the job's other components, so that all of them come from the same import.
+
+    Attributes:
+        replay: How a run of an earlier release got its rows; None for other runs.
+    """
+
+    def __init__(self, cfg: DictConfig) -> None:
+        """Import the function, and take `REPLAY` out of the configuration."""
+        with open_dict(cfg.dataset):
+            stored = cfg.dataset.pop(REPLAY, None)
+        plain: Any = stored and OmegaConf.to_container(stored)
+        self.replay = Replay(**plain) if plain else None
+        self._cfg = cfg
+        self._target = str(cfg.dataset._target_)
+        with assume_count(cfg):
+            seed = self._choose_seed()
+        # The states after an import that no call has used yet, by its seed.
+        self._imported = {seed: self._import_modules(seed)}
+
+    def load(self, group: DictConfig, bind: Binder) -> Dataset:
+        """Return the dataset that the function gives for these settings."""
+        seed = self._choose_seed()
+        run_seed = self._cfg.get("seed", 0) % (1 << 32)
+        states = self._imported.get(seed) or self._import_modules(seed)
+        self._imported.clear()
+        with _start_generators(states), track_imports(self._target, is_import=False):
+            if self.replay is None:
+                return call_once(*bind(group), run_seed)
+            call = CALLS[self.replay.release]
+            with silence_warnings():
+                for settings in self.replay.earlier:
+                    call(*bind(DictConfig(settings)), run_seed)
+            return (call_once if self.replay.redraws else call)(*bind(group), run_seed)
+
+    def _choose_seed(self) -> int:
+        seed = self._cfg.dataset.get("seed") if self.replay is None else self.replay.seed
+        # A function that takes `seed` may give it any type.
+        return seed % (1 << 32) if isinstance(seed, int) else 0
+
+    def _import_modules(self, seed: int) -> dict[str, Any]:
+        """Run the user's files anew under a seed; return the generators' states afterwards."""
+        with _LOCK, seed_globals(seed):
+            start = get_global_states()
+        libraries = list_libraries()
+        with _start_generators(start):
+            if failure := self._reload(start):
+                log.warning(
+                    "%s; the job uses the earlier import, with whatever earlier jobs have changed"
+                    " in it. Let the file run more than once in a process",
+                    failure.replace("cannot be imported", "cannot be imported again"),
+                )
+            elif select_changed_states(start) and list_libraries() - libraries:
+                # The first import of a library may draw numbers, which later jobs would not.
+                self._reload(start)
+            return get_global_states()
+
+    def _reload(self, start: Mapping[str, Any]) -> str:
+        """Import the function; return the reason if only an earlier import can be used, or ""."""
+        earlier = unload_modules(self._target)
+        set_global_states(start)
+        try:
+            for place, path in self._list_targets().items():
+                locate(place, path)
+        except ValueError as error:
+            restore_modules(earlier)
+            if not any(self._target.startswith(f"{name}.") for name in earlier):
+                raise
+            locate("dataset", self._target)
+            set_global_states({**start, **get_import_states(self._target)})
+            return str(error)
+        return ""
+
+    def _list_targets(self) -> dict[str, str]:
+        """Return the paths whose import precedes the call, in order and by their groups."""
+        if self.replay is None:
+            return {"dataset": self._target}
+        # A seed at the top of any component's file used to reach the data function.
+        settings: Any = OmegaConf.to_container(self._cfg)
+        keys = flatten({"strategy": settings["strategy"]} | settings)
+        return {
+            key.removesuffix("._target_"): OmegaConf.select(self._cfg, key)
+            for key in keys
+            if key.endswith("._target_")
+        }
+
+
+@contextmanager
+def silence_warnings() -> Iterator[None]:
+    """Drop the log messages about data that the run will not use."""
+    level = logging.root.manager.disable
+    logging.disable(logging.WARNING)
+    try:
+        yield
+    finally:
+        logging.disable(level)
+
+
+@contextmanager
+def _start_generators(states: Mapping[str, Any]) -> Iterator[None]:
+    """Set the global generators, and afterwards restore those that the block has left alone.
+
+    The others keep their states, since a model may rely on a seed that the data's file has set.
+    """
+    with _LOCK, record_seeding() as seeded:
+        before = get_global_states()
+        set_global_states(states)
+        try:
+            yield
+        finally:
+            used = {*seeded, *select_changed_states(states)}
+            set_global_states({name: before[name] for name in before.keys() - used})

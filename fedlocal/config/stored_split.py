@@ -1,0 +1,218 @@
+"""Find the calls of a user's data function that give a stored run its rows again.
+
+Before 0.8, the rows could depend on the run's seed and on the earlier jobs of a sweep, and no file
+says how. The first resume therefore tries each possibility against the stored digests.
+"""
+
+import json
+import logging
+from collections.abc import Iterator
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import asdict, replace
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from omegaconf import DictConfig, open_dict
+
+from fedlocal.config.arguments import override_text
+from fedlocal.config.build import Job, build
+from fedlocal.config.data_function import REPLAY, Replay, has_data_function, silence_warnings
+from fedlocal.config.errors import ConfigError
+from fedlocal.config.partitions_used import digest, label_histogram, load_npz
+from fedlocal.data.lazy.prefetch import stop_workers_after
+from fedlocal.runs.checkpoints.checkpoint import has_checkpoint, load_checkpoint
+from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
+from fedlocal.runs.checkpoints.fingerprint import Identity, examples_digest
+from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.utils.formats import check_format, parse_release
+from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, PARTITION, SPLIT, SUMMARY, SWEEP
+
+log = logging.getLogger(__name__)
+
+# Settings with which a run is built in this process alone, and records nothing.
+UNRECORDED = {
+    "spill": None,
+    "callbacks": {},
+    "tracking": {"_target_": "fedlocal.tracking.NoTracker"},
+    "runtime": {"_target_": "fedlocal.runtime.Loop"},
+}
+
+
+def keep_split(cfg: DictConfig, folder: Path) -> list[str]:
+    """Let `build` give the run in a folder the rows with which it began; return the overrides.
+
+    If no calls give these rows, the configuration stays as it is, and the resume refuses the data.
+
+    Raises:
+        ConfigError: A file of the run is damaged.
+    """
+    has_rounds = has_checkpoint(folder / CHECKPOINT) or (folder / SUMMARY).is_file()
+    if not (has_rounds and (folder / ORIGIN).is_file() and has_data_function(cfg.get("dataset"))):
+        return []
+    try:
+        replay = _read_replay(folder) if (folder / SPLIT).exists() else _find_replay(cfg, folder)
+    except FileRefused as error:
+        raise ConfigError(str(error)) from error
+    if replay is None:
+        return []
+    with open_dict(cfg.dataset):
+        cfg.dataset[REPLAY] = plain = asdict(replay) | {"earlier": [*replay.earlier]}
+    return [f"dataset.{REPLAY}={override_text(plain)}"]
+
+
+def has_stored_partition(job: Job, folder: Path) -> bool:
+    """Return whether each client has the positions and the class counts that the folder records."""
+    path = folder / PARTITION
+    with parsing(path, "a partition", "run again in another folder"):
+        if digest(load_npz(path)) != digest(job.partition):
+            return False
+        with np.load(path, allow_pickle=False) as arrays:
+            counts = arrays.get("label_histogram")
+    return counts is None or np.array_equal(counts, label_histogram(job.partition, job.labels))
+
+
+def _read_replay(folder: Path) -> Replay | None:
+    with parsing(folder / SPLIT, "the record of a split", "remove it to let the run find its rows"):
+        record = json.loads((folder / SPLIT).read_bytes())
+        check_format(folder / SPLIT, record["format"])
+        return None if record["replay"] is None else Replay(**record["replay"])
+
+
+class _Match(IntEnum):
+    """What rebuilt data share with the stored run."""
+
+    NOTHING = 0
+    # The stored digest is missing, or covers transforms that cannot be repeated.
+    PARTITION = 1
+    # The inputs are streamed, and a file may have been replaced.
+    TARGETS = 2
+    EXAMPLES = 3
+
+
+class _Trial(NamedTuple):
+    """The match of rebuilt data, with the digests of their training targets and of all of them."""
+
+    match: _Match
+    targets: str = ""
+    data: str = ""
+
+
+class _StoredRun:
+    """A run with which rebuilt data are compared."""
+
+    def __init__(self, cfg: DictConfig, folder: Path) -> None:
+        self._cfg = cfg
+        self._folder = folder
+        self._identity: Identity | None = None
+
+    def compare(self, replay: Replay | None) -> _Trial:
+        """Build the run with these calls, and compare its data."""
+        cfg = deepcopy(self._cfg)
+        with open_dict(cfg):
+            cfg.update(UNRECORDED)
+            cfg.dataset[REPLAY] = replay and asdict(replay)
+        with silence_warnings(), stop_workers_after():
+            try:
+                job = build(cfg)
+            except ConfigError:
+                # Other rows may not fit the settings. Any other error occurs again in the run.
+                return _Trial(_Match.NOTHING)
+            match, data = self._match(job)
+            return _Trial(match, examples_digest(job.simulation.clients.y), data)
+
+    def _match(self, job: Job) -> tuple[_Match, str]:
+        if (saved := self._read_identity()) is None:
+            with parsing(self._folder / SUMMARY, "the summary of a run"):
+                stored = read_json(self._folder / SUMMARY).get("data_sha256")
+            # A finished run that cannot be compared is left as it is.
+            data = stored and job.digest() if job.digest else stored
+            return _Match.EXAMPLES if data == stored else _Match.NOTHING, data
+        now = create_trainer(job.simulation).identify(saved)
+        if now.data == saved.data:
+            return _Match.EXAMPLES, now.data
+        if not saved.data or list_changed_draws(job.simulation, saved, now):
+            is_same = has_stored_partition(job, self._folder)
+            return _Match.PARTITION if is_same else _Match.NOTHING, now.data
+        return _Match.TARGETS if now.has_same_split(saved) else _Match.NOTHING, now.data
+
+    def _read_identity(self) -> Identity | None:
+        """Read the checkpoint once, after a build has imported the classes of its states."""
+        if self._identity is None:
+            saved = load_checkpoint(self._folder / CHECKPOINT, torch.device("cpu"), True)
+            self._identity = saved.identity if saved else None
+        return self._identity
+
+
+def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
+    run = _StoredRun(cfg, folder)
+    today = run.compare(None)
+    if today.match is _Match.EXAMPLES:
+        return None
+    possible = dict[str, Replay]()
+    for replay, trial in _try_replays(run, folder):
+        if trial.match is _Match.EXAMPLES:
+            possible = {trial.targets: replay}
+            break
+        if trial.match is not _Match.NOTHING:
+            possible.setdefault(trial.targets, replay)
+    if len(possible) != 1:
+        return None
+    [(targets, replay)] = possible.items()
+    if targets != today.targets:
+        log.warning(
+            "%s keeps the rows with which it began; new runs and jobs get another split from %s,"
+            " so run again in a new folder to compare them",
+            folder,
+            cfg.dataset._target_,
+        )
+    return replay
+
+
+def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial]]:
+    """Yield each repeatable way in which the run may have got its rows, with its trial."""
+    with parsing(folder / ORIGIN, "the origin of a run", "run again in another folder"):
+        origin = read_json(folder / ORIGIN)
+        release = parse_release(origin["versions"]["fedlocal"])
+        histories = _list_histories(folder, origin["config"]["dataset"])
+    # A resume replaces the origin before it replaces the checkpoint.
+    for name in ("0.6",) if release < (0, 7) else ("0.7", "0.6"):
+        first = None
+        for earlier in histories:
+            replay = Replay(name, earlier)
+            trial = run.compare(replay)
+            if trial == first:
+                # Earlier jobs make no difference.
+                break
+            first = first or trial
+            if trial.match is _Match.PARTITION:
+                replay = replace(replay, redraws=True)
+                trial = run.compare(replay)
+            if trial.match is not _Match.EXAMPLES and (trial.match or not earlier):
+                if run.compare(replace(replay, seed=1)).targets != trial.targets:
+                    # No seed has fixed the split.
+                    break
+            yield replay, trial
+
+
+def _list_histories(folder: Path, own: dict[str, Any]) -> list[list[dict[str, Any]]]:
+    """Return the sequences of calls that may have preceded a job's own, the likeliest first."""
+    siblings = [path.parent for path in folder.parent.glob(f"*/{ORIGIN}")]
+    if folder.name.isdecimal():
+        siblings = [folder.parent / str(number) for number in range(int(folder.name))]
+    elif not (folder.parent / SWEEP).is_file():
+        siblings = []
+    calls = list[dict[str, Any]]()
+    for sibling in siblings:
+        # A job may have failed after its call, or have been removed.
+        settings = own
+        with suppress(OSError, ValueError, KeyError):
+            settings = read_json(sibling / ORIGIN)["config"]["dataset"]
+        if has_data_function(settings):
+            calls.append(settings)
+    # The process may have begun at any job. A job whose data decided K has called twice.
+    return [[], *(calls[start:] for start in range(len(calls))), [*calls, own]]

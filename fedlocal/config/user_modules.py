@@ -1,0 +1,128 @@
+"""Remember the user's modules that a configuration has imported, so that a job can reload them."""
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from fedlocal._compat.package_shadowing import HOME, PACKAGES
+
+_OURS = [HOME / name for name in ("fedlocal", "hydra_plugins", *PACKAGES)]
+_tracked = set[str]()
+# The states in which the import of each top-level package left the generators that it changed.
+_import_states = dict[str, dict[str, Any]]()
+
+
+@contextmanager
+def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
+    """Remember the user's modules that the block imports.
+
+    Args:
+        path: Dotted path of the module or function that the block runs.
+        is_import: Whether the block imports that module. An installed package counts as the user's
+            if its import seeds or uses a global generator.
+    """
+    # Help and completion import this file, and need no torch.
+    from fedlocal.vectors.global_rng import get_global_states, select_changed_states
+
+    home = _get_package(path)
+    known = {*sys.modules}
+    before = get_global_states()
+    yield
+    changed = select_changed_states(before) if is_import else {}
+    if is_import:
+        _import_states[home] = (_import_states.get(home, {}) if home in known else {}) | changed
+    files = {name: file for name in sys.modules.keys() - known if (file := _find_file(name))}
+    # Compiled code cannot be loaded twice, and a package that was loaded before is the program's.
+    compiled = {_get_package(name) for name, file in files.items() if file.suffix != ".py"}
+    kept = compiled | (known - {home} - _tracked)
+    for name, file in files.items():
+        package = _get_package(name)
+        if package not in kept and (not _is_installed(file) or (package == home and changed)):
+            _tracked.add(name)
+
+
+def get_import_states(path: str) -> dict[str, Any]:
+    """Return the states of the global generators that the import of a dotted path has changed."""
+    return _import_states.get(_get_package(path), {})
+
+
+def list_libraries() -> set[str]:
+    """Return the loaded modules that `unload_modules` keeps, without the standard library."""
+    return {name for name in sys.modules.keys() - _tracked if _has_foreign_code(name)}
+
+
+def unload_modules(target: str) -> dict[str, ModuleType]:
+    """Remove the tracked modules and that of a function from `sys.modules`, and return them."""
+    home = target
+    while home and home not in sys.modules:
+        home = home.rpartition(".")[0]
+    roots = {*_tracked, home} if _can_reload(home, target) else _tracked
+    prefixes = tuple(f"{name}." for name in roots)
+    names = [name for name in [*sys.modules] if f"{name}.".startswith(prefixes)]
+    modules = {name: sys.modules.pop(name) for name in names}
+    for name, module in modules.items():
+        parent, _, child = name.rpartition(".")
+        # Otherwise `from parent import child` would find the old module.
+        if getattr(sys.modules.get(parent), "__dict__", {}).get(child) is module:
+            delattr(sys.modules[parent], child)
+    return modules
+
+
+def restore_modules(modules: Mapping[str, ModuleType]) -> None:
+    """Put modules back in place of those that have replaced them."""
+    for name, module in modules.items():
+        if (present := sys.modules.get(name)) is not module:
+            sys.modules[name] = module
+            parent, _, child = name.rpartition(".")
+            if parent in sys.modules and vars(sys.modules[parent]).get(child) is present:
+                setattr(sys.modules[parent], child, module)
+
+
+@contextmanager
+def keep_modules() -> Iterator[None]:
+    """Give the calling program its modules back after a block that reloads them."""
+    modules = dict(sys.modules)
+    try:
+        yield
+    finally:
+        restore_modules(modules)
+
+
+def _can_reload(name: str, target: str) -> bool:
+    """Return whether a module defines the target, and is neither a library nor being executed."""
+    file = _find_file(name)
+    if file is None or file.suffix != ".py" or name == "__main__":
+        return False
+    module = sys.modules[name]
+    if module.__spec__ is None or getattr(module.__spec__, "_initializing", False):
+        return False
+    if file.stem != "__init__":
+        return True
+    member = target.removeprefix(f"{name}.").partition(".")[0]
+    return member in vars(module) and not _is_installed(file)
+
+
+def _find_file(name: str) -> Path | None:
+    """Return a loaded module's file; None for modules of Python and of fedlocal."""
+    if not _has_foreign_code(name):
+        return None
+    file = Path(vars(sys.modules[name])["__file__"])
+    return None if any(map(file.is_relative_to, _OURS)) else file
+
+
+def _has_foreign_code(name: str) -> bool:
+    package = _get_package(name)
+    if package in sys.stdlib_module_names or package == "fedlocal":
+        return False
+    return isinstance(getattr(sys.modules.get(name), "__dict__", {}).get("__file__"), str)
+
+
+def _is_installed(file: Path) -> bool:
+    return "site-packages" in file.parts or "dist-packages" in file.parts
+
+
+def _get_package(path: str) -> str:
+    return path.partition(".")[0]

@@ -1,0 +1,124 @@
+"""Record the data that a user's function gave a job, and compare them within a sweep."""
+
+import json
+import logging
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+from fedlocal.config.build import Job
+from fedlocal.jobs.provenance import load_origin
+from fedlocal.jobs.run_files import DATA
+from fedlocal.runs.checkpoints.fingerprint import examples_digest
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT
+from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import ORIGIN, SPLIT, SUMMARY
+
+log = logging.getLogger(__name__)
+
+
+def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: bool) -> None:
+    """Write the record of a job with a user's data function; warn if other jobs have other data.
+
+    Args:
+        job: The job.
+        dataset: Its resolved dataset settings.
+        folder: Its folder.
+        is_alone: Whether it belongs to no sweep.
+    """
+    if job.function is None:
+        return
+    settings = _digest_settings(dataset)
+    digests = {} if is_alone else _digest_data(job)
+    is_private = job.simulation.account is not None
+    record = {
+        "format": FORMAT,
+        "replay": job.function.replay and asdict(job.function.replay),
+        "settings": settings,
+        # A digest would leak information about private examples.
+        "digests": {} if is_private else digests,
+    }
+    # Written first, so that one of two jobs which start together sees the other.
+    write_atomically(folder / SPLIT, json.dumps(record, indent=1) + "\n")
+    if is_alone:
+        return
+    if _differs_in_command(settings, digests) or _differs_from_stored(folder, settings, digests):
+        log.warning(
+            "jobs in %s have equal dataset settings but get different data from %s, so their scores"
+            " are not comparable. Give a seed to each generator that its file creates, such as"
+            " default_rng(0), keep its input files unchanged, and run the sweep in a new folder",
+            folder.parent,
+            dataset["_target_"],
+        )
+
+
+def _digest_settings(dataset: Mapping[str, Any]) -> str:
+    settings = {key: value for key, value in dataset.items() if key != "workers"}
+    return sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
+
+
+def _digest_data(job: Job) -> dict[str, str]:
+    """Return digests by what they cover; jobs with equal data agree on the keys that they share."""
+    sim = job.simulation
+    # The model and the loss decide whether examples are collated.
+    form = type(sim.clients.x).__name__
+    if job.digest is not None:
+        return {form: job.digest()}
+    digests = {f"{form} labels": examples_digest(job.labels)}
+    if job.preparation is None:
+        seed = f" with seed {sim.seed}" if sim.origin.is_redrawn else ""
+        digests[f"{form} {sim.clients.x.dtype}{seed}"] = examples_digest(sim.clients.x)
+    return digests
+
+
+def _differs_in_command(settings: str, digests: Mapping[str, str]) -> bool:
+    """Compare with the jobs of this command and its forked processes, including private ones."""
+    differences = [
+        NOTICES.is_new(f"{settings} {key}") != NOTICES.is_new(f"{settings} {key} {value}")
+        for key, value in digests.items()
+    ]
+    return any(differences)
+
+
+def _differs_from_stored(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
+    """Compare each digest with the first other job that has stored it."""
+    waiting = dict(digests)
+    for other in sorted(folder.parent.iterdir()):
+        # A job reports its own damaged files.
+        with suppress(OSError, ValueError), parsing(other, "the folder of a job"):
+            stored = {} if other == folder else _read_digests(other, settings, digests)
+            if any(waiting.pop(key, value) != value for key, value in stored.items()):
+                return True
+        if not waiting:
+            break
+    return False
+
+
+def _read_digests(folder: Path, settings: str, keys: Collection[str]) -> dict[str, str]:
+    """Return the digests of a job with these dataset settings; none for other folders.
+
+    Warns of a finished job from before 0.8 that has no digest for these `keys`.
+    """
+    if (folder / SPLIT).is_file():
+        record = read_json(folder / SPLIT)
+        return record["digests"] if record["settings"] == settings else {}
+    if not (folder / ORIGIN).is_file():
+        return {}
+    dataset = load_origin(folder).config["dataset"]
+    if _digest_settings(dataset) != settings:
+        return {}
+    form = "StreamedInputs" if dataset.get("stream") else "Tensor"
+    if (digest := read_json(folder / SUMMARY).get(DATA)) and form in keys:
+        return {form: digest}
+    log.warning(
+        "the data of jobs that an earlier release has finished in %s cannot be compared; if %s"
+        " draws a split without seeding it inside the function, new jobs may get other rows",
+        folder.parent,
+        dataset["_target_"],
+    )
+    return {}
