@@ -26,11 +26,14 @@ def read_decision(outline: str) -> Decision | None:
     """Return a site's decision; None if its outline has none.
 
     Raises:
-        KeyError, TypeError, ValueError: The entry is invalid.
+        ValueError: The entry is invalid.
     """
     if not (entry := read_outline(outline).get("scoring")):
         return None
-    return Decision(Scoring(**entry["settings"]), corrects_0_7=bool(entry["corrects_0_7"]))
+    try:
+        return Decision(Scoring(**entry["settings"]), corrects_0_7=bool(entry["corrects_0_7"]))
+    except (KeyError, TypeError, ValueError) as error:
+        raise ValueError("the scoring in its handshake cannot be read") from error
 
 
 def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]) -> None:

@@ -12,6 +12,7 @@ from fedlocal.config.build import Job, build
 from fedlocal.config.compose import compose
 from fedlocal.config.data import select_opening_options
 from fedlocal.config.errors import ConfigError
+from fedlocal.config.scoring import build_scoring
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.loaders.nodes.setup_checks import LOADING_NOTE, OwnTableError, SetupError
@@ -31,7 +32,7 @@ from fedlocal.flower.client.private_site import (
 from fedlocal.flower.client.site_split import SiteSplit, build_with_split, locate_record
 from fedlocal.flower.event_log import list_causes
 from fedlocal.flower.handshake import is_new_site
-from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows
+from fedlocal.flower.limits.least_rows import check_loss_weights, check_scored_rows, check_scoring
 from fedlocal.flower.limits.required_settings import (
     NOISE,
     check_batch_sizes,
@@ -44,6 +45,7 @@ from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_run_spec
 from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, kept_at_site
 from fedlocal.flower.runtime import is_masked
+from fedlocal.flower.site_scoring import describe_decision
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
@@ -210,6 +212,8 @@ def _node(
     # A node that cannot keep its split sends no score, and its handshake stops the run.
     if limits.least_rows and not (split and split.has_failed):
         check_scored_rows(sim, clients, limits.least_rows)
+    if limits.least_rows and not limits.epsilon:
+        check_scoring(sim, build_scoring(compose(overrides).cfg), limits.least_rows)
     if isinstance(node, Node):
         # The trial behind the formats takes several models; the handshake itself holds none.
         _ = node.sim.messages
@@ -223,7 +227,8 @@ def _outline_data(job: Job, client: int, data: str) -> str:
     tested = None if tests is None or is_random_share else len(tests.rows[client])
     reading = job.images and job.images.reading
     has_images = Path(data).expanduser().is_dir() or bool(reading and reading.scaling == IMAGENET)
-    return outline(job.preparation, tested, has_images=has_images)
+    scoring = describe_decision(job.simulation)
+    return outline(job.preparation, tested, has_images=has_images, scoring=scoring)
 
 
 @lru_cache(maxsize=64)

@@ -5,7 +5,7 @@ from typing import NoReturn
 from omegaconf import DictConfig, ListConfig
 
 from fedlocal.flower.refusals import Declined
-from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_decision
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.rounds.cohort import count_loss_rows
 from fedlocal.rounds.run_state import RoundPlan
@@ -28,10 +28,11 @@ def check_loss_weights(loss: DictConfig, least: int) -> None:
         _refuse(least, "a loss with these weights may in effect have", advice)
 
 
-def check_scoring(stated: Scoring, least: int, has_classes: bool) -> None:
+def check_scoring(sim: AnySimulation, stated: Scoring, least: int) -> None:
     """Refuse scores that leave a class or a number out; see `check_loss_weights`."""
-    ignored = stated.ignore_index
-    if ignored is not None and (ignored >= 0 or not has_classes):
+    if stated.ignore_index is None:
+        return
+    if stated.ignore_index >= 0 or not get_decision(sim).has_classes:
         _refuse(least, "a score that ignores a target may have", "omit scoring.ignore_index")
 
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from fedlocal.data.tables.machines.agreement import check_alike
 from fedlocal.flower.handshake import Greeting, Objection
+from fedlocal.flower.site_scoring import read_decision
 from fedlocal.flower.sites import Site
 
 
@@ -43,6 +44,7 @@ def objection_to(
         for p, site in enumerate(sites)
     }
     try:
+        read_decision(machine.outline)
         own = {f"site {greeting.name}": machine.outline}
         check_alike({"the server": outline} | outlines | own)
     except ValueError as error:

@@ -40,7 +40,7 @@ def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dic
     if scoring is None:
         return {}
     rows = history[scoring["first_round"] - 1 :] or history
-    columns = [key for key in rows[-1] if key.startswith(("test_", "validation_", "client_"))]
+    columns = [key for key in rows[-1] if key.startswith(_SCORED)]
     return {key: last_defined(rows, key) for key in columns} | {"scoring": scoring}
 
 

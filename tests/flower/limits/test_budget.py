@@ -10,6 +10,7 @@ import pandas as pd
 import pytest
 
 import fedlocal
+from fedlocal.api.scoring_trial import ScoringTrial
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy import command, doctor
 from fedlocal.flower.deploy.allow.app_hash import build_bundle
@@ -305,3 +306,18 @@ def test_the_manuals_rules_are_valid_and_its_figures_are_dp_accountings(tmp_path
         enough, less = (compute_filter_epsilon(order, (z, *rest)) for z in (noise, noise - 0.01))
         assert enough <= budget < less
         assert round(is_epsilon_of(noise, int(steps), 32 / count).expected, 2) == own
+
+
+def test_no_row_decides_the_scoring(lab, monkeypatch):
+    decide = ScoringTrial.decide
+    sites_with_rows = set()
+
+    def record_rows(trial, stated):
+        if any(one.x.any() or one.y.any() for one in trial.sources.values()):
+            sites_with_rows.update(trial.data.clients.here)
+        return decide(trial, stated)
+
+    monkeypatch.setattr(ScoringTrial, "decide", record_rows)
+    lab.run(f"{PRIVATE} rounds=1")
+    assert sites_with_rows == {0, 1}
+    assert json.loads((lab.model_at("west") / "scoring.json").read_text())["outputs"] == "logits"

@@ -40,6 +40,8 @@ def check_run(lab, settings, reason):
         ("least_rows = 21", f"H=9 {SECURE}", "the loss of this round has fewer"),
         ("least_rows = 21", PRIVATE, ""),
         ("least_rows = 5", "loss=cross_entropy loss.ignore_index=0", "omit loss.ignore_index"),
+        ("least_rows = 5", "scoring.ignore_index=0", "omit scoring.ignore_index"),
+        ("least_rows = 5", "scoring.task=binary scoring.ignore_index=-1", ""),
         ("least_rows = 5", "loss=cross_entropy loss.class_weights=[1e-9,1]", "a factor of 100"),
         ("least_rows = 5", "loss=cross_entropy loss.class_weights=[1,9]", ""),
         (METHOD, "strategy=fedlocal.Method", ""),
