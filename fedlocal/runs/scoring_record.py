@@ -70,7 +70,7 @@ def record_scoring(folder: Path, decision: Decision, done: int) -> ScoringRecord
 def attach_scoring(result: Result, record: ScoringRecord) -> None:
     """Give a result and its best round the summary's entry; the fields of `Result` are fixed."""
     for one in (result, result.best or result):
-        vars(one)["_scoring"] = record.to_dict()
+        vars(one)["scoring_record"] = record.to_dict()
 
 
 def warn_of_finished_scores(folder: Path, decision: Decision) -> None:

@@ -55,7 +55,8 @@ def give_functions(lab, form, settings=PLAIN):
         ("arrays", PLAIN, ""),
         ("loader", PLAIN, "strategy=vrl_sgd"),
         ("loader", PLAIN, METHOD),
-        ("vectors", "dataset.structured=true", "model.buffers=frozen"),
+        # A simulation joins the clients' test sets, and a product's rounding depends on its shape.
+        ("vectors", "dataset.structured=true", "model.buffers=frozen evaluate.batch_size=1"),
         ("triples", STRUCTURED, "strategy=fedbn loss=fedlc"),
         (
             "padded",

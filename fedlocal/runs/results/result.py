@@ -229,7 +229,7 @@ class Result:
         """Return the last defined value of each metric, and metadata of the run."""
         return {
             **{key: last_defined(self.history, key) for key in self.history[-1]},
-            **summarize_scoring(vars(self).get("_scoring"), self.history),
+            **summarize_scoring(vars(self).get("scoring_record"), self.history),
             **self.to_target,
             **({} if self.best is None else summarize_best_round(self.best.history[-1])),
             **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},
