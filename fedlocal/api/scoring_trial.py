@@ -20,7 +20,12 @@ from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.earlier_versions import differs_from_0_7
-from fedlocal.objective.scoring.evidence import Evidence, are_whole, has_bounded_outputs
+from fedlocal.objective.scoring.evidence import (
+    Evidence,
+    are_whole,
+    compute_moved_outputs,
+    is_in_unit_range,
+)
 from fedlocal.objective.scoring.inference import infer_scoring
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.steps.trimming import Trimming
@@ -101,7 +106,7 @@ class ScoringTrial:
             output=output.clone(),
             targets=targets,
             loss=without_context(self.loss),
-            is_bounded=has_bounded_outputs(model, output, compute_output),
+            compute_moved=lambda: compute_moved_outputs(model, compute_output),
             read_targets=lambda: self._read_targets(model, size) or [targets],
         )
 
@@ -143,10 +148,8 @@ class ScoringTrial:
         if self.task is not None and not self.task.has_labels:
             training.append(self.task.targets)
         held_out = [targets for batches in samples.values() for targets in batches]
-        are_labels = all(
-            are_whole(one) and (one >= 0).all() and (one <= 1).all() for one in held_out
-        )
-        if held_out and are_labels and not all(map(are_whole, training)):
+        are_soft = all(map(is_in_unit_range, training)) and not all(map(are_whole, training))
+        if are_soft and all(map(are_whole, held_out)) and any(one.any() for one in held_out):
             return held_out
         return training + held_out
 

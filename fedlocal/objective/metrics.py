@@ -221,6 +221,10 @@ class AUROC(Metric):
         if absent:
             raise Undefined(f"it needs examples of every class, but class {absent[0]} has none")
         if scores.ndim == 2 and evaluated._rule().threshold:
+            if classes > 2:
+                # Sigmoids of one class against the rest need not sum to 1.
+                one_hot = right.cpu().numpy()[:, None] == np.arange(classes)
+                return float(roc_auc_score(one_hot, in_float64(scores).cpu().numpy()))
             scores = convert_to_logits(in_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]

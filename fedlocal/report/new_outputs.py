@@ -7,7 +7,12 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.accuracy import convert_to_logits
-from fedlocal.objective.scoring.evidence import has_bounded_outputs, is_in_unit_range, sums_to_one
+from fedlocal.objective.scoring.evidence import (
+    are_bounded,
+    compute_moved_outputs,
+    is_in_unit_range,
+    sums_to_one,
+)
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.report.new_inputs import NewInputs
 from fedlocal.runs.scoring_record import read_scoring
@@ -68,9 +73,9 @@ def _read_stored(folder: Path) -> Scoring:
 def _infer_meaning(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
     """Return "logits" or "probabilities" for a folder that does not say."""
     is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
-    if not (len(batch) and is_normalized):
+    if not (len(batch) and is_normalized and is_in_unit_range(outputs)):
         return "logits"
-    if not has_bounded_outputs(model, outputs, lambda: model(batch.clone())):
+    if not are_bounded(compute_moved_outputs(model, lambda: model(batch.clone()))):
         return "logits"
     log.warning(
         "%s does not record its scoring, and its outputs are read as probabilities because they"

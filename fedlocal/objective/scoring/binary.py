@@ -51,15 +51,16 @@ def find_argument(evidence: Evidence, lowest: int) -> Argument:
     probe = evidence.probe
 
     def cost(negative: float, positive: float) -> float:
-        return probe.compute_halves((negative, positive), (lowest, 1))
+        return probe.compute_mixed((negative, positive), (lowest, 1))
 
     right = cost(_SMALL, 1 - _SMALL)
     wrong = cost(1 - _SMALL, _SMALL)
     if not is_lower(right, wrong):
         return "unknown"
-    # The logarithm of a probability makes a loss far steeper near a certain mistake.
-    slope = (wrong - cost(1 - 2 * _SMALL, 2 * _SMALL)) / _SMALL
-    if slope > 6 * (wrong - right):
+    # The logarithm of a probability makes the loss of a positive far steeper near 0.
+    missed = cost(_SMALL, _SMALL)
+    slope = (missed - cost(_SMALL, 2 * _SMALL)) / _SMALL
+    if is_lower(right, missed) and slope > 6 * (missed - right):
         return "probabilities"
     if lowest == 0 and _is_distance(probe):
         return "numbers"
@@ -77,12 +78,12 @@ def find_argument(evidence: Evidence, lowest: int) -> Argument:
 def is_even(probe: LossProbe, score: float, lowest: int = 0) -> bool:
     """Return whether a score costs the same for both labels."""
     scores = (score, score)
-    negative = probe.compute_halves(scores, (lowest, lowest))
-    return are_equal(negative, probe.compute_halves(scores, (1, 1)))
+    negative = probe.compute_mixed(scores, (lowest, lowest))
+    return are_equal(negative, probe.compute_mixed(scores, (1, 1)))
 
 
 def _is_distance(probe: LossProbe) -> bool:
     """Return whether errors of equal size cost the same for the labels 0 and 1."""
-    negative = probe.compute_halves((0.25, 0.25), (0, 0))
-    positive = probe.compute_halves((0.75, 0.75), (1, 1))
+    negative = probe.compute_mixed((0.25, 0.25), (0, 0))
+    positive = probe.compute_mixed((0.75, 0.75), (1, 1))
     return are_equal(negative, positive) and is_even(probe, 0.5)

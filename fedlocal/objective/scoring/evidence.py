@@ -1,6 +1,7 @@
 """The observations from which a run infers what its outputs and targets mean."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -13,10 +14,9 @@ from fedlocal.vectors.trial_noise import draw_noise
 
 # Steps by which all trained parameters are moved. The small ones keep a deep network finite.
 _STEPS = (2.0, -2.0, 0.05, -0.05)
-# Allows for probabilities in bfloat16.
-_SUM_TOLERANCE = 0.02
 # A model may add a small number to its probabilities.
-_RANGE_TOLERANCE = 1e-3
+_TOLERANCE = 1e-3
+_TOLERANCE_OF_16_BITS = 0.02
 # Number of the smallest, and of the largest, target values that are tried as ignored values.
 _EXTREMES = 3
 
@@ -29,14 +29,14 @@ class Evidence:
         output: The model's output on the batch.
         targets: The targets of the batch.
         loss: The run's loss.
-        is_bounded: Whether the model's outputs are known to stay in [0, 1].
+        compute_moved: Returns the result of `compute_moved_outputs`; none without the model.
         read_targets: Returns targets from all sets; most runs never need them.
     """
 
     output: Tensor
     targets: Tensor
     loss: Callable[..., Tensor]
-    is_bounded: bool
+    compute_moved: Callable[[], list[Tensor]]
     read_targets: Callable[[], list[Tensor]]
 
     @cached_property
@@ -68,14 +68,33 @@ class Evidence:
         chosen = torch.cat([values[counts.argmax()][None], values[:_EXTREMES], values[-_EXTREMES:]])
         return [*dict.fromkeys(int(value) for value in chosen.tolist() if value.is_integer())]
 
+    @cached_property
+    def _moved(self) -> list[Tensor]:
+        return self.compute_moved()
+
+    @cached_property
+    def is_bounded(self) -> bool:
+        """Whether the model's outputs are known to stay in [0, 1]."""
+        return is_in_unit_range(self.output) and are_bounded(self._moved)
+
     def is_normalized(self, axis: int) -> bool:
-        """Return whether the outputs are probabilities or log-probabilities along an axis."""
-        return sums_to_one(self.output if self.is_bounded else self.output.exp(), axis)
+        """Return whether the outputs stay probabilities or log-probabilities along an axis."""
+
+        def has_unit_sums(output: Tensor) -> bool:
+            return sums_to_one(output if self.is_bounded else output.exp(), axis)
+
+        return has_unit_sums(self.output) and all(map(has_unit_sums, self._moved))
 
 
 def sums_to_one(values: Tensor, axis: int) -> bool:
     """Return whether all sums along an axis are 1, up to rounding."""
-    return bool(((values.sum(axis) - 1).abs() < _SUM_TOLERANCE).all())
+    tolerance = _TOLERANCE_OF_16_BITS if values.itemsize < 4 else _TOLERANCE
+    return bool(((values.sum(axis) - 1).abs() < tolerance).all())
+
+
+def are_bounded(outputs: list[Tensor]) -> bool:
+    """Return whether the result of `compute_moved_outputs` shows a range of [0, 1]."""
+    return bool(outputs) and all(map(is_in_unit_range, outputs))
 
 
 def are_whole(values: Tensor) -> bool:
@@ -87,22 +106,20 @@ def is_in_unit_range(values: Tensor) -> bool:
     """Return whether the values are real, and none is outside [0, 1]."""
     if values.is_complex():
         return False
-    return not bool((values < -_RANGE_TOLERANCE).any() or (values > 1 + _RANGE_TOLERANCE).any())
+    return not bool((values < -_TOLERANCE).any() or (values > 1 + _TOLERANCE).any())
 
 
 @torch.no_grad()
-def has_bounded_outputs(model: nn.Module, output: Tensor, compute: Callable[[], Tensor]) -> bool:
-    """Return whether the outputs stay in [0, 1] when the trained parameters move.
+def compute_moved_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> list[Tensor]:
+    """Return the outputs on one batch under several other parameters, except those with NaN.
 
-    The small logits of an untrained model often lie in that range by chance.
+    By chance, the logits of an untrained model often lie in [0, 1], and two sigmoids sum to 1.
 
     Args:
         model: A copy of the model; its trained parameters are changed.
-        output: The model's output on a batch.
-        compute: Computes that output again.
+        compute: Computes the model's output on the batch.
     """
-    if not is_in_unit_range(output) or output.isnan().all():
-        return False
+    outputs = []
     position = 0.0
     for step in _STEPS:
         generator = torch.Generator().manual_seed(KEY)
@@ -110,10 +127,7 @@ def has_bounded_outputs(model: nn.Module, output: Tensor, compute: Callable[[], 
             if parameter.requires_grad:
                 parameter += draw_noise(parameter, generator).sgn_().mul_(step - position)
         position = step
-        try:
-            moved = compute()
-        except Exception:  # A model may refuse such parameters in any way.
-            continue
-        if not is_in_unit_range(moved):
-            return False
-    return True
+        # A model may refuse such parameters in any way.
+        with suppress(Exception):
+            outputs.append(compute().clone())
+    return [output for output in outputs if not output.isnan().any()]

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 
 from fedlocal.objective.accuracy import ignored_target
@@ -30,7 +31,9 @@ def interpret(
     """
     if decision.is_open or not _fits(decision, output, targets):
         stated = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
-        evidence = Evidence(output, targets, loss, is_bounded=False, read_targets=lambda: [targets])
+        evidence = Evidence(
+            output, targets, loss, compute_moved=list, read_targets=lambda: [targets]
+        )
         decision = infer_scoring(stated, evidence)
     return apply_decision(decision, output, targets)
 
@@ -55,6 +58,9 @@ def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
             return _check_range(_infer_elementwise(stated, evidence, axes), stated, evidence)
     elif axes := [axis for axis in axes if _admits_classes(stated, output[axis])]:
         return _check_range(infer_from_labels(stated, evidence, axes), stated, evidence)
+    if stated.task == "regression" and evidence.targets.is_floating_point():
+        # Outputs such as quantiles have no R².
+        return Decision(Scoring(ignore_index=stated.ignore_index))
     if stated.task is None:
         return _decline_shapes(stated, evidence)
     needed = "for each class" if stated.task == "multiclass" else "for each target"
@@ -107,7 +113,7 @@ def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> 
         )
     if stated.task is None and any(are_one_hot(evidence, axis) for axis in axes):
         return replace(decision, conflicts=()).add_conflict(
-            "the targets are one-hot, but neither the model nor the loss applies a softmax, and the"
+            "the targets are one-hot, but no softmax was found in the model or the loss, and the"
             f" run is scored as {decision.scoring.task}; give scoring.task=multiclass to predict"
             f" the largest output, or confirm scoring.task={decision.scoring.task}"
         )
@@ -156,13 +162,14 @@ def _find_ignored(evidence: Evidence) -> list[int]:
         if not len(others):
             return False
         other = float(others[len(others) // 2])
+        first = torch.full_like(probe.draw_output(), other)
         tried = [probe.draw_output(), 1 - probe.draw_output()]
         if not evidence.is_bounded and not is_in_unit_range(values):
             # A loss may be flat far from the target, or close to it.
-            tried += [probe.fill_targets(0, one).view_as(tried[0]) for one in (value, other)]
-        right = probe.fill_targets(other, other).view_as(tried[0])
-        first = right.clamp(0.125, 0.875) if len(tried) == 2 else right
-        return not probe.reads_second_half(first, tried, probe.fill_targets(other, value))
+            tried += [torch.full_like(first, one) for one in (value, other)]
+        else:
+            first = first.clamp(0.125, 0.875)
+        return probe.ignores(value, other, first, tried)
 
     ignored = [*filter(is_ignored, candidates)]
     return [] if len(ignored) > 2 else ignored

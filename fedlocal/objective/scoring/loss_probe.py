@@ -13,7 +13,7 @@ from math import isclose, isfinite, nan
 import torch
 from torch import Tensor, nn
 
-from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.checks.dry_run import KEY, deep_copy
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.shapes import remove_axis
 from fedlocal.objective.widening import call_widened
@@ -57,19 +57,23 @@ class LossProbe:
         return nan
 
     def _copy_loss(self) -> Callable[..., Tensor]:
-        """Return a copy of a module, which may keep statistics of the batches that it gets."""
-        with suppress(RuntimeError, TypeError):
-            if isinstance(self._loss, nn.Module):
-                return deepcopy(self._loss)
+        """Return a copy of the loss, which may keep statistics of the batches that it gets."""
+        with suppress(Exception):
+            return (
+                deep_copy(self._loss) if isinstance(self._loss, nn.Module) else deepcopy(self._loss)
+            )
         return self._loss
 
-    def fill_targets(self, first: float, second: float) -> Tensor:
-        """Return targets with one value in the first half of the examples, and one in the rest."""
-        return _fill_halves(self.target_shape, first, second)
+    def compute_mixed(self, scores: tuple[float, float], labels: tuple[float, float]) -> float:
+        """Return the loss of a batch in which two labels alternate, each with its score.
 
-    def compute_halves(self, scores: tuple[float, float], labels: tuple[float, float]) -> float:
-        """Return the loss of a batch whose halves each have one score and one label."""
-        return self.compute(_fill_halves(self.output_shape, *scores), self.fill_targets(*labels))
+        They alternate along every axis, since a Dice loss is flat on an image without a positive.
+        """
+        places = torch.zeros((), dtype=torch.int64, device="cpu")
+        for size in self.target_shape:
+            places = places[..., None] + torch.arange(size, device="cpu")
+        is_first = places % 2 == 0
+        return self.compute(torch.where(is_first, *scores), torch.where(is_first, *labels))
 
     def draw_output(self, seed: int = 0) -> Tensor:
         """Return outputs between 0.1 and 0.5."""
@@ -90,17 +94,32 @@ class LossProbe:
         output = torch.full(self.output_shape, rest, device="cpu")
         return output.scatter_(axis, labels.unsqueeze(axis), certainty)
 
-    def reads_second_half(self, first: Tensor, second: list[Tensor], targets: Tensor) -> bool:
-        """Return False if the loss provably does not depend on the outputs of half of a batch.
+    def ignores(
+        self,
+        value: float,
+        other: float,
+        output: Tensor,
+        tried: list[Tensor],
+        axis: int | None = None,
+    ) -> bool:
+        """Return whether the outputs at a target value leave the loss unchanged.
+
+        The value fills the end of half of the examples, as padding would.
 
         Args:
-            first: Outputs of a batch, whose first half is used.
-            second: Outputs of several batches, whose second halves are tried.
-            targets: The targets of the batch.
+            value: The target value.
+            other: The value of all other targets.
+            output: The outputs at those other targets.
+            tried: Several outputs at the value.
+            axis: The class axis; None for one output per target.
         """
-        half = len(first) // 2
-        losses = [self.compute(torch.cat([first[:half], one[half:]]), targets) for one in second]
-        return not all(isfinite(loss) and loss == losses[0] for loss in losses)
+        targets = torch.full(self.target_shape, other, dtype=torch.float64, device="cpu")
+        rows = targets if targets.dim() > 1 else targets[:, None]
+        rows[len(rows) // 2 :, ..., rows.shape[-1] // 2 :] = value
+        shape = [1 if at == axis else size for at, size in enumerate(self.output_shape)]
+        is_tried = (targets == value).view(shape)
+        losses = [self.compute(torch.where(is_tried, one, output), targets) for one in tried]
+        return all(isfinite(loss) and loss == losses[0] for loss in losses)
 
     def applies_softmax(self, targets: Tensor, axis: int) -> bool:
         """Return whether the loss depends only on the differences of outputs along an axis."""
@@ -120,9 +139,3 @@ def are_equal(first: float, second: float) -> bool:
 def is_lower(first: float, second: float) -> bool:
     """Return whether a loss is below another by more than rounding."""
     return first < second and not are_equal(first, second)
-
-
-def _fill_halves(shape: tuple[int, ...], first: float, second: float) -> Tensor:
-    values = torch.full(shape, first, dtype=torch.float64, device="cpu")
-    values[shape[0] // 2 :] = second
-    return values

@@ -95,7 +95,8 @@ def _decline(stated: Scoring, evidence: Evidence) -> Decision:
     return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
         f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
-        " each target; give scoring.task=multiclass for class numbers, or write your own metric"
+        " each target; give scoring.task=multiclass for class numbers, or"
+        " scoring.task=regression with a metric of your own"
     )
 
 
@@ -138,9 +139,9 @@ def _find_ignored(evidence: Evidence, axis: int) -> list[int]:
         if not len(others):
             return False
         other = int(others[len(others) // 2])
-        # The other half is right, so that a loss of the hardest examples reads this one.
+        # The other outputs are right, so that a loss of the hardest targets reads these.
         tried = [predict(value + 1), probe.draw_output()]
-        return not probe.reads_second_half(predict(other), tried, probe.fill_targets(other, value))
+        return probe.ignores(value, other, predict(other), tried, axis)
 
     ignored = [*filter(is_ignored, evidence.special_values)]
     # A loss that ignores every value has not read these examples at all.
@@ -170,8 +171,8 @@ def _check_ignored(
             f" this with scoring.ignore_index={stray[0]}"
         )
     found = [one for one in ignored if one in classes and one != ignored_target(evidence.loss)]
-    # One ignored class among tokens or pixels is padding or background.
-    is_padding = found == [decision.scoring.ignore_index] and evidence.output.dim() > 2
+    # One ignored class among tokens is padding. Elsewhere it may only have a weight of 0.
+    is_padding = found == [decision.scoring.ignore_index] and evidence.output.dim() == 3
     if not found or is_padding or stated.ignore_index is not None:
         return decision
     return decision.add_conflict(

@@ -1,6 +1,7 @@
 """Check that a loss asks for outputs that equal their targets."""
 
 from dataclasses import replace
+from math import prod
 
 import torch
 from torch import Tensor
@@ -18,9 +19,9 @@ def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Dec
     """Return the decision for targets with these distinct `values`, which are no labels."""
     regression = Decision(replace(stated, task="regression"))
     probe = evidence.probe
-    like = probe.fill_targets(0, 0)
-    places = torch.linspace(0, len(values) - 1, like.numel(), dtype=torch.float64, device="cpu")
-    targets = values[places.round().long()].view_as(like)
+    count = prod(probe.target_shape)
+    places = torch.linspace(0, len(values) - 1, count, dtype=torch.float64, device="cpu")
+    targets = values[places.round().long()].view(probe.target_shape)
     if evidence.is_bounded and not is_in_unit_range(values):
         return regression.add_conflict(
             f"the targets range from {values[0]:g} to {values[-1]:g}, but the model's outputs stay"

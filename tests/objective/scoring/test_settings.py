@@ -78,6 +78,17 @@ CONFLICTS = {
         ),
         Scoring("binary"),
     ),
+    "a mean and a variance": (
+        Pair(
+            (2,),
+            identity,
+            lambda o, y: F.gaussian_nll_loss(o[:, 0], y, o[:, 1].exp()),
+            draw_numbers(),
+            None,
+            None,
+        ),
+        Scoring("regression"),
+    ),
     "a class without weight": (
         Pair(
             (3,),
@@ -196,3 +207,18 @@ def test_a_statement_that_cannot_be_true(kind, caplog):
         train(PAIRS["void pixels"], kind, scoring="multiclass")
     train(PAIRS["binary plain logit column"], kind, scoring=Scoring(outputs="probabilities"))
     assert "outputs do not stay between 0 and 1" in caplog.text
+
+
+class RecordingLoss:
+    def __init__(self):
+        self.outputs = set()
+
+    def __call__(self, output, targets):
+        self.outputs.update(output.flatten().tolist())
+        return BCE(output, targets)
+
+
+def test_the_loss_that_trains_gets_no_made_up_batch(kind):
+    loss = RecordingLoss()
+    train(Pair((1,), identity, loss, BITS, "binary", read_binary_logits), kind)
+    assert loss.outputs and not loss.outputs & {0.25, 0.75}

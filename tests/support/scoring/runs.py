@@ -71,8 +71,8 @@ def compute_scores(pair, model):
     scores["test_f1"] = metrics.f1_score(truth, predicted, average="macro")
     if found.ndim == 2 and len(np.unique(truth)) < found.shape[1]:
         return scores | {"test_auc": None}
-    found = found[:, 1] if found.shape[1:] == (2,) else found
-    return scores | {"test_auc": metrics.roc_auc_score(truth, found, multi_class="ovr")}
+    truth = truth if found.ndim == 1 else np.eye(found.shape[1])[truth]
+    return scores | {"test_auc": metrics.roc_auc_score(truth, found)}
 
 
 def assert_right(result, pair, model=None):

@@ -15,6 +15,7 @@ from tests.support.scoring.pairs import (
     draw_numbers,
     identity,
     read_binary_logits,
+    read_binary_probabilities,
     read_classes,
     read_numbers,
     with_ignored,
@@ -24,6 +25,12 @@ from tests.support.scoring.pairs import (
 def compute_log_loss(p, y, weight=1.0, gamma=0.0):
     positive = weight * y * (1 - p) ** gamma * (p + 1e-7).log()
     return -(positive + (1 - y) * p**gamma * (1 - p + 1e-7).log()).mean()
+
+
+def compute_foreground_loss(output, y):
+    p = output.softmax(1)[:, 1:]
+    masks = F.one_hot(y, 3).movedim(-1, 1)[:, 1:]
+    return 1 - (2 * (p * masks).sum((2, 3)) / (p + masks).sum((2, 3))).mean()
 
 
 # Losses of probabilities and of labels in their shape.
@@ -120,6 +127,54 @@ PAIRS = {
         f"multiclass {' '.join(case)}": build_multiclass(*case)
         for case in product(CLASS_LOSSES, CLASS_LAYERS, CLASS_FORMS)
     },
+    "dice of each image, logits": Pair(
+        (1, 24, 24),
+        identity,
+        lambda o, y: compute_dice_loss(o.sigmoid(), y, (1, 2, 3)),
+        draw_classes(2, 1, 24, 24).double(),
+        "binary",
+        read_binary_logits,
+    ),
+    "dice of each image, sigmoid": Pair(
+        (1, 24, 24),
+        torch.sigmoid,
+        partial(compute_dice_loss, axes=(1, 2, 3)),
+        draw_classes(2, 1, 24, 24).double(),
+        "binary",
+        read_binary_probabilities,
+    ),
+    "dice of each image, without the background": Pair(
+        (3, 12, 12),
+        identity,
+        compute_foreground_loss,
+        draw_classes(3, 12, 12),
+        "multiclass",
+        read_classes,
+    ),
+    "tanh": Pair(
+        (1,),
+        torch.tanh,
+        lambda o, y: F.binary_cross_entropy((o + 1) / 2, y),
+        draw_classes(2, 1).double(),
+        "binary",
+        read_binary_logits,
+    ),
+    "two sigmoids that sum to about 1": Pair(
+        (2,),
+        lambda x: (x / 1000).sigmoid(),
+        nn.BCELoss(),
+        F.one_hot(draw_classes(3))[:, 1:].double(),
+        "multilabel",
+        lambda o, y: (o, y.long()),
+    ),
+    "a sigmoid for each class": Pair(
+        (3,),
+        torch.sigmoid,
+        lambda o, y: F.binary_cross_entropy(o, F.one_hot(y, 3).to(o)),
+        draw_classes(3),
+        "multiclass",
+        lambda *pair: pair,
+    ),
     "void pixels": build_ignoring((3, 4, 2), 1, 255),
     "padding that is a class": build_ignoring((6, 3), -1, 0),
     "as many tokens as classes": build_ignoring((3, 3), -1, -100),
