@@ -1,6 +1,6 @@
 """Tables of runs and rounds on the terminal."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -151,11 +151,11 @@ def time_spent(summary: dict[str, Any]) -> str:
 
 
 def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = PLAIN) -> None:
-    """Print some settings of runs or rounds, and the usual metrics, in the units of `names`."""
-    shown = [key for key in COLUMNS if any(row.get(key) is not None for row in rows)]
+    """Print some settings of runs or rounds, and their metrics, in the units of `names`."""
+    shown = [key for key in _list_metrics(rows) if any(row.get(key) is not None for row in rows)]
     shown = [key for key in shown if IN_PLACE_OF.get(key) not in shown]
     metrics = {
-        names.add_unit(key, COLUMNS[key][0]): [_cell(key, row[key], names) for row in rows]
+        names.add_unit(key, _get_style(key)[0]): [_cell(key, row.get(key), names) for row in rows]
         for key in shown
     }
     # The setting privacy.epsilon is no metric.
@@ -167,6 +167,24 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
     if "run" in texts and (least > _console().width or unless_named(others)):
         texts = {"run": texts["run"], "settings": labels(others)}
     _print_columns(texts, metrics)
+
+
+def _list_metrics(rows: list[dict[str, Any]]) -> list[str]:
+    """Return the usual columns, with the runs' further metrics after those of the test set."""
+    usual = [*COLUMNS]
+    further = dict.fromkeys(
+        key
+        for row in rows
+        for key, value in row.items()
+        if key.startswith("test_") and key not in COLUMNS and isinstance(value, float)
+    )
+    place = usual.index("test_r2") + 1
+    return [*usual[:place], *further, *usual[place:]]
+
+
+def _get_style(key: str) -> tuple[str, Callable[[Any], str]]:
+    """Return the heading and the format of a column."""
+    return COLUMNS.get(key, (visible(key.replace("_", " ", 1)), "{:.4g}".format))
 
 
 def _console() -> Console:
@@ -215,4 +233,4 @@ def _width(texts: list[str]) -> int:
 def _cell(key: str, value: Any, names: Names) -> str:
     if value is None:
         return ""
-    return COLUMNS[key][1](value) if names.factor(key) == 1 else f"{value:.2f}"
+    return _get_style(key)[1](value) if names.factor(key) == 1 else f"{value:.2f}"

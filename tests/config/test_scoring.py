@@ -25,8 +25,11 @@ def test_a_resume_may_change_the_scoring(cli, here):
 
 
 def test_a_sweep_notes_scores_of_different_targets(cli, here):
-    outcome = cli("-m", *SMALL[:-1], "scoring.ignore_index=null,0", "hydra.sweep.dir=sweep")
+    outcome = cli(
+        "-m", *SMALL[:-1], "scoring.ignore_index=null,0", "metrics=auroc", "hydra.sweep.dir=sweep"
+    )
     first, second = (json.loads((here / f"sweep/{n}/summary.json").read_text()) for n in (0, 1))
+    assert "test auroc" in outcome.out and f"{first['test_auroc']:.4g}" in outcome.out
     assert first["params_sha256"] == second["params_sha256"]
     assert first["test_accuracy"] != second["test_accuracy"]
     assert "run 1 classes without the target 0" in " ".join((outcome.out + outcome.err).split())
