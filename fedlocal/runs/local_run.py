@@ -91,7 +91,7 @@ def run_to_result(
         if folder is not None:
             scoring = record_scoring(folder, decision, len(run.progress.history))
         if progress_bar and not (is_shared and get_rank()):
-            print(decision.describe(), file=sys.stderr)
+            _print_notice(decision.describe())
         try:
             drive_run(
                 run,
@@ -114,6 +114,14 @@ def run_to_result(
         result = run.trainer.build_result(run.progress)
         attach_scoring(result, scoring)
         return result
+
+
+def _print_notice(line: str) -> None:
+    """Print to stderr, except in a notebook, where that would look like a warning."""
+    # rich takes 50 ms to import.
+    from rich.console import Console
+
+    Console(stderr=True).out(line, highlight=False)
 
 
 def _begin_run(sim: AnySimulation, folder: Path | None, every: int, lock: ExitStack) -> ActiveRun:
