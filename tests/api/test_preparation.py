@@ -94,6 +94,8 @@ CASES = {
     "unshifted": Case(build_language_model, TOKENS, TOKENS, refusal="copies of the input tokens"),
     "wrong_width": Case(linear(3), X[:, :3], CLASSES, refusal="the model fails on"),
 }
+# Python and the command treat the last case differently.
+ALL_CASES = CASES | {"floats": Case(linear(1), X, BINARY.double())}
 FORMS = ("loaded", "streamed", "loader", "collated")
 
 
@@ -108,7 +110,7 @@ def present(examples, form, batch_size):
 
 
 def load(name, form):
-    case = CASES[name]
+    case = ALL_CASES[name]
     if form == "arrays":
         return case.x, case.y, case.x, case.y
     test = Pairs(*(case.test or (case.x, case.y)))
@@ -117,7 +119,7 @@ def load(name, form):
 
 def build_model(input_shape, num_outputs, name):
     torch.manual_seed(0)
-    return CASES[name].model().double()
+    return ALL_CASES[name].model().double()
 
 
 def split(labels, num_clients, seed):
@@ -125,7 +127,7 @@ def split(labels, num_clients, seed):
 
 
 def run_in_python(name, method, form):
-    case = CASES[name]
+    case = ALL_CASES[name]
     clients = [present(Subset(Pairs(case.x, case.y), rows), form, BATCH) for rows in split(0, 0, 0)]
     return fedlocal.simulate(
         *(build_model((), 0, name), clients, method(0.2, 2), 2, BATCH, case.loss),
@@ -143,7 +145,7 @@ def run_as_command(name, method, form):
         "float_masks": "loss=bce",
         "nll_of_logits": "loss=nll",
     }
-    if CASES[name].loss is compute_hinge:
+    if ALL_CASES[name].loss is compute_hinge:
         losses[name] = f"loss=own loss._target_={__name__}.compute_hinge"
     job = build(
         compose(
@@ -197,16 +199,14 @@ def test_a_failed_check_only_warns_if_hooks_may_handle_the_targets(name, form):
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("method", [fedavg, fedlocal.Method])
-def test_classes_that_are_floats_are_refused(monkeypatch, method, form):
-    monkeypatch.setitem(CASES, "floats", Case(linear(1), X, BINARY.double()))
+def test_classes_that_are_floats_are_refused(method, form):
     with pytest.raises(ValueError, match=r"y\.long\(\)"):
         run_in_python("floats", method, form)
 
 
 @pytest.mark.parametrize("method", [fedavg, fedlocal.Method])
-def test_the_command_reads_them_as_a_regression_and_warns(monkeypatch, method, caplog):
+def test_the_command_reads_them_as_a_regression_and_warns(method, caplog):
     """Released commands rely on this one difference from Python."""
-    monkeypatch.setitem(CASES, "floats", Case(linear(1), X, BINARY.double()))
     assert run_as_command("floats", method, "loaded").history[-1]["test_accuracy"] is None
     assert "y.long()" in caplog.text
 
