@@ -15,7 +15,6 @@ from fedlocal.objective import Loss
 from fedlocal.objective.checks.dry_run import KEY, deep_copy
 from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.checks.trial_examples import trim_examples
-from fedlocal.objective.context_argument import without_context
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.decision import Decision
@@ -46,7 +45,7 @@ class ScoringTrial:
 
     Attributes:
         model: The initial model, which is not changed.
-        loss: The run's loss.
+        loss: The run's loss, as evaluations call it.
         task: Calls the model on a batch; None for plain pairs.
         sources: The sets on the run's device, by their names in `data.sets`.
         data: The examples.
@@ -105,7 +104,7 @@ class ScoringTrial:
         return Evidence(
             output=output.clone(),
             targets=targets,
-            loss=without_context(self.loss),
+            loss=self.loss,
             compute_moved=lambda: compute_moved_outputs(model, compute_output),
             read_targets=lambda: self._read_targets(model, size) or [targets],
         )

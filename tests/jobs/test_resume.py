@@ -394,8 +394,8 @@ def test_a_signal_ends_the_round_and_leaves_a_checkpoint(cli, here, monkeypatch,
     with monkeypatch.context() as patch:
         patch.setattr(fedlocal.rounds.single_round, "advance", interrupted)
         outcome = cli(*without, "hydra.run.dir='cut short'")
-    # One line that says what is trained.
-    assert (outcome.code, len(outcome.out.splitlines())) == (128 + number, 1)
+    # One line says what is trained, and one how it is scored.
+    assert (outcome.code, len(outcome.out.splitlines())) == (128 + number, 2)
     first, last = outcome.err.splitlines()
     assert first == "fedlocal: stopping after this round; interrupt again to stop immediately"
     folder = (here / "cut short").resolve()
@@ -418,8 +418,8 @@ def test_a_signal_to_a_process_leaves_a_checkpoint(start, cli, here, number):
         time.sleep(0.05)
     process.send_signal(number)
     out, err = process.communicate(timeout=60)
-    # One line that says what is trained.
-    assert (process.returncode, len(out.splitlines())) == (128 + number, 1)
+    # One line says what is trained, and one how it is scored.
+    assert (process.returncode, len(out.splitlines())) == (128 + number, 2)
     first, last = err.splitlines()
     assert first == "fedlocal: stopping after this round; interrupt again to stop immediately"
     done = len(read_rows(here / "cut"))
