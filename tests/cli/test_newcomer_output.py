@@ -136,7 +136,8 @@ def test_the_cause_of_an_exception_is_shortened_too(capsys):
 
 
 def test_a_run_says_how_it_ran_and_both_directions_of_its_bytes(cli):
-    _, head, _, last_row, execution, result = cli(*QUICK[:-1]).out.splitlines()
+    _, scoring, head, _, last_row, execution, result = cli(*QUICK[:-1]).out.splitlines()
+    assert scoring.startswith("scoring: task=")
     assert head.split()[:2] == ["round", "steps"] and "simulated s" in head
     assert execution == (
         "execution: 2 clients train together, batched by torch.vmap;"
