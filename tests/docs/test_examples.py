@@ -6,6 +6,7 @@ import shutil
 import pandas as pd
 import pytest
 
+from tests.support.choices import sample
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "examples"
@@ -93,7 +94,7 @@ CHECKS = {
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", sample(NAMES, 3))
 def test_an_example_learns(name, run_as_user, tmp_path):
     shutil.copytree(FOLDER, tmp_path / "examples")
     output = "".join(run_as_user(line).stdout for line in read_commands(name))

@@ -28,6 +28,7 @@ def data(name):
     return DATA / name
 
 
+@pytest.mark.slow
 def test_flamby_heart_is_within_the_published_spread(cli, here):
     path = f"dataset.path={data('heart_disease')}"
     outcome = cli("-m", "experiment=flamby_heart", path, "device=cpu", "hydra.sweep.dir=s")
@@ -75,6 +76,7 @@ def test_an_invalid_size_is_refused(size):
         mnist("DIR", size=size)
 
 
+@pytest.mark.slow
 def test_vrl_sgd_paper_begins_with_its_warm_start(cli, here):
     root = f"dataset.root={data('MNIST').parent}"
     assert cli("experiment=vrl_sgd_paper_start", root, "rounds=1").code == 0

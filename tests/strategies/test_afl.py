@@ -54,6 +54,7 @@ def test_equal_weights_are_minibatch_sgd():
     assert distance(ours.params, theirs.params) < 1e-12
 
 
+@pytest.mark.slow
 def test_the_worst_client_gains():
     plain, fair = (simulate(PROBLEM, afl(0.02, 1, gamma), 300) for gamma in (0.0, 0.02))
     worst = [losses_of(PROBLEM, one.params.numpy()).max() for one in (plain, fair)]

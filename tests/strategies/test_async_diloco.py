@@ -48,6 +48,7 @@ def test_clients_that_start_together_are_diloco(clock, grace):
 
 # The steps of AdamW are bounded, and so is the damage.
 @pytest.mark.parametrize(("inner", "low", "high"), [(SGD(0.01), 0.01, 1e12), (None, 0.5, 20)])
+@pytest.mark.slow
 def test_it_stays_finite_where_momentum_on_arrival_diverges(inner, low, high):
     delayed = async_diloco(0.01, 10)
     delayed = replace(delayed, inner=inner or delayed.inner)

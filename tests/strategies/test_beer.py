@@ -40,6 +40,7 @@ def test_follows_the_authors_code(options, compress):
 
 
 @pytest.mark.parametrize("compressor", [TopK(0.5), RandomK(0.5)])
+@pytest.mark.slow
 def test_reaches_the_minimum(compressor):
     assert from_the_minimum(beer(0.05, "ring", 0.6, compressor), 600) < 1e-6
 

@@ -58,6 +58,7 @@ def test_with_everybody_present_it_is_fedavg():
     assert ours.ledger.downlink_bytes == theirs.ledger.downlink_bytes
 
 
+@pytest.mark.slow
 def test_a_sample_reaches_the_minimum_that_fedavg_goes_around():
     def slope(strategy):
         x = simulate(PROBLEM, strategy, 400, participation=0.4).params.numpy()

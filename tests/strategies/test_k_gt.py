@@ -32,6 +32,7 @@ def test_on_the_complete_graph_it_is_vrl_sgd(base):
 
 
 @pytest.mark.parametrize("graph", ["complete", "ring"])
+@pytest.mark.slow
 def test_reaches_the_minimum_that_averaging_misses(graph):
     assert from_the_minimum(k_gt(0.02, 10, graph), 250) < 1e-10
     assert from_the_minimum(d_pasgd(0.02, 10, graph), 100) > 1e-2

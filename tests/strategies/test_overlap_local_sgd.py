@@ -55,6 +55,7 @@ def test_a_round_lasts_as_long_as_the_slower_of_compute_and_travel():
         assert seconds == pytest.approx([t * max(travel, compute) for t in (1, 2, 3)])
 
 
+@pytest.mark.slow
 def test_a_lossy_uplink_ends_where_an_exact_one_does():
     exact, *lossy = (
         simulate(PROBLEM, overlap_local_sgd(0.15, 4, uplink=uplink), 60)

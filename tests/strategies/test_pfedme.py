@@ -49,6 +49,7 @@ def test_with_a_strong_pull_it_is_fedavg():
 
 @pytest.mark.parametrize("scale", [1, 5])
 @pytest.mark.parametrize("pull", [1, 15])
+@pytest.mark.slow
 def test_it_converges_by_default_where_gradient_descent_does(scale, pull):
     steep = replace(PROBLEM, features=tuple(scale * a for a in PROBLEM.features))
     curvature = max(np.linalg.norm(a, 2) ** 2 / len(a) for a in steep.features)

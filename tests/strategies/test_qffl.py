@@ -47,6 +47,7 @@ def test_without_fairness_it_is_fedavg():
     assert distance(ours.params, theirs.params) < 1e-12
 
 
+@pytest.mark.slow
 def test_the_losses_of_the_clients_come_closer():
     ends = [simulate(PROBLEM, qffl(0.05, 1, q), 300).params.numpy() for q in (0.0, 2.0)]
     plain, fair = (losses_of(PROBLEM, end) for end in ends)

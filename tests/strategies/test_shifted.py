@@ -78,6 +78,7 @@ EXACT_ONES = {
 
 
 @pytest.mark.parametrize("name", EXACT_ONES)
+@pytest.mark.slow
 def test_one_coordinate_of_three_leads_to_the_minimum(name):
     problem = least_squares((6, 9, 8), dim=3, spread=3.0)
     x = simulate(problem, EXACT_ONES[name], 200).params.numpy()
