@@ -84,7 +84,7 @@ def _read_replay(folder: Path) -> Replay | None:
 
 
 class _Match(IntEnum):
-    """What rebuilt data share with the stored run."""
+    """The degree to which rebuilt data match the stored run."""
 
     NOTHING = 0
     # The stored digest is missing, or covers transforms that cannot be repeated.

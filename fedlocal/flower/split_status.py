@@ -1,4 +1,4 @@
-"""What a site with held-out rows says about their record, in the outline of its handshake.
+"""The status of a site's record of held-out rows, in the outline of its handshake.
 
 The causes of `fedlocal.data.loaders.nodes.row_sides.UnknownSides` are further statuses.
 """

@@ -65,7 +65,7 @@ def _call_as_in_0_7(call: Callable[[], Any], read: Callable[..., Dataset], seed:
         return read(call())
 
 
-# How each release got its examples. Releases before 0.6 did as 0.6.
+# The call of the data function in each release. Releases before 0.6 did as 0.6.
 CALLS = {"0.6": _call_as_in_0_6, "0.7": _call_as_in_0_7}
 
 

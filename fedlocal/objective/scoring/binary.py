@@ -8,7 +8,7 @@ from fedlocal.objective.scoring.evidence import Evidence
 from fedlocal.objective.scoring.loss_probe import LossProbe, are_equal, is_lower
 from fedlocal.objective.scoring.settings import Scoring
 
-# What a loss takes. A loss of "numbers" is a distance from the target, such as the squared error.
+# The kind of output that a loss takes. A distance, such as the squared error, takes "numbers".
 Argument = Literal["logits", "probabilities", "numbers", "unknown"]
 # A probability near 0 that bfloat16 can subtract from 1.
 _SMALL = 2.0**-7

@@ -35,7 +35,7 @@ class Decision:
 
     @property
     def has_classes(self) -> bool:
-        """Whether the task is a classification."""
+        """True if the task is a classification."""
         return self.scoring.task not in (None, "regression")
 
     @property

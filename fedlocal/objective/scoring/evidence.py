@@ -74,7 +74,7 @@ class Evidence:
 
     @cached_property
     def is_bounded(self) -> bool:
-        """Whether the model's outputs are known to stay in [0, 1]."""
+        """True if the outputs are known to stay in [0, 1]."""
         return is_in_unit_range(self.output) and are_bounded(self._moved)
 
     def is_normalized(self, axis: int) -> bool:
