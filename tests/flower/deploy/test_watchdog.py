@@ -112,7 +112,7 @@ def test_a_server_that_is_told_to_stop_may_finish(tmp_path):
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_the_proxy_is_in_front(tmp_path, deployment, proxy, far, encrypted):
     port, own = free_port(), free_port()
-    flags = ["--port", str(own), "--database", "none"]
+    flags = ["--port", str(own), "--database", str(tmp_path / "state.db")]
     files = [deployment / "superlink" / name for name in ("server.crt", "server.key", "ca.crt")]
     for flag, file in zip(TLS, files, strict=True):
         flags += [flag, str(file)] if encrypted else []
