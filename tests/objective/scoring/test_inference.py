@@ -2,11 +2,20 @@
 
 import pytest
 from safetensors.torch import load_file
+from torch.nn import functional as F
 
 from tests.support.scoring import further_public_pairs, public_pairs, usual_pairs
+from tests.support.scoring.pairs import (
+    Pair,
+    draw_classes,
+    identity,
+    read_binary_logits,
+    read_class_vectors,
+)
 from tests.support.scoring.runs import (
     METHODS,
     Network,
+    X,
     assert_right,
     list_warnings,
     train,
@@ -71,3 +80,19 @@ def test_targets_that_are_nan_are_told_to_use_an_ignored_value(kind):
         loss=lambda output, y: pair.loss(output, y.masked_fill(y == -1, float("nan"))),
     )
     assert_right(train(marked, kind), marked)
+
+
+@pytest.mark.parametrize("kind", METHODS)
+@pytest.mark.parametrize("task", ["binary", "multiclass"])
+def test_hard_test_labels_decide_if_training_labels_are_smoothed(task, kind, caplog):
+    if task == "binary":
+        hard = draw_classes(2, 1).double()
+        loss = F.binary_cross_entropy_with_logits
+        pair = Pair((1,), identity, loss, hard, task, read_binary_logits)
+    else:
+        hard = F.one_hot(draw_classes(3)).double()
+        pair = Pair((3,), identity, F.cross_entropy, hard, task, read_class_vectors)
+    result = train(pair, kind, clients=[(X, 0.1 + 0.7 * hard)])
+    assert result.summary()["scoring"]["task"] == task
+    assert_right(result, pair)
+    assert not list_warnings(caplog)

@@ -100,6 +100,28 @@ CONFLICTS = {
         ),
         Scoring(ignore_index=-100),
     ),
+    "a class of pixels without weight": (
+        Pair(
+            (3, 2, 4),
+            identity,
+            lambda o, y: F.cross_entropy(o, y, o.new_tensor([0, 1, 1])),
+            draw_classes(3, 2, 4),
+            "multiclass",
+            read_classes,
+        ),
+        Scoring(ignore_index=-100),
+    ),
+    "one-hot labels and a penalty on the logits": (
+        Pair(
+            (3,),
+            identity,
+            lambda o, y: F.cross_entropy(o, y) + 0.1 * o.square().mean(),
+            F.one_hot(draw_classes(3)).double(),
+            "multiclass",
+            read_class_vectors,
+        ),
+        Scoring("multiclass"),
+    ),
 }
 pytestmark = pytest.mark.parametrize("kind", METHODS)
 
