@@ -1,7 +1,9 @@
 """No way to split, sweep or resume lets a run train on a test row."""
 
 import json
+import os
 import random
+import subprocess
 import sys
 from importlib import import_module
 from itertools import combinations
@@ -112,7 +114,12 @@ def test_the_sets_that_a_run_holds_out_stay_apart(setting, run, here):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "setting", ["hydra/launcher=joblib hydra.launcher.n_jobs=2", "runtime=flower"]
+    "setting",
+    [
+        "hydra/launcher=joblib hydra.launcher.n_jobs=2",
+        "hydra/launcher=submitit_local hydra.launcher.timeout_min=5",
+        "runtime=flower",
+    ],
 )
 def test_other_processes_get_the_same_rows(setting, run, here):
     target = write_function(here, "mine", *WAYS["unseeded"])
@@ -121,6 +128,22 @@ def test_other_processes_get_the_same_rows(setting, run, here):
     run(*sweep, setting, "hydra.sweep.dir=far")
     near, far = (read_losses(here / name) for name in ("near", "far"))
     assert far == pytest.approx(near, abs=1e-12)
+
+
+@pytest.mark.slow
+def test_two_ranks_start_and_resume_on_the_rows_of_one_process(run, here):
+    target = write_function(here, "mine", *WAYS["unseeded"])
+    job = [*RUN, target, "seed=1", "+dataset.noise=torch", "dtype=float64"]
+    run(*job, LOOP, "rounds=2 hydra.run.dir=near/0")
+    torchrun = "-m torch.distributed.run --nproc-per-node 2 --master-addr 127.0.0.1 -m fedlocal"
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    start = [*job, "runtime=distributed", "rounds=1", "hydra.run.dir=far/0"]
+    for arguments in (start, ["resume=far/0", "rounds=2"]):
+        command = [sys.executable, *torchrun.split(), *arguments]
+        said = subprocess.check_output(command, env=environment, text=True, timeout=300)
+        assert "2 processes" in said
+    assert "resuming after round 1" in said
+    assert read_losses(here / "far") == pytest.approx(read_losses(here / "near"), abs=1e-12)
 
 
 @pytest.mark.parametrize("way", WAYS)
