@@ -11,7 +11,7 @@ from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 from fedlocal.runs.results.result import Result
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import SCORING
 
 log = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
     if not path.is_file():
         return None
     with parsing(path, "the scoring of a run", "remove the file"):
-        content = read_json(path)
+        content = json.loads(path.read_bytes())
         check_format(path, content["format"])
         scoring = Scoring(content["task"], content["outputs"], content["ignore_index"])
         return ScoringRecord(scoring, int(content["first_round"]))
