@@ -1,6 +1,7 @@
 """Run a method's `evaluate` on the sets of a run, and name the columns of its results."""
 
 from collections.abc import Callable, Mapping
+from math import isclose
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from fedlocal.methods.scoring import EVALUATION, DefaultEvaluation
 from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.client_columns import Columns
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
+from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity
 from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
@@ -46,7 +48,24 @@ def average_client_models(sim: MethodSimulation, scores: Mapping[int, SetScores]
     """Return the mean columns of the clients' models; the training loss is weighted by examples."""
     named = {client: _name_columns(own) for client, own in scores.items()}
     weighted = average_over_clients(named, sim.clients.counts)
-    return average_over_clients(named) | {k: v for k, v in weighted.items() if k == "train_loss"}
+    means = average_over_clients(named) | {k: v for k, v in weighted.items() if k == "train_loss"}
+    if "perplexity" in sim.metrics.metrics or "perplexity" in sim.metrics.of_model:
+        return means
+    for name in ("test", "validation"):
+        loss = means.get(f"{name}_loss")
+        each = [own[name].values for own in scores.values() if name in own]
+        if loss is not None and all(map(_has_perplexity_of_loss, each)):
+            means[f"{name}_perplexity"] = compute_perplexity(loss)
+    return means
+
+
+def _has_perplexity_of_loss(scores: Scores) -> bool:
+    """Return whether the perplexity is exp(loss); a hook may define another, as per word."""
+    loss = scores.get("loss")
+    perplexity = scores.get("perplexity")
+    if loss is None or perplexity is None:
+        return False
+    return isclose(perplexity, compute_perplexity(loss), rel_tol=1e-5)
 
 
 def find_direction(sim: MethodSimulation, name: str) -> bool | None:

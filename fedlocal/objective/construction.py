@@ -29,7 +29,7 @@ from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.gradient_check import check_gradient
 from fedlocal.objective.checks.layer_keywords import check_keywords
 from fedlocal.objective.checks.model_traits import check_frozen_unchanged
-from fedlocal.objective.checks.rowwise_check import is_rowwise
+from fedlocal.objective.checks.rowwise_check import is_rowwise, is_separable, set_separable
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     first_examples,
@@ -193,13 +193,11 @@ def objective_of(
     check_frozen_unchanged(model, checksums)
     check_real_buffers(traits.changed, model)
     check_keywords(first, options)
-    # Random outputs count as depending on the batch.
-    rowwise = (
-        task.is_rowwise
-        if task
-        else not traits.random[1]
-        and is_rowwise(deep_copy(model).eval(), limit_probe(probe_inputs(clients, examples), model))
-    )
+    rowwise = separable = task is not None and task.is_rowwise
+    if task is None:
+        probe = limit_probe(probe_inputs(clients, examples), model)
+        rowwise = not traits.random[1] and is_rowwise(deep_copy(model).eval(), probe)
+        separable = rowwise or is_separable(deep_copy(model).eval(), probe)
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
         in_context = with_class_means(model, placed, exchanged, *examples(few))
@@ -226,6 +224,7 @@ def objective_of(
         task=task,
     )
     set_writes(model, writes)
+    set_separable(model, separable)
     objective.check(like.dtype)
     if shared.held and objective.l2 and steps.clip_norm is not None:
         raise ValueError(

@@ -4,13 +4,17 @@ If this holds, an evaluation processes a dataset in batches. Otherwise it proces
 dataset at once: an output that depends on the rest of its batch is well defined only then.
 """
 
+import random
 from collections.abc import Callable
 from math import isfinite
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.precision import comparable
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Number of examples whose outputs are compared, and the batch sizes at which they are computed.
@@ -20,6 +24,7 @@ WIDTHS = (1, SMALL_BATCH, 128)
 MAX_BYTES = 16 << 20
 MAX_OUTPUT_BYTES = 256 << 20
 KEY = 20_261_129
+_ATTRIBUTE = "_fedlocal_separable"
 
 
 @comparable()
@@ -34,10 +39,7 @@ def is_rowwise(
         inputs: Examples, [n, ...]; only the first 128 are used.
         call: Runs the model on some inputs. If it is given, only a small batch and its halves run.
     """
-    generator = torch.Generator().manual_seed(KEY)
-    for p in model.parameters():
-        if p.requires_grad:
-            p += draw_noise(p, generator).mul_(0.1)
+    _perturb_parameters(model)
     few = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
     call, widths = (model, widths) if call is None else (call, [SMALL_BATCH])
@@ -51,6 +53,90 @@ def is_rowwise(
         # A batch of another size fails, or its output has another number of dimensions.
         return False
     return all(are_close(apart[: len(outputs)], outputs) for outputs in together)
+
+
+@torch.no_grad()
+def is_separable(model: nn.Module, inputs: Tensor) -> bool:
+    """Return whether a model `is_rowwise`, apart from random numbers and a final `squeeze()`.
+
+    The model must be a copy in eval mode, since it is changed.
+    """
+    model = _Unsqueezed(model)
+    few = inputs[:SMALL_BATCH]
+    with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), inputs.device):
+        try:
+            output = model(few.clone())
+            if are_close(output, model(few.clone())):
+                return is_rowwise(model, inputs)
+            accepts_one = model(few[:1].clone()).shape == output[:1].shape
+            return accepts_one and not mixes_examples(model, few, model, inputs.device)
+        except Exception:
+            # A model may refuse a single example in any way.
+            return False
+
+
+@comparable()
+@torch.no_grad()
+def mixes_examples(
+    model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor], device: torch.device
+) -> bool:
+    """Return whether random outputs change with the other examples, under equal random numbers.
+
+    The draws depend on the size of a batch, so each half replaces the other in turn. See
+    `is_rowwise` for the arguments.
+    """
+    _perturb_parameters(model)
+
+    def call_seeded(*halves: Tensor) -> tuple[Tensor, list[float]]:
+        """Return the output, and the next number of each generator."""
+        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
+            output = call(torch.cat(halves))
+            of_torch = [float(torch.rand((), device=one)) for one in ("cpu", device)]
+            return output, [*of_torch, random.random(), np.random.rand()]
+
+    halves = inputs[: len(inputs) // 2 * 2].chunk(2)
+    whole, draws = call_seeded(*halves)
+    if not are_close(whole, call_seeded(*halves)[0]):
+        return False
+    for place, half in enumerate(halves):
+        doubled, other_draws = call_seeded(half, half)
+        is_comparable = other_draws == draws and doubled.shape == whole.shape
+        if is_comparable and not are_close(doubled.chunk(2)[place], whole.chunk(2)[place]):
+            return True
+    return False
+
+
+def get_separable(model: nn.Module) -> bool:
+    """Return the result of `is_separable` for a run's training model."""
+    return vars(model).get(_ATTRIBUTE, False)
+
+
+def set_separable(model: nn.Module, separable: bool) -> None:
+    """Attach that result to a run's training model; the fields of `Objective` are fixed."""
+    vars(model)[_ATTRIBUTE] = separable
+
+
+def restore_batch_axis(output: Tensor, inputs: Tensor) -> Tensor:
+    """Return the output on a batch, with the axis that `squeeze()` drops for a single example."""
+    return output[None] if len(inputs) == 1 and output.shape[:1] != (1,) else output
+
+
+class _Unsqueezed(nn.Module):
+    """A model whose output has a batch axis even for a single example."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return restore_batch_axis(self.model(inputs), inputs)
+
+
+def _perturb_parameters(model: nn.Module) -> None:
+    generator = torch.Generator().manual_seed(KEY)
+    for p in model.parameters():
+        if p.requires_grad:
+            p += draw_noise(p, generator).mul_(0.1)
 
 
 def are_close(a: Tensor, b: Tensor) -> bool:

@@ -13,7 +13,12 @@ from torch.overrides import TorchFunctionMode
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import Source, split_rows
 from fedlocal.objective.checks.dry_run import DryRun
-from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close, is_rowwise
+from fedlocal.objective.checks.rowwise_check import (
+    SMALL_BATCH,
+    are_close,
+    is_rowwise,
+    mixes_examples,
+)
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.arrays import IntArray
@@ -106,8 +111,11 @@ def is_task_rowwise(task: Task, model: nn.Module, source: Source, start: int) ->
     # A model may refuse batches of this size, or give them outputs of unequal shapes.
     with suppress(Exception):
         whole, halves = call(ids), torch.cat([*map(call, ids.chunk(2))])
-        if halves.shape == whole.shape and are_close(whole, call(ids)):
+        if halves.shape != whole.shape:
+            return True
+        if are_close(whole, call(ids)):
             return is_rowwise(model, ids, call)
+        return not mixes_examples(model, ids, call, whole.device)
     return True
 
 

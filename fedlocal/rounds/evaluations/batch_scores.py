@@ -204,7 +204,11 @@ def score_task(
         objective.task, objective.loss, objective.decision, metrics, place, is_pooled
     )
     with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
-        return scorer.score(model, batches, batches.sizes)
+        score = scorer.score(model, batches, batches.sizes)
+    if "perplexity" not in metrics.metrics:
+        # As after `score`, the caller derives it, so that it follows a mean loss of several models.
+        score.values.pop("perplexity", None)
+    return score
 
 
 def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:

@@ -19,6 +19,7 @@ from fedlocal.objective.scoring.metric_counts import follow_from_counts
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
 from fedlocal.rounds.evaluations.batching import count_fitting
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
+from fedlocal.rounds.evaluations.model_outputs import compute_batch, evaluation_key
 
 
 def has_perplexity(objective: Objective) -> bool:
@@ -42,7 +43,7 @@ def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
     Class weights and metrics are summed only in runs on token windows, whose sets may be huge.
     """
     loss, is_plain = objective.loss, is_mean_over_tokens(objective.loss, objective.y)
-    if not objective.rowwise or objective.random[1]:
+    if not objective.separable:
         return False
     if is_plain and not metrics.metrics:
         return True
@@ -63,7 +64,7 @@ def part_size(
     """Return the batch size for a set that `can_be_summed`; None if it is scored whole."""
     if len(inputs) < 2:
         return None
-    first = objective.output(x, local, inputs[:1], ())
+    first = compute_batch(objective, x, local, inputs[:1], evaluation_key(objective, 0, x))
     size = count_fitting(first.numel())
     if len(inputs) <= size or first.dim() <= objective.y.dim():
         return None
@@ -71,6 +72,8 @@ def part_size(
         # Metrics treat targets with a single score each as labels, which have no per-class counts.
         return None
     size = min(size, batch_size)
+    if objective.random[1]:
+        return size
     # A model's output may depend on the batch size, and this may change during a run.
     if first.isfinite().any() and not are_close(
         first, objective.output(x, local, inputs[: max(size, 2)], ())[:1]

@@ -43,7 +43,7 @@ def warn_of_whole_set(owner: object, batch_size: int) -> None:
     log.warning(
         "evaluate.batch_size=%d does not apply: the model's output for an example depends on its"
         " batch, so each set is scored whole, as one batch. Usual causes are BatchNorm without"
-        " running statistics, random numbers in eval mode, and squeeze() without a dimension. To"
-        " choose the batches, give the set as a DataLoader",
+        " running statistics, and a recurrent layer without batch_first. To choose the batches,"
+        " give the set as a DataLoader",
         batch_size,
     )

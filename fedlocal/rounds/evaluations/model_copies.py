@@ -55,8 +55,8 @@ def score_copies(
 
 def _describe_pairs(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
     """Return what `cut_batches` must know about a model of plain pairs."""
-    if not objective.rowwise or has_own_batches(inputs):
-        return Task(is_rowwise=objective.rowwise)
+    if not objective.separable or has_own_batches(inputs):
+        return Task(is_rowwise=objective.separable)
     return Task(logit_count=outputs(objective, x, parts, inputs[:1], 1).numel())
 
 

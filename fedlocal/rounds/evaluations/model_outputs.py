@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.sources import has_own_batches, split_rows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close
+from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close, restore_batch_axis
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.frozen import share_frozen
@@ -42,11 +42,12 @@ def outputs(
     """
     key = evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
-        few = _compute_batch(objective, x, other_parts, inputs[:2], key)
+        few = compute_batch(objective, x, other_parts, inputs[:2], key)
         return few.new_full((len(inputs), *few.shape[1:]), nan)
-    output = partial(_compute_batch, objective, x, other_parts, key=key)
-    if has_own_batches(inputs):
-        batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.rowwise)
+    output = partial(compute_batch, objective, x, other_parts, key=key)
+    draws_per_batch = objective.random[1] and objective.separable and len(inputs) > batch_size
+    if has_own_batches(inputs) or draws_per_batch:
+        batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.separable)
         keys = (key if key == () else key + number for number in range(len(batches)))
         return torch.cat([output(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
@@ -61,7 +62,7 @@ def outputs(
         with suppress(RuntimeError):
             size = batch_size if shared else min(batch_size, PICTURES)
             joined = _in_parts(each, output, inputs, size)
-    if objective.rowwise and joined is None:
+    if objective.separable and joined is None:
         joined = _in_parts(lambda parts: [*map(output, parts)], output, inputs, batch_size)
     if joined is not None:
         return joined
@@ -70,12 +71,11 @@ def outputs(
     return output(inputs)
 
 
-def _compute_batch(
+def compute_batch(
     objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor, key: Tree
 ) -> Tensor:
-    """Return the output on a batch, with the axis that `squeeze()` drops for a single example."""
-    output = objective.output(x, parts, inputs, key)
-    return output[None] if len(inputs) == 1 and output.shape[:1] != (1,) else output
+    """Return the output on one batch, [n, ...]."""
+    return restore_batch_axis(objective.output(x, parts, inputs, key), inputs)
 
 
 def _convolves_on_cpu(objective: Objective, inputs: Tensor) -> bool:

@@ -145,7 +145,7 @@ def score(
         metrics: Metrics besides loss and accuracy.
         place: Round and set, for messages about metrics that fail.
     """
-    if summed := score_in_parts(objective, x, parts, examples, batch_size, metrics, place):
+    if summed := score_in_parts(objective, x, parts, examples, batch_size, seed, metrics, place):
         return summed[0]
     output = outputs(objective, x, parts, examples.x, batch_size, seed)
     evaluated = evaluated_on(objective, output, examples.y)
@@ -158,6 +158,7 @@ def score_in_parts(
     parts: LocalParts,
     examples: Examples,
     batch_size: int,
+    seed: int,
     metrics: OwnMetrics = NO_METRICS,
     place: str = "",
 ) -> tuple[Scores, Count] | None:
@@ -176,11 +177,13 @@ def score_in_parts(
     counts = MetricCounts(metrics.metrics.values())
 
     def scored(group: Examples, rows: slice) -> PartScores:
-        output = outputs(objective, x, parts, group.x[rows], batch_size)
+        # Each part draws other random numbers.
+        part_seed = seed + (rows.start or 0)
+        output = outputs(objective, x, parts, group.x[rows], batch_size, part_seed)
         evaluated = evaluated_on(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
-        values, count = score_outputs(objective, evaluated, NO_METRICS, "", 0)
+        values, count = score_outputs(objective, evaluated, NO_METRICS, "", part_seed)
         return PartScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
     values, count = sum_parts(

@@ -1,7 +1,8 @@
-"""Warn at a resume if a version before 0.8 may have scored unequal batches wrongly."""
+"""Warn at a resume if a version before 0.8 may have joined scores in another way."""
 
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
+from fedlocal.rounds.evaluations.batched_metrics import is_token_likelihood
 from fedlocal.utils.formats import parse_release
 
 _CORRECTED_IN = (0, 8)
@@ -13,13 +14,23 @@ def describe_batch_correction(sim: AnySimulation, version: str | None, done: int
         return []
     task = sim.data.task if isinstance(sim, MethodSimulation) else sim.objective.task
     loss = sim.loss if isinstance(sim, MethodSimulation) else sim.objective.loss
-    # Only sequences of targets that are not known in advance can differ in shape.
-    if task is None or task.has_labels or task.targets is None or task.targets.dim() < 2:
-        return []
-    if is_mean_over_tokens(loss, task.targets) and not sim.metrics.metrics:
-        return []
-    return [
-        f"may report other scores after round {done}: before 0.8, custom metrics and losses"
-        " depended on the evaluation batches if these had unequal shapes. If yours do, run it"
-        " again in a new folder"
-    ]
+    causes = []
+    if not isinstance(sim, MethodSimulation) and task is None and sim.objective.random[1]:
+        causes.append("evaluations drew their random numbers for a whole set, and not per batch")
+    if task is not None and task.targets is not None and task.targets.dim() >= 2:
+        is_plain = is_mean_over_tokens(loss, task.targets) and not sim.metrics.metrics
+        # Only sequences of targets that are not known in advance can differ in shape.
+        if not (task.has_labels or is_plain):
+            causes.append(
+                "custom metrics and losses depended on the evaluation batches if these had unequal"
+                " shapes. If yours do, run it again in a new folder"
+            )
+        if _averages_models(sim) and is_token_likelihood(loss, task.targets):
+            causes.append("the perplexity of several models was their mean, and not exp(mean loss)")
+    return [f"may report other scores after round {done}: before 0.8, {cause}" for cause in causes]
+
+
+def _averages_models(sim: AnySimulation) -> bool:
+    if isinstance(sim, MethodSimulation):
+        return sim.keeps_models
+    return sim.has_personal

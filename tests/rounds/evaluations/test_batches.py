@@ -125,6 +125,115 @@ def test_squeeze_on_a_last_batch_of_one_example(kind, call, width):
     assert result.history[-1]["test_loss"] == pytest.approx(loss(result.model(x), y).item())
 
 
+@KINDS
+@pytest.mark.parametrize("width", [1, 3])
+def test_a_model_that_ends_in_squeeze_is_cut(kind, width, caplog):
+    x = torch.rand(17, 2).double()
+    y = torch.rand(17).double() if width == 1 else torch.arange(17) % 3
+    loss = nn.MSELoss() if width == 1 else nn.CrossEntropyLoss()
+    options = {"test": (x, y), "loss": loss, "evaluate": fedlocal.Evaluate(batch_size=8)}
+    result, sizes = record_sizes(kind, Squeezed(2, width), [(x, y)], **options)
+    assert max(sizes) == 8
+    assert min(sizes) == 1
+    expected = loss(result.model(x), y).item()
+    assert result.history[-1]["test_loss"] == pytest.approx(expected, rel=1e-12)
+    assert "scored whole" not in caplog.text
+
+
+class Shifted(nn.Module):
+    """Adds one random number to all logits of a target, which leaves its loss unchanged."""
+
+    def forward(self, x):
+        return (x + torch.rand_like(x[..., :1])).squeeze()
+
+
+@KINDS
+@pytest.mark.parametrize(("mixes", "largest"), [(False, 8), (True, 17)])
+def test_random_outputs_are_cut_unless_they_depend_on_their_batch(kind, mixes, largest):
+    data = torch.randn(17, 4).double(), torch.arange(17) % 3
+    norm = nn.BatchNorm1d(3, track_running_stats=not mixes)
+    model = nn.Sequential(nn.Linear(4, 3), norm, Shifted())
+    evaluate = fedlocal.Evaluate(batch_size=8)
+    result, sizes = record_sizes(kind, model, [data], test=data, evaluate=evaluate)
+    assert max(sizes) == largest
+    expected = F.cross_entropy(*forward(result.model.eval(), data)).item()
+    assert result.history[-1]["test_loss"] == pytest.approx(expected, rel=1e-12)
+
+
+@KINDS
+def test_logits_bound_a_batch_of_random_outputs(kind, monkeypatch):
+    monkeypatch.setattr(batching, "NUMBERS", 6 * 5 * 11)
+    data = tuple(torch.randint(11, (2, 31, 5)))
+    model = nn.Sequential(nn.Embedding(11, 11), Shifted())
+    result, sizes = record_sizes(kind, model, [data], test=data, client_test=[data])
+    assert max(sizes) == 6
+    expected = compute_loss(result.model, data).item()
+    for column in ("test_loss", "client_loss_mean"):
+        assert result.history[-1][column] == pytest.approx(expected, rel=1e-12)
+
+
+@KINDS
+def test_each_batch_draws_other_numbers(kind):
+    data = torch.ones(17, 4).double(), torch.arange(17) % 3
+    metrics = {"distinct": lambda outputs, targets: len(outputs.unique(dim=0))}
+    options = {"test": data, "metrics": metrics, "evaluate": fedlocal.Evaluate(batch_size=8)}
+    result = run(kind, nn.Sequential(nn.Linear(4, 3), Shifted()), [data], **options)
+    assert result.history[-1]["test_distinct"] == 17
+
+
+class Personal(fedlocal.Method):
+    keeps_models = True
+
+
+PERSONAL = pytest.mark.parametrize(
+    ("kind", "call"), [(fedavg, None), (fedavg, forward), (Personal, None)]
+)
+
+
+def run_personal(kind, call, **options):
+    """Return the last row of two clients whose models have very different test losses."""
+    torch.manual_seed(0)
+    x = torch.randint(3, (8, 5))
+    clients = [(x, x), (x, (x + 1) % 3)]
+    model = nn.Sequential(nn.Embedding(3, 3), nn.Linear(3, 3))
+    if kind is fedavg:
+        options["personal"] = ["1.*"]
+    sets = {"test": clients[0], "validation": clients[1], "client_test": [clients[0]] * 2}
+    return run(kind, model, clients, forward=call, **sets, **options).history[-1]
+
+
+@PERSONAL
+def test_the_perplexity_of_personal_models_is_that_of_their_mean_loss(kind, call):
+    row = run_personal(kind, call)
+    assert row["test_perplexity"] == pytest.approx(np.exp(row["test_loss"]))
+    assert row["validation_perplexity"] == pytest.approx(np.exp(row["validation_loss"]))
+    assert row["client_perplexity_mean"] > 1.5 * row["test_perplexity"]
+
+
+@PERSONAL
+def test_a_metric_named_perplexity_stays_a_mean(kind, call):
+    metrics = {"perplexity": lambda outputs, targets: compute_token_loss(outputs, targets).exp()}
+    row = run_personal(kind, call, metrics=metrics)
+    assert row["test_perplexity"] == pytest.approx(row["client_perplexity_mean"])
+
+
+@PERSONAL
+def test_an_earlier_run_warns_if_its_perplexity_changes(kind, call, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    for rounds in (1, 2):
+        run_personal(kind, call, rounds=rounds, resume=tmp_path)
+    assert ("exp(mean loss)" in caplog.text) == (kind is Personal or call is forward)
+
+
+def test_an_earlier_run_warns_of_other_draws(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    data = torch.randn(17, 4).double(), torch.arange(17) % 3
+    model = nn.Sequential(nn.Linear(4, 3), Shifted())
+    for rounds in (1, 2):
+        run(fedavg, model, [data], rounds, resume=tmp_path)
+    assert "after round 1: before 0.8, evaluations drew" in caplog.text
+
+
 def pad(rows):
     return pad_sequence(rows, True), pad_sequence(rows, True, -100)
 
