@@ -23,7 +23,16 @@ from typing import ClassVar, NamedTuple
 
 from torch import Tensor, zeros_like
 
-from fedlocal.slots import Compressor, Period, Rate, ReadsSums, Round, Switches, Timing
+from fedlocal.slots import (
+    Compressor,
+    Period,
+    Rate,
+    ReadsSums,
+    Round,
+    SendsStartModel,
+    Switches,
+    Timing,
+)
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import OwnModels
@@ -43,7 +52,7 @@ class OwnProgress(NamedTuple):
 
 
 @dataclass(frozen=True)
-class MeanOfStarts(OwnModels, ReadsSums):
+class MeanOfStarts(OwnModels, ReadsSums, SendsStartModel):
     """Delayed averaging of the models from which the clients started the last round.
 
     x_i <- mean_j (x_j at the last round's start) + update of client i.

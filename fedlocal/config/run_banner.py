@@ -14,7 +14,7 @@ from fedlocal.rounds.memory_needs import old_state_readers, single_update_reader
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
 from fedlocal.runs.results.devices import describe_devices
-from fedlocal.runtime.distributed import reduces_sums
+from fedlocal.runtime.distributed import divides_clients
 from fedlocal.slots import Period
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
@@ -106,7 +106,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     members = ceil(sim.participation * len(sim.clients))
     if not isinstance(sim, Simulation) or not is_large(members, len(sim.start)):
         return
-    is_streamed = job.engine is None and (trains_in_groups(sim) or reduces_sums(sim))
+    is_streamed = job.engine is None and (trains_in_groups(sim) or divides_clients(sim))
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
     if not has_cohorts(sim):
         readers, runtime = ["timing=asynchronous"], []
@@ -125,7 +125,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
             f"memory: a round also holds earlier states of its clients"
             f" ({decimal(members * state)}), for {', '.join(readers)}"
         )
-    if state and callbacks and reduces_sums(sim):
+    if state and callbacks and divides_clients(sim):
         yield f"memory: every process holds the states of all clients, for {', '.join(callbacks)}"
 
 

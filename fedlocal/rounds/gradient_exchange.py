@@ -6,6 +6,7 @@ from torch import Tensor
 
 from fedlocal.rounds.cohort import select_members
 from fedlocal.rounds.extensions.guard import LEAVES_OUT, guard_of, reason
+from fedlocal.rounds.memory_needs import single_update_readers
 from fedlocal.rounds.population import InProcess, in_parts
 from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.run_state import RoundPlan, RunState
@@ -60,7 +61,7 @@ def exchange_gradients(
 
 def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntArray, Rows]:
     """Return the members that answer and their gradients; only the sum where that is enough."""
-    if isinstance(sim.population, SpansRanks):
+    if isinstance(sim.population, SpansRanks) and not sim.once(single_update_readers):
         return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
     is_here = type(sim.population) is InProcess and guard_of(sim).mode not in LEAVES_OUT
     if not (is_here and _sums_gradients(sim, len(plan.members))):

@@ -40,14 +40,22 @@ def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
 
 def single_update_readers(sim: Simulation) -> list[str]:
     """Return the names of the components and extensions that read the update of each client."""
-    names = (_describe_extension(sim, each) for each in sim.extensions if _reads_updates(each))
+    names = (describe_extension(sim, each) for each in sim.extensions if _reads_updates(each))
     return [*dict.fromkeys([*stack_readers(sim.strategy), *names])]
 
 
 def old_state_readers(sim: Simulation) -> list[str]:
     """Return the names of the extensions that read client states from before a round."""
     harmless = READ_NEITHER + READ_UPDATES
-    return [_describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
+    return [describe_extension(sim, each) for each in sim.extensions if type(each) not in harmless]
+
+
+def list_state_readers(sim: Simulation) -> list[str]:
+    """Return the names of the extensions that may read the states of all clients in any round."""
+    # The last two only restore states, which each rank can do for its own clients.
+    harmless = ByzantineAttack, WithinDeadline, SkipBadUpdates, EnoughUpdates
+    readers = (each for each in sim.extensions if type(each) not in harmless)
+    return [describe_extension(sim, each) for each in readers if _reads_updates(each)]
 
 
 def stores_rows_once(sim: Simulation) -> bool:
@@ -66,7 +74,7 @@ def _reads_updates(extension: Extension) -> bool:
     return type(extension) not in (*READ_NEITHER, EnoughUpdates)
 
 
-def _describe_extension(sim: Simulation, extension: Extension) -> str:
+def describe_extension(sim: Simulation, extension: Extension) -> str:
     """Return the setting that enables a built-in extension; else the extension's class name."""
     if type(extension) is SkipBadUpdates:
         return f"guard={extension.options.mode}"

@@ -3,42 +3,40 @@
 Each group's uploads go into running sums (`upload_sums.py`) and its states into the table, so
 memory follows the state of the method and not the size of the cohort. `memory_needs.py` tells which
 parts of a run need more. The ranks of `runtime=distributed` train their shares of any cohort this
-way, and add up their sums.
+way (`ranks/training.py`).
 """
 
+from collections.abc import Callable
 from contextlib import closing, nullcontext
 
 import numpy as np
 from torch import Tensor
 
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import for_each, select_members, work_of
+from fedlocal.rounds.cohort import for_each, work_of
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.rounds.messages.summed import SummedMessages
 from fedlocal.rounds.population import InProcess, receivers
 from fedlocal.rounds.ranks.population import OnRanks
-from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
 from fedlocal.rounds.receivers import Receivers
-from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
+from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork
 from fedlocal.rounds.server import ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import stack_readers
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.rounds.upload_sums import UploadSums
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import is_large
-from fedlocal.vectors.shared_rows import distinct_rows
 from fedlocal.vectors.stacking import Stack
 from fedlocal.vectors.trees import tree_map
 
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether the members of a plan train by `train_streamed`."""
-    if isinstance(sim.population, OnRanks):
-        return len(plan.members) > 0
     return is_large(len(plan.members), len(sim.start)) and trains_in_groups(sim) is not None
 
 
@@ -46,46 +44,33 @@ def train_streamed(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
     """See `Population.train`."""
-    if isinstance(sim.population, OnRanks):
-        return _train_share(sim, sim.population, state, plan)
     members, cohort = plan.members, receivers(sim, state, plan)
     is_summed = not sim.once(single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = Stack(len(members))
-    table = _train_groups(cohort, state.clients, work_of(sim, plan, lazy=True), sums or stack)
+    table = train_groups(cohort, state.clients, work_of(sim, plan, lazy=True), (sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.result()
     return table, Answers(members, plan.invited, uploads, noise)
 
 
-def _train_share(
-    sim: Simulation, population: OnRanks, state: RunState, plan: RoundPlan
-) -> tuple[ClientTable, Answers]:
-    """Train this rank's share of the members, and join its sums with those of the other ranks."""
-    ranks, members, table = population.ranks, plan.members, state.clients
-    ranks.check_agreement(distinct_rows(state.server.anchor), members)
-    # Clients without a state can train on any rank, so their cohort is divided evenly.
-    shares = ranks.divide(np.arange(len(members)) if table.is_empty else members)
-    places, is_idle = ranks.select_rows(shares), len(shares[ranks.rank]) == 0
-    # A rank without a member trains one for nothing, which gives it the shapes of the sums.
-    before = ClientTable.of(table.fresh, len(table)) if is_idle else table
-    own = select_members(plan, places)
-    cohort = receivers(sim, state._replace(clients=before), own)
-    choice = ranks.gather_rows(cohort.choice, shares)
-    sums = UploadSums(sim, state, plan, members, choice, places=places)
-    after = _train_groups(cohort, before, work_of(sim, plan, lazy=True, places=places), sums)
-    sums.join(ranks, shares)
-    table = table if is_idle else after
-    if not (isinstance(table, PartialTable) or table.is_empty):
-        table = replicate_states(table, members, ranks, population.spill, sim.once(_pool))
-    return table, Answers(members, plan.invited, *sums.result())
-
-
-def _train_groups(
-    cohort: Receivers, before: ClientTable, work: CohortWork, uploads: UploadSums | Stack
+def train_groups(
+    cohort: Receivers,
+    before: ClientTable,
+    work: CohortWork,
+    put_uploads: Callable[[IntArray, tuple[Upload, Tensor]], None],
+    early: ClientTable | None = None,
 ) -> ClientTable:
-    """Train a cohort group by group, put its uploads, and return the table with its new states."""
+    """Train a cohort group by group, and return the table with its new states.
+
+    Args:
+        cohort: The members.
+        before: Table with their states.
+        work: Their work.
+        put_uploads: Receives the indices of a group's members, and their uploads and noise.
+        early: The `EarlyMessage` of each member, by its index; None if no message is encoded yet.
+    """
     sim, members = cohort.sim, cohort.plan.members
-    runner, pool = trains_in_groups(sim), sim.once(_pool)
+    runner, pool = trains_in_groups(sim), sim.once(create_pool)
     assert runner is not None and isinstance(sim.population, InProcess)
     broadcast = for_each(cohort.starts(lazy=True))
     # From here on only the writer holds the states that were released.
@@ -94,10 +79,12 @@ def _train_groups(
     )
     # A state that travels between ranks loses its memory layout, on which rounding depends.
     store = Tensor.contiguous if isinstance(sim.population, OnRanks) else lambda t: t
-    states = LazyRows(
-        np.arange(len(members)),
-        lambda places: cohort.prepare_states(table.take(members[places]), broadcast.model, places),
-    )
+
+    def take_states(places: IntArray) -> ClientState:
+        states = cohort.prepare_states(table.take(members[places]), broadcast.model, places)
+        return states if early is None else states._replace(uplink=early.take(places))
+
+    states = LazyRows(np.arange(len(members)), take_states)
     with (
         # A state that is computed in a buffer of the pool is stored without a copy.
         pool.activate() if table.uses_pool else nullcontext(),
@@ -105,11 +92,11 @@ def _train_groups(
     ):
         for group in groups:
             table.put(members[group.rows], tree_map(store, group.states))
-            uploads.put(group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise))
+            put_uploads(group.rows, (cohort.with_choice(group.uploads, group.rows), group.noise))
             trained = len(group.rows) * sim.start.nbytes
             # Free it before the next group trains.
             del group
-            if isinstance(uploads, UploadSums):
+            if not sim.once(single_update_readers):
                 pool.trim_heap(trained)
     return table.flush()
 
@@ -134,5 +121,6 @@ def as_summed(
     return received._replace(uploads=uploads, noise=noise), None
 
 
-def _pool(sim: Simulation) -> BufferPool:
+def create_pool(sim: Simulation) -> BufferPool:
+    """Return the pool for the memory of client states; `sim.once` keeps it for a run."""
     return BufferPool()

@@ -15,6 +15,7 @@ from fedlocal.rounds.runtime_interface import longest_first
 from fedlocal.rounds.server import by_targets, round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import clipping_norm, sum_weights
+from fedlocal.slots import Round
 from fedlocal.slots.compress.base import Dense
 from fedlocal.slots.mixing.private import clipped_rows
 from fedlocal.utils.arrays import IntArray
@@ -36,6 +37,7 @@ class UploadSums:
         choice: Tree,
         max_norm: float | None = None,
         places: IntArray | None = None,
+        separates_messages: bool = False,
     ) -> None:
         """Begin without any upload.
 
@@ -47,6 +49,7 @@ class UploadSums:
             choice: Index of the global model that each has chosen, [S]; () unless clients choose.
             max_norm: Updates are clipped to this norm; None disables clipping.
             places: Indices of the members whose uploads this process adds, [n]; None for all.
+            separates_messages: Whether `put` leaves the messages to calls of `add_messages`.
         """
         self._sim, self._server, self._max_norm = sim, state.server, max_norm
         self._info = round_info(sim, state, plan, members, choice, lazy=True)._replace(
@@ -59,8 +62,13 @@ class UploadSums:
         self._places = np.arange(len(members)) if places is None else places
         order = longest_first(plan.steps_of(members)[self._places])
         self._blocks = Blocks(order, rows_per_block(len(sim.start)))
-        # A `RunningSums` for each vector of an upload, and the stacks [S] of its single numbers.
-        self._sums: Tree = ()
+        self._separates_messages = separates_messages
+        # The weights [S] of each sum; empty before the first upload.
+        self._weights: list[Tensor] = []
+        # A `RunningSums` for the decoded messages, and one for each reported vector.
+        self._changes: Tree = ()
+        self._reports: Tree = ()
+        # The stacks [S] of the uploads' single numbers.
         self._numbers: Tree = ()
 
     def put(self, places: IntArray, rows: tuple[Upload, Tensor]) -> None:
@@ -68,10 +76,26 @@ class UploadSums:
         for block, (uploads, noise) in self._blocks.completed_by(places, rows):
             self._add(self._places[block], uploads, noise)
 
+    def add_messages(self, places: IntArray, messages: Tree, noise: Tensor) -> None:
+        """Decode and add the messages [n, ...] of the members with these indices in the cohort."""
+        changes = self._decode(messages, noise)
+        if self._changes == ():
+            self._changes = self._create_sums()
+        # The guard and adaptive clipping read the norms from before the clipping.
+        norms = length(changes.to(self._sim.start.dtype))
+        terms = changes if self._clip is None else clipped_rows(changes, norms, self._clip)
+        self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
+
+    def send_changes(self, ranks: Ranks, shares: list[IntArray]) -> None:
+        """Start to add up the messages of all ranks; `join` waits for the result."""
+        if len(shares[ranks.rank]) == 0:
+            self._changes.clear()
+        self._changes.start_join(ranks.start_sum)
+
     def join(self, ranks: Ranks, shares: list[IntArray]) -> None:
         """Include the uploads that the other ranks have added; `shares` are their `places`."""
         if len(shares[ranks.rank]) == 0:
-            tree_map(RunningSums.clear, self._sums)
+            tree_map(RunningSums.clear, self._reports if self._separates_messages else self._sums)
         lengths = tree_map(lambda sums: sums.lengths, self._sums)
         known = self._numbers, torch.from_numpy(self._nbytes), self._finite, lengths
         own = take(known, torch.from_numpy(self._places))
@@ -84,47 +108,50 @@ class UploadSums:
 
     def result(self) -> tuple[Upload, Tensor]:
         """Return the summed replacements for all members' uploads and for their noise."""
-        changes, inner, correction, buffers = self._sums
-        message = SummedMessages(changes, self._nbytes, self._finite)
+        inner, correction, buffers = self._reports
+        message = SummedMessages(self._changes, self._nbytes, self._finite)
         uploads = self._numbers._replace(
             message=message, inner=inner, correction=correction, buffers=buffers
         )
         return uploads, self._sim.start.new_zeros(len(self._nbytes), 0)
 
+    @property
+    def _sums(self) -> Tree:
+        return self._changes, self._reports
+
     def _add(self, places: IntArray, uploads: Upload, noise: Tensor) -> None:
         ids, count = torch.from_numpy(places).to(self._clients.device), len(self._clients)
         self._nbytes[places] = self._sim.messages.upload_nbytes(uploads)
-        changes = self._changes(uploads.message, noise)
-        vectors = changes, uploads.inner, uploads.correction, uploads.buffers
+        reports = uploads.inner, uploads.correction, uploads.buffers
         numbers = uploads._replace(message=(), inner=(), correction=(), buffers=())
         # The first member's numbers stand in for those that have not arrived.
         self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), numbers)
         tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, numbers)
         is_reported = _is_reported(numbers)
-        if is_reported or vectors[1:] != ((), (), ()):
+        if is_reported or reports != ((), (), ()):
             self._finite.index_copy_(0, ids, finite_reports(uploads))
-        if self._sums == ():
-            weights = self._weights() if is_reported else distinct(self._weights())
-            self._sums = tree_map(lambda _: RunningSums(weights), vectors)
-        elif is_reported:
+        if is_reported:
             self._reweigh()
-        tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._sums[1:], vectors[1:])
-        # The guard and adaptive clipping read the norms from before the clipping.
-        norms = length(changes.to(self._sim.start.dtype))
-        terms = changes if self._clip is None else clipped_rows(changes, norms, self._clip)
-        self._sums[0].add(ids, terms, norms)
+        if self._reports == ():
+            self._reports = tree_map(lambda _: self._create_sums(), reports)
+        tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._reports, reports)
+        if not self._separates_messages:
+            self.add_messages(places, uploads.message, noise)
+
+    def _create_sums(self) -> RunningSums:
+        self._weights = self._weights or distinct(self._compute_weights(self._info))
+        return RunningSums(self._weights)
 
     def _reweigh(self) -> None:
-        weights = self._weights()
-        tree_map(lambda sums: sums.reweigh(weights), self._sums)
-
-    def _weights(self) -> list[Tensor]:
-        """Return the weights [S] of each sum, given the targets and losses reported so far."""
+        """Update the weights with the targets and losses that were reported so far."""
         info = by_targets(self._sim, self._info, self._numbers)
-        info = info._replace(losses=self._numbers.start_loss)
+        self._weights = self._compute_weights(info._replace(losses=self._numbers.start_loss))
+        tree_map(lambda sums: sums.reweigh(self._weights), self._sums)
+
+    def _compute_weights(self, info: Round) -> list[Tensor]:
         return sum_weights(self._sim.strategy, self._server, self._clients, info)
 
-    def _changes(self, message: Tree, noise: Tensor) -> Tensor:
+    def _decode(self, message: Tree, noise: Tensor) -> Tensor:
         if not isinstance(message, Dense):
             # A decoder may compute products, whose rounding may depend on where a view begins.
             message = tree_map(torch.clone, message)

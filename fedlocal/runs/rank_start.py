@@ -10,7 +10,9 @@ import torch
 from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress, map_tables
-from fedlocal.rounds.ranks.group import from_first, gather_values
+from fedlocal.rounds.ranks.exchange import Exchange, choose_exchange
+from fedlocal.rounds.ranks.group import SENT_BYTES, from_first, gather_values
+from fedlocal.rounds.ranks.notice import describe_simulated_savings
 from fedlocal.rounds.ranks.tables import distribute_states, list_stored
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
@@ -20,7 +22,12 @@ from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
-from fedlocal.runtime.distributed import has_ranks, reduces_sums
+from fedlocal.runtime.distributed import (
+    DistributedRunner,
+    divides_clients,
+    has_ranks,
+    list_division_obstacles,
+)
 from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.rank_error import RankError
 from fedlocal.vectors.trees import leaves
@@ -71,6 +78,8 @@ def lead_run(
     if run is None:
         from_first(_Start(is_finished=True))
         return
+    # The count of an earlier run in this process.
+    SENT_BYTES.pop()
     sent = None
     if sends_state:
         sent = map_tables(run.progress, lambda table: ClientTable.of(table.fresh, len(table)))
@@ -111,9 +120,12 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
     _compare_inputs(sim, ranks.rank)
-    keeps_snapshots = any(gather_values(bool(snapshot_keepers(callbacks))))
+    keepers = {name for names in gather_values(snapshot_keepers(callbacks)) for name in names}
+    keeps_snapshots = bool(keepers)
+    if ranks.rank == 0:
+        _warn_of_simulated_savings(sim, sorted(keepers), not run.progress.state.clients.is_empty)
     run.trainer = trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
-    divides = reduces_sums(sim) and not keeps_snapshots
+    divides = divides_clients(sim) and not keeps_snapshots
 
     def distribute(table: ClientTable) -> ClientTable:
         stored = from_first(list_stored(table))
@@ -121,6 +133,18 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
 
     progress = _keep_threads(run.progress, ranks.rank, ranks.size)
     run.progress = map_tables(progress, distribute)
+
+
+def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states: bool) -> None:
+    """Warn if the ranks send more, or wait longer, than the ledger and the clock assume."""
+    if not isinstance(sim.cohort, DistributedRunner):
+        log.warning("every rank trains all clients, because they share a component's attributes")
+        return
+    obstacles = list_division_obstacles(sim)
+    exchange = Exchange("states", overlaps=False) if obstacles else choose_exchange(sim)
+    readers = obstacles + [f"the callback {name}" for name in callbacks]
+    if line := describe_simulated_savings(sim, exchange, readers if has_states else []):
+        log.warning("%s", line)
 
 
 def _compare_inputs(sim: Simulation, rank: int) -> None:

@@ -5,14 +5,17 @@ from functools import cached_property
 from pathlib import Path
 from typing import cast
 
+import torch
+
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.evaluated_model import have_own_rows
+from fedlocal.rounds.exchanged_bytes import add_exchanged_bytes, has_exchanged_bytes
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, model_metrics
 from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.progress import Progress, map_tables
-from fedlocal.rounds.ranks.group import Ranks, from_first, gather_values
+from fedlocal.rounds.ranks.group import SENT_BYTES, Ranks, from_first, gather_values
 from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
@@ -25,7 +28,7 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runtime.distributed import DistributedRunner, reduces_sums
+from fedlocal.runtime.distributed import DistributedRunner, divides_clients
 
 
 class RankTrainer(SlotTrainer):
@@ -55,7 +58,9 @@ class RankTrainer(SlotTrainer):
         state, row, record = super().run_round(sim, progress, not self.keeps_snapshots and release)
         # All ranks stop tracing together, since only the state of rank 0 is stored.
         has_stopped = sim.tracing.reason != get_eager_reason(progress.state)
-        if any(self.ranks.find_largest([has_stopped])):
+        has_any_stopped, nbytes = self.ranks.find_largest([has_stopped, self._pop_sent_bytes()])
+        state = add_exchanged_bytes(state, nbytes)
+        if has_any_stopped:
             for failure in gather_values((sim.tracing.reason, sim.tracing.affected)):
                 sim.tracing.stop(*failure)
         if self.sim.keep_best is not None or self.sim.goal.is_set:
@@ -78,6 +83,8 @@ class RankTrainer(SlotTrainer):
         file = StateFile(self.spill or (folder and folder.parent))
         progress = _collect(progress, 0, file, stay_mapped=self.spill is not None)
         if folder is not None:
+            # The checkpoint includes its own transfer, which the running count gets a round later.
+            progress = _add_bytes(progress, SENT_BYTES.count)
             save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
 
     def conclude(self, progress: Progress) -> Progress:
@@ -87,8 +94,8 @@ class RankTrainer(SlotTrainer):
             target = None if self.returns_results else 0
             progress = _collect(progress, target, StateFile(self.spill), stay_mapped=True)
         # No process may end while another one still receives its states.
-        self.ranks.find_largest([0])
-        return progress
+        (nbytes,) = self.ranks.find_largest([self._pop_sent_bytes()])
+        return _add_bytes(progress, nbytes)
 
     @property
     def runner(self) -> Runner:
@@ -96,12 +103,19 @@ class RankTrainer(SlotTrainer):
         return self._shared_runner or super().runner
 
     def select_population(self, sim: Simulation) -> Simulation:
-        if not reduces_sums(sim):
+        if not divides_clients(sim):
             return sim
         self._shared_runner = runner = cast(DistributedRunner, sim.cohort)
-        divided = replace(without_ranks(sim), population=OnRanks(self.spill, ranks=self.ranks))
+        threads = min(gather_values(torch.get_num_threads()))
+        population = OnRanks(self.spill, ranks=self.ranks, threads=threads)
+        divided = replace(without_ranks(sim), population=population)
         vars(divided).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return divided
+
+    def _pop_sent_bytes(self) -> int:
+        """Return on rank 0 the bytes since the last call, and 0 on the other ranks."""
+        nbytes = SENT_BYTES.pop()
+        return 0 if self.ranks.rank else nbytes
 
     @cached_property
     def _alone(self) -> Simulation:
@@ -110,6 +124,13 @@ class RankTrainer(SlotTrainer):
     @cached_property
     def _identity(self) -> Identity:
         return self.identify()
+
+
+def _add_bytes(progress: Progress, nbytes: int) -> Progress:
+    """Return the progress with the bytes of transfers after its round, if that was counted."""
+    if not has_exchanged_bytes(progress.state):
+        return progress
+    return progress._replace(state=add_exchanged_bytes(progress.state, nbytes))
 
 
 def _collect(

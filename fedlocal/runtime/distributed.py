@@ -1,8 +1,8 @@
 """Clients on several processes, GPUs or machines that torchrun, srun or submitit started.
 
-Every process runs the same rounds, with the server's part, and only rank 0 writes files. Where the
-server reads only sums, the ranks add up their sums and each keeps the states of its own clients
-(`rounds/ranks/`). Otherwise `DistributedRunner` gives every rank all updates and states.
+Every process runs the same rounds, with the server's part, and only rank 0 writes files. The
+ranks exchange sums or encoded messages, and each keeps the states of its own clients
+(`rounds/ranks/`). If a feature may read all states, `DistributedRunner` gives them to every rank.
 Processes may share a GPU; they then divide its memory, and exchange results through the host.
 """
 
@@ -20,7 +20,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.component_watch import watch_of
 from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.memory_needs import list_state_readers
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import (
@@ -141,12 +141,19 @@ def has_ranks(sim: object) -> bool:
     return dist.is_initialized() and dist.get_world_size() > 1
 
 
-def reduces_sums(sim: Simulation) -> bool:
-    """Return whether the ranks of a run exchange sums in place of each client's update."""
-    if not has_ranks(sim) or not isinstance(runner := sim.cohort, DistributedRunner):
-        return False
-    in_groups = opted_in(runner.inner, "run", TrainsInGroups) is not None
-    return in_groups and has_cohorts(sim) and not single_update_readers(sim)
+def divides_clients(sim: Simulation) -> bool:
+    """Return whether a run has several ranks, each of which trains its own clients."""
+    return has_ranks(sim) and not list_division_obstacles(sim)
+
+
+def list_division_obstacles(sim: Simulation) -> list[str]:
+    """Return the features for which every rank needs the states of all clients."""
+    runner = sim.cohort
+    if not isinstance(runner, DistributedRunner):
+        return ["a component that changes its own attributes"]
+    if opted_in(runner.inner, "run", TrainsInGroups) is None:
+        return [f"the runner {type(runner.inner).__name__}"]
+    return list_state_readers(sim) if has_cohorts(sim) else ["timing=asynchronous"]
 
 
 def _divide(of_rows: Callable[[IntArray], Tree], count: int, ranks: Ranks) -> Tree:

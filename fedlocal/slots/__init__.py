@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from fedlocal.utils.lazy_imports import lazy
 
 if TYPE_CHECKING:
+    from fedlocal.slots.capabilities import SendsStartModel
     from fedlocal.slots.companion.base import Companion
     from fedlocal.slots.component import Component
     from fedlocal.slots.compress.base import Compressor, Field, OptionalField
@@ -49,6 +50,7 @@ __all__ = [
     "ReadsSums",
     "Round",
     "Sampling",
+    "SendsStartModel",
     "Strategy",
     "Switches",
     "Timing",
@@ -72,6 +74,7 @@ HOMES = {
     "Period": "period.base",
     "Rate": "inner.base",
     "ReadsSums": "reads_sums",
+    "SendsStartModel": "capabilities",
     "Round": "guarantees",
     "Sampling": "sampling",
     "Strategy": "strategy",

@@ -45,6 +45,18 @@ class KeepsLocalModel(ABC):
         """
 
 
+class SendsStartModel(ABC):  # noqa: B024 - most rules need no setting
+    """Mixin for an aggregation rule whose `transmitted_model` does not read the trained model.
+
+    With `Timing.OVERLAPPED`, the ranks of `runtime=distributed` then send the message during the
+    local steps. Add the mixin to the bases of the class that defines `transmitted_model`.
+    """
+
+    def sends_start_model(self) -> bool:
+        """Return whether this holds with the rule's settings."""
+        return True
+
+
 class EncodesMessages(ABC):
     """An aggregation rule that encodes its own messages; their size counts as the uplink bytes."""
 

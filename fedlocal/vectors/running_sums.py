@@ -74,6 +74,8 @@ class RunningSums:
         self._dtype = weights[0].dtype
         # By the index of a sum, the function that adds the rows of other processes to it.
         self._pending: dict[int, Callable[[Tensor], Tensor]] = {}
+        # After `start_join`, the function that waits for each sum over the processes.
+        self._waits: list[Callable[[], Tensor]] = []
 
     def __len__(self) -> int:
         """Return S, the number of rows."""
@@ -99,6 +101,10 @@ class RunningSums:
         for tensor in (*self._totals, self.lengths, self._added):
             tensor.zero_()
 
+    def start_join(self, start_sum: Callable[[Tensor], Callable[[], Tensor]]) -> None:
+        """Start to add up all sums over the processes; `join` waits for the results."""
+        self._waits = [start_sum(total) for total in self._totals]
+
     def join(self, lengths: Tensor, add_up: Callable[[Tensor], Tensor]) -> None:
         """Include the rows that other processes have added with the same weights.
 
@@ -108,7 +114,10 @@ class RunningSums:
                 read, so a sum that nothing reads is never sent.
         """
         self.lengths = lengths
-        self._pending = dict.fromkeys(range(len(self._totals)), add_up)
+        if self._waits:
+            self._totals = [wait() for wait in self._waits]
+        else:
+            self._pending = dict.fromkeys(range(len(self._totals)), add_up)
 
     def reweigh(self, weights: Sequence[Tensor]) -> None:
         """Continue with other weights [S] of each sum.

@@ -94,7 +94,7 @@ class Blocks:
         by_rank = np.argsort(ranks)
         blocks, firsts = np.unique(ranks[by_rank] // self._width, return_index=True)
         for block, picked in zip(blocks.tolist(), np.split(by_rank, firsts[1:]), strict=True):
-            self._waiting[block].append((ranks[picked], _picked(rows, picked)))
+            self._waiting[block].append((ranks[picked], pick_rows(rows, picked)))
             while (complete := self._pop()) is not None:
                 yield complete
 
@@ -109,10 +109,10 @@ class Blocks:
             return places, parts[0][1]
         # Always a copy: the rounding of a product may depend on where its memory begins.
         ranks, rows = zip(*parts, strict=True)
-        return places, _picked(concatenate([*rows]), np.argsort(np.concatenate(ranks)))
+        return places, pick_rows(concatenate([*rows]), np.argsort(np.concatenate(ranks)))
 
 
-def _picked(rows: Tree, picked: Places) -> Tree:
+def pick_rows(rows: Tree, picked: Places) -> Tree:
     """Return some rows of every tensor; consecutive rows as a view."""
     if (np.diff(picked) == 1).all():
         return take(rows, slice(int(picked[0]), int(picked[-1]) + 1))

@@ -4,7 +4,6 @@ import os
 import signal
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from shutil import copytree
 from unittest.mock import patch
@@ -18,7 +17,6 @@ from torch import nn
 import fedlocal
 import strategies as s
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.base import Extension
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
@@ -28,27 +26,33 @@ from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, list_stored
 from fedlocal.runs import rank_start
-from fedlocal.runs.callbacks import Callback
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.runs.rank_trainer import RankTrainer
-from fedlocal.runtime import Distributed, Loop, Vmapped
+from fedlocal.runtime import Loop
 from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort, PowerOfChoice
-from fedlocal.vectors.trees import leaves, tree_map
+from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.data.streamed_sets import Noisy
-from tests.support.large_cohorts import as_if_large
 from tests.support.problems import ragged
 from tests.support.ranks import on_ranks
+from tests.support.runtime.rank_runs import (
+    FEDAVG,
+    TESTED,
+    KeepsSnapshots,
+    assert_same,
+    describe,
+    normalized,
+    simulate,
+)
 from tests.support.strategies_in_conf import NAMES, strategy_of
 
 pytestmark = pytest.mark.integration
 CPU = torch.device("cpu")
-SCAFFOLD, FEDAVG = s.scaffold(0.1, 2), s.fedavg(0.1, 2)
-FEEDBACK = replace(FEDAVG, uplink=ErrorFeedback(TopK(0.3)), downlink=QSGD())
-TESTED = Evaluate(every=2, clients=True, client_fraction=0.3)
+SCAFFOLD = s.scaffold(0.1, 2)
+FEEDBACK = replace(FEDAVG, uplink=ErrorFeedback(TopK(0.5)), downlink=QSGD())
 
 
 @dataclass(frozen=True)
@@ -61,19 +65,6 @@ class ReadsAll(Extension):
         return {"total": float(sum(t.sum() for t in leaves(states)))}
 
 
-class KeepsSnapshots(Callback):
-    def __init__(self):
-        self.kept = []
-
-    def on_round(self, run):
-        self.kept.append(run)
-
-
-def normalized():
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(5, 6), nn.BatchNorm1d(6), nn.Dropout(0.2), nn.Linear(6, 3))
-
-
 def with_long_update():
     clients = ragged.ragged_clients()
     clients[1][0].mul_(1e4)
@@ -84,7 +75,7 @@ def with_long_update():
 SUMMED = {
     "large states": {"strategy": SCAFFOLD, "large": True},
     "idle ranks": {"strategy": SCAFFOLD, "participation": 0.4, "faults": DropOut(0.4), "rounds": 6},
-    "feedback": {"strategy": FEEDBACK, "participation": 0.6, "inner": Loop()},
+    "feedback": {"strategy": FEEDBACK, "participation": 0.8, "inner": Loop()},
     "gradients first": {"strategy": s.mime(0.1, 2), "participation": 0.4},
     "reported weights": {"strategy": s.qffl(0.1, 2), "sampling": PowerOfChoice()}
     | {"participation": 0.4},
@@ -123,43 +114,6 @@ MORE = {name: {"strategy": strategy_of(name), "evaluate": TESTED} for name in NA
     "streamed": {"strategy": replace(SCAFFOLD, period=Epochs(1)), "stream": True}
     | {"clients": [Noisy(*pair, noise=0.3) for pair in ragged.ragged_clients()]},
 }
-
-
-def simulate(case, is_shared=True, **changed):
-    given = {"rounds": 3, "device": "cpu", "clients": ragged.ragged_clients()} | case | changed
-    inner, make = given.pop("inner", Vmapped()), given.pop("model", None)
-    model = make() if make else ragged.model_for(given["strategy"])
-    runtime = Distributed(inner, timeout_seconds=300) if is_shared else inner
-    given |= {"batch_size": 4, "test": ragged.ragged_clients()[0], "progress": False}
-    with as_if_large() if given.pop("large", False) else nullcontext():
-        return fedlocal.simulate(model, runtime=runtime, dtype="float64", **given)
-
-
-def describe(result):
-    """Return all tensors of a result, and its other values without times."""
-    server = tree_map(
-        lambda t: t.everyone() if isinstance(t, ClientTable) else t, result.server_state
-    )
-    models = [*result.personal_tensors().values()], [*result.client_model(3).parameters()]
-    kept = result.params, result.client_params, server, result.client_states, *map(tuple, models)
-    rows = [*result.history, *result.client_scores, {"divergence": result.divergence}]
-    values = {
-        (index, key): value
-        for index, row in enumerate(rows)
-        for key, value in row.items()
-        if key != "wall_seconds"
-    }
-    tensors = [torch.as_tensor(t).detach().cpu().clone() for t in leaves(kept)]
-    return [(tensors, values), *([] if result.best is None else describe(result.best))]
-
-
-def assert_same(found, expected, tolerance=0.0):
-    for (tensors, values), (wanted, numbers) in zip(found, expected, strict=True):
-        torch.testing.assert_close(tensors, wanted, rtol=tolerance, atol=tolerance, equal_nan=True)
-        close = partial(pytest.approx, rel=tolerance, abs=tolerance, nan_ok=True)
-        assert values == {
-            key: close(x) if isinstance(x, float) else x for key, x in numbers.items()
-        }
 
 
 def run_cases(names):

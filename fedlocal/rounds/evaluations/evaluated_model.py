@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.widening import widen
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.evaluations.choice import chosen_rows
 from fedlocal.rounds.ranks.group import Ranks, SpansRanks
@@ -45,10 +46,10 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
     """Return the mean of the honest clients' models, of which each rank adds its own, [P]."""
     models, own = sim.population.models(sim, state), ranks.select_own(sim.honest)
-    total = torch.zeros_like(sim.start)
+    total = widen(torch.zeros_like(sim.start))
     for rows in consecutive_blocks(len(own), len(total)) if len(own) else ():
-        total += models[own[rows]].sum(0)
-    return ranks.add_up(total) / len(sim.honest)
+        total += models[own[rows]].sum(0, dtype=total.dtype)
+    return (ranks.add_up(total) / len(sim.honest)).to(sim.start.dtype)
 
 
 def of_honest(sim: Simulation, rows: Tree) -> Tree:

@@ -9,6 +9,7 @@ from torch import Tensor
 from fedlocal.rounds.cohort import local_steps, train_cohort, work_of
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.base import Extension, Outcome
+from fedlocal.rounds.ranks.group import SpansRanks
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.vectors.rng import Purpose, generator
@@ -59,7 +60,12 @@ class ServerTrains(Extension):
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         if now.received is None:
             return now
-        info = now.received.info._replace(own=own_change(sim, now.before, now.plan))
+        change = own_change(sim, now.before, now.plan)
+        if isinstance(sim.population, SpansRanks):
+            # All ranks need the same bits, which training on a GPU does not guarantee.
+            (of_first,) = sim.population.ranks.move([change], source=0, target=None)
+            change = of_first.to(change.device)
+        info = now.received.info._replace(own=change)
         return now._replace(received=now.received._replace(info=info))
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from fedlocal.slots import Field, OptionalField
 from fedlocal.vectors.bits import pack_bits, unpack_bits
-from fedlocal.vectors.trees import Tree, tree_map
+from fedlocal.vectors.trees import Tree, leaves, like, take, tree_map
 
 VERSION = 1
 MAGIC = b"fl"
@@ -111,6 +111,51 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
     if beyond:
         raise ValueError(f"the message is {len(beyond)} bytes longer than its flags declare")
     return Header(*rest), tree
+
+
+def pack_rows(messages: Tree, layout: Tree, dtype: torch.dtype, count: int) -> bytes:
+    """Pack `count` messages, whose tensors are [count, ...], field by field and without headers."""
+    if isinstance(layout, Field):
+        return bytes(_pack_field(messages, _repeat_field(layout, count), dtype))
+    if isinstance(layout, OptionalField):
+        flags, body = messages
+        is_sent = flags.reshape(count) != 0
+        packed_body = pack_rows(take(body, is_sent), layout.body, dtype, int(is_sent.sum()))
+        return pack_rows(flags, layout.flag, dtype, count) + packed_body
+    pairs = zip(messages, layout, strict=True)
+    return b"".join(pack_rows(part, fields, dtype, count) for part, fields in pairs)
+
+
+def unpack_rows(
+    data: memoryview, layout: Tree, sample: Tree, dtype: torch.dtype, count: int
+) -> Tree:
+    """Return the messages of `pack_rows` on the CPU, with the shapes and dtypes of a sample."""
+    end = 0
+
+    def read(layout: Tree, sample: Tree, count: int) -> Tree:
+        nonlocal end
+        if isinstance(layout, Field):
+            field = _repeat_field(layout, count)
+            start = end
+            end += _field_bytes(field, dtype)
+            values = _unpack_field(data[start:end], field, dtype)
+            return values.reshape(count, *sample.shape).to(sample.dtype)
+        if isinstance(layout, OptionalField):
+            flags = read(layout.flag, sample.flag, count)
+            is_sent = flags.reshape(count) != 0
+            body = read(layout.body, sample.body, int(is_sent.sum()))
+            return flags, tree_map(lambda rows: _insert_zero_rows(rows, is_sent), body)
+        return tuple(read(*pair, count) for pair in zip(layout, sample, strict=True))
+
+    return like(sample, leaves(read(layout, sample, count)))
+
+
+def _repeat_field(field: Field, count: int) -> Field:
+    return field._replace(length=count * field.length)
+
+
+def _insert_zero_rows(rows: Tensor, is_given: Tensor) -> Tensor:
+    return rows.new_zeros(len(is_given), *rows.shape[1:]).index_put_((is_given,), rows)
 
 
 def _checksum(head: bytes, body: list[memoryview]) -> bytes:

@@ -3,6 +3,7 @@
 All ranks must call the methods that communicate, and in the same order.
 """
 
+import pickle
 import re
 from abc import ABC
 from collections.abc import Callable, Iterator, Sequence
@@ -18,9 +19,39 @@ from torch import Tensor
 from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.rank_error import RankError
-from fedlocal.vectors.trees import Tree, leaves, like, take
+from fedlocal.vectors.trees import Tree, leaves, like
 
 T = TypeVar("T")
+# Bytes of the largest number; each tensor in a payload begins at a multiple.
+_ALIGNMENT = 16
+# Bytes up to which one all-gather, which copies its payloads, beats a broadcast from each rank.
+_SHORT = 1 << 16
+
+
+class _ByteCounter:
+    """Counts the payload bytes that all ranks together have sent, without any message of its own.
+
+    Only rank 0 has the complete count, since it takes part in every transfer.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    def add(self, nbytes: int) -> None:
+        self.count += nbytes
+
+    def write(self, data: bytes) -> None:
+        """Count data that all other ranks receive; this makes the counter a file for `pickle`."""
+        self.add(memoryview(data).nbytes * (dist.get_world_size() - 1))
+
+    def pop(self) -> int:
+        """Return the count, and restart it."""
+        count = self.count
+        self.count = 0
+        return count
+
+
+SENT_BYTES = _ByteCounter()
 
 
 @contextmanager
@@ -44,7 +75,10 @@ def from_first(value: T) -> T:
     """Return the value of rank 0 on every rank."""
     values = [value]
     dist.broadcast_object_list(values)
-    return value if dist.get_rank() == 0 else values[0]
+    if dist.get_rank():
+        return values[0]
+    pickle.dump(value, SENT_BYTES)
+    return value
 
 
 @explain_lost_ranks()
@@ -52,6 +86,8 @@ def gather_values(value: T) -> list[T]:
     """Return the value of each rank."""
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
+    for each in values:
+        pickle.dump(each, SENT_BYTES)
     return values
 
 
@@ -93,18 +129,29 @@ class Ranks:
         values = [one for part in gather_values(compute(own) if len(own) else []) for one in part]
         return [values[place] for place in np.argsort(np.concatenate(self.divide(clients)))]
 
-    @explain_lost_ranks()
     def add_up(self, part: Tensor) -> Tensor:
         """Return the sum of a tensor over the ranks, with equal bits on all; `part` may change."""
+        return self.start_sum(part)()
+
+    @explain_lost_ranks()
+    def start_sum(self, part: Tensor) -> Callable[[], Tensor]:
+        """Start `add_up` in the background, and return the function that waits for its result."""
         total = part.to(self.via).contiguous()
-        dist.all_reduce(total, dist.ReduceOp.SUM, self.group)
-        return total.to(part.device)
+        transfer = dist.all_reduce(total, dist.ReduceOp.SUM, self.group, True)
+        self._count_sum(total)
+
+        def wait() -> Tensor:
+            _wait_for([transfer])
+            return total.to(part.device)
+
+        return wait
 
     @explain_lost_ranks()
     def find_largest(self, numbers: Sequence[int]) -> list[int]:
         """Return the maximum of each number over the ranks."""
         largest = torch.tensor(numbers, dtype=torch.int64)
         dist.all_reduce(largest, dist.ReduceOp.MAX)
+        self._count_sum(largest)
         return largest.tolist()
 
     def gather_rows(self, own: Tree, shares: list[IntArray]) -> Tree:
@@ -115,22 +162,58 @@ class Ranks:
                 which says what the others send.
             shares: Indices among the S rows of each rank's rows.
         """
-        tensors, counts = [*leaves(own)], [len(share) for share in shares]
+        return self.start_gathering_rows(own, shares)()
+
+    def start_gathering_rows(self, own: Tree, shares: list[IntArray]) -> Callable[[], Tree]:
+        """Start `gather_rows` in the background, and return the function that waits for it."""
+        tensors = [*leaves(own)]
         if not tensors:
-            return own
-        parts = [t.reshape(len(t), -1).contiguous().view(torch.uint8) for t in tensors]
-        sent = torch.cat([part.to(self.via) for part in parts], 1)
-        # Every process sends equally many rows.
-        sent = torch.cat([sent, sent[:1].expand(max(counts) - len(sent), -1)])
-        received = [torch.empty_like(sent) for _ in counts]
-        with explain_lost_ranks():
-            dist.all_gather(received, sent, self.group)
-        rows = torch.cat([each[:count] for each, count in zip(received, counts, strict=True)])
-        split = rows.split([part.shape[1] for part in parts], 1)
-        whole = like(own, [_restore(each, t) for each, t in zip(split, tensors, strict=True)])
-        places = np.concatenate(shares)
-        is_ordered = bool((np.diff(places) > 0).all())
-        return whole if is_ordered else take(whole, torch.from_numpy(np.argsort(places)))
+            return lambda: own
+        lengths = [sum(_measure_rows(tensors, len(share))) for share in shares]
+        payload = torch.zeros(lengths[self.rank], dtype=torch.uint8, device=self.via)
+        count = len(shares[self.rank])
+        for view, tensor in zip(_view_rows(payload, tensors, count), tensors, strict=True):
+            view.copy_(tensor[:count])
+        wait_for_bytes = self.start_gathering_bytes(payload, lengths)
+
+        def wait() -> Tree:
+            stacks = [t.new_empty(sum(map(len, shares)), *t.shape[1:]) for t in tensors]
+            for share, data in zip(shares, wait_for_bytes(), strict=True):
+                places = torch.from_numpy(share)
+                for stack, rows in zip(stacks, _view_rows(data, tensors, len(share)), strict=True):
+                    stack.index_copy_(0, places.to(stack.device), rows.to(stack.device))
+            return like(own, stacks)
+
+        return wait
+
+    @explain_lost_ranks()
+    def start_gathering_bytes(
+        self, own: Tensor, lengths: list[int] | None = None
+    ) -> Callable[[], list[Tensor]]:
+        """Start to send bytes to all ranks, and return the function that waits for each rank's.
+
+        Args:
+            own: The bytes of this rank.
+            lengths: Each rank's number of bytes; None exchanges these numbers first.
+        """
+        if lengths is None:
+            numbers = self.gather_rows(torch.tensor([len(own)]), self.divide(np.arange(self.size)))
+            lengths = [*numbers.tolist()]
+        own = own.to(self.via)
+        parts = [own.new_empty(length) for length in lengths]
+        if 0 < min(lengths) == max(lengths) <= _SHORT:
+            transfers = [dist.all_gather(parts, own, self.group, True)]
+        else:
+            parts[self.rank] = own
+            senders = np.flatnonzero(lengths).tolist()
+            transfers = [dist.broadcast(parts[rank], rank, self.group, True) for rank in senders]
+        SENT_BYTES.add((self.size - 1) * sum(lengths))
+
+        def wait() -> list[Tensor]:
+            _wait_for(transfers)
+            return parts
+
+        return wait
 
     @explain_lost_ranks()
     def move(self, tensors: list[Tensor], source: int, target: int | None) -> list[Tensor]:
@@ -157,6 +240,7 @@ class Ranks:
                 dist.send(data, target)
             else:
                 dist.recv(data, source)
+            SENT_BYTES.add(len(data) * (self.size - 1 if target is None else 1))
         return tensors
 
     def check_agreement(self, models: Tensor, clients: IntArray) -> None:
@@ -165,11 +249,16 @@ class Ranks:
         first = ours.clone()
         with explain_lost_ranks():
             dist.broadcast(first, 0)
+        SENT_BYTES.add((self.size - 1) * first.nbytes)
         if not torch.equal(first, ours):
             raise RuntimeError(
                 f"rank {self.rank} computes a different model from rank 0; all processes need"
                 " the same configuration, versions and kind of processor"
             )
+
+    def _count_sum(self, total: Tensor) -> None:
+        # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
+        SENT_BYTES.add(2 * (self.size - 1) * total.nbytes)
 
 
 class SpansRanks(ABC):
@@ -187,8 +276,21 @@ def map_clients(
     return compute(clients)
 
 
-def _restore(data: Tensor, example: Tensor) -> Tensor:
-    """Return the rows [S, ...] whose bytes are given, [S, bytes]."""
-    # A copy, so that it begins where a number may.
-    whole = data.to(example.device, copy=True, memory_format=torch.contiguous_format)
-    return whole.view(example.dtype).reshape(len(data), *example.shape[1:])
+@explain_lost_ranks()
+def _wait_for(transfers: list[Any]) -> None:
+    for transfer in transfers:
+        transfer.wait()
+
+
+def _measure_rows(tensors: list[Tensor], count: int) -> list[int]:
+    """Return the bytes that `count` rows of each tensor take in a payload."""
+    lengths = (count * tensor[0].nbytes for tensor in tensors)
+    return [length + -length % _ALIGNMENT for length in lengths]
+
+
+def _view_rows(payload: Tensor, tensors: list[Tensor], count: int) -> Iterator[Tensor]:
+    """Yield the parts of a payload as `count` rows with the dtype and shape of each tensor's."""
+    parts = payload.split(_measure_rows(tensors, count))
+    for part, tensor in zip(parts, tensors, strict=True):
+        values = part.view(tensor.dtype)[: count * tensor[0].numel()]
+        yield values.view(count, *tensor.shape[1:])

@@ -8,12 +8,13 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohort import select_members
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.population import InProcess, receivers
 from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.ranks.tables import PartialTable
-from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
@@ -22,18 +23,33 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class OnRanks(InProcess, SpansRanks):
-    """K clients that are divided between ranks; `streaming.py` trains their cohorts.
+    """K clients that are divided between ranks; `training.py` trains their cohorts.
 
     `RunState.clients` is a `PartialTable`, unless clients have no state or callbacks may read all
     states. The numbers of a run are the same with both kinds of table.
+
+    Attributes:
+        ranks: The ranks.
+        threads: The smallest number of threads of any rank.
     """
 
     ranks: Ranks = field(kw_only=True)
+    threads: int = field(default=1, kw_only=True)
 
     def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
         """See `Population.revert`."""
         held = self.ranks.select_own(ids) if isinstance(clients, PartialTable) else ids
         return super().revert(clients, before, held) if len(held) else clients
+
+    def gradients(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> tuple[IntArray, Tensor]:
+        """See `Population.gradients`."""
+        shares = self.ranks.divide(plan.members)
+        own = sim.start.unsqueeze(0)
+        if len(places := shares[self.ranks.rank]):
+            _, own = super().gradients(sim, state, select_members(plan, places))
+        return plan.members, self.ranks.gather_rows(own.to(sim.start.dtype), shares)
 
     def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
         """See `Population.losses`."""

@@ -230,6 +230,7 @@ class Result:
         return {
             **{key: last_defined(self.history, key) for key in self.history[-1]},
             **summarize_scoring(vars(self).get("scoring_record"), self.history),
+            **vars(self).get("exchanged", {}),
             **self.to_target,
             **({} if self.best is None else summarize_best_round(self.best.history[-1])),
             **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},

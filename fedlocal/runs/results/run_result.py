@@ -12,6 +12,7 @@ from fedlocal.rounds.client_columns import list_names
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
+from fedlocal.rounds.exchanged_bytes import summarize_exchanged_bytes
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
@@ -61,6 +62,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         separate=_classify_separate_models(sim, state),
         merged=merged_changes(sim.objective.spec, sim.start, params),
     )
+    vars(result)["exchanged"] = summarize_exchanged_bytes(state)
     return attach_protocol(result, sim)
 
 

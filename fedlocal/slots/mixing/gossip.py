@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, get_args
 import torch
 from torch import Tensor
 
+from fedlocal.slots.capabilities import SendsStartModel
 from fedlocal.slots.compress import Contractive, has_error_feedback
 from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.guarantees import Round, Switches
@@ -52,7 +53,7 @@ class PublicCopies(NamedTuple):
 
 
 @dataclass(frozen=True)
-class CompressedGossip(OwnModels):
+class CompressedGossip(OwnModels, SendsStartModel):
     """Gossip on public copies that start at 0: x_i <- x_i + gamma sum_j w_ij (x-hat_j - x-hat_i).
 
     Attributes:
@@ -114,6 +115,9 @@ class CompressedGossip(OwnModels):
 
     def begin(self, memory: OwnAndPublicCopy, incoming: Tensor) -> tuple[Tensor, Tensor]:
         return memory.own + incoming, memory.public_copy
+
+    def sends_start_model(self) -> bool:
+        return self.order == "mix_first"
 
     def transmitted_model(self, start: Tensor, x: Tensor) -> Tensor:
         return start if self.order == "mix_first" else x

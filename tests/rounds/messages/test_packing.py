@@ -14,7 +14,7 @@ from fedlocal.rounds.messages import packing
 from fedlocal.rounds.messages.packing import Header, dense_layout, each_nbytes, nbytes, pack, unpack
 from fedlocal.slots import Field, OptionalField
 from fedlocal.slots.compress import QSGD, Identity, Natural, TernGrad, TopK
-from fedlocal.vectors.trees import tree_map
+from fedlocal.vectors.trees import stack, tree_map
 from tests.support.choices import in_one_item
 from tests.support.slots.zoo import ALL, DTYPES, SIZE, bits, normals, tensors, uniforms
 
@@ -44,6 +44,23 @@ def test_every_message_survives_the_trip(compressor, dtype):
             assert theirs.dtype == sent.dtype and bits(theirs) == bits(sent)
         decoded = compressor.decode(arrived, noise, SIZE)
         assert bits(decoded) == bits(compressor.decode(message, noise, SIZE))
+
+
+@in_one_item
+@pytest.mark.parametrize("compressor", ALL)
+def test_rows_of_messages_keep_their_values_and_dtypes(compressor):
+    dtype = torch.float32
+    state = compressor.init(torch.zeros(SIZE))
+    noise = uniforms(compressor.noise_size(SIZE), seed=0, dtype=dtype)
+    # A trigger omits the message of zeros.
+    vectors = normals(SIZE, seed=1, dtype=dtype), torch.zeros(SIZE), torch.ones(SIZE)
+    messages = [compressor.encode(vector, state, noise)[0] for vector in vectors]
+    rows = stack(messages)
+    layout = compressor.layout(SIZE)
+    data = packing.pack_rows(rows, layout, dtype, 3)
+    assert len(data) <= (each_nbytes(rows, layout, dtype, 3) - packing.OVERHEAD).sum()
+    arrived = packing.unpack_rows(memoryview(data), layout, messages[0], dtype, 3)
+    torch.testing.assert_close(arrived, rows, rtol=0, atol=0)
 
 
 @given(width=st.integers(1, 63), length=st.integers(0, 70), data=st.data())

@@ -1,0 +1,77 @@
+"""Encode the messages of a cohort before its local steps, so that they can travel meanwhile."""
+
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.objective.precision import products_in
+from fedlocal.rounds.client import encode_start_model
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohort import for_each
+from fedlocal.rounds.receivers import Receivers
+from fedlocal.rounds.runtime_interface import CohortWork, longest_first
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.compress.base import Dense
+from fedlocal.slots.custom import find_custom
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.running_sums import is_large, rows_per_block
+from fedlocal.vectors.stacking import pick_rows
+from fedlocal.vectors.trees import Tree, map_rows, take, tree_map
+
+
+def encode_early(
+    cohort: Receivers,
+    states: ClientTable,
+    work: CohortWork,
+    put_messages: Callable[[IntArray, Tree, Tensor], None],
+    spill: str | None,
+) -> ClientTable | None:
+    """Encode the members' start models, a block at a time.
+
+    Args:
+        cohort: The members.
+        states: Table with their states.
+        work: Their work.
+        put_messages: Receives the indices of some members, their messages and their noise.
+        spill: Folder for the returned table; None keeps it in memory.
+
+    Returns:
+        The `EarlyMessage` of each member, by its index. None for a large cohort without
+        compression, whose clients compute their differences again instead of holding them.
+    """
+    sim = cohort.sim
+    count = len(work.clients)
+    sample, _ = sim.messages.upload.sample
+    is_uncompressed = isinstance(sample, Dense) and sim.strategy.uplink.lossless
+    is_kept = not (is_uncompressed and is_large(count, len(sim.start)))
+    encode = map_rows(partial(encode_start_model, sim.strategy))
+    inputs = for_each(cohort.starts(lazy=True)), _count_shared_steps(work, sim.start), work.noise
+    order = longest_first(work.steps)
+    width = sim.once(_choose_block_size)
+    kept = None
+    for first in range(0, count, width):
+        rows = order[first : first + width]
+        broadcast, progress, noise = pick_rows(inputs, rows)
+        with products_in(sim.objective.precision), torch.no_grad():
+            early = encode(states.take(work.clients[rows]), broadcast, progress, noise)
+        put_messages(rows, early.message, noise)
+        if is_kept:
+            kept = kept or ClientTable.of(take(early, 0), count)
+            kept = kept.put(rows, tree_map(Tensor.contiguous, early), spill)
+    return kept
+
+
+def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]:
+    """Return each member's steps on the shared parameters, and their summed learning rates, [S]."""
+    steps = work.steps - work.personal_steps
+    sums = work.rates[:, work.personal_steps :].cumsum(1)
+    return like.new_tensor(steps), like.new_tensor(sums[np.arange(len(steps)), steps - 1])
+
+
+def _choose_block_size(sim: Simulation) -> int:
+    """Return how many messages are encoded at once; a user's component may not support vmap."""
+    is_custom = find_custom(sim.strategy.mixing) or find_custom(sim.strategy.uplink)
+    return 1 if is_custom else rows_per_block(len(sim.start))

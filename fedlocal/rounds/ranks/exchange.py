@@ -1,0 +1,76 @@
+"""Choose, from the configuration alone, what the ranks of a run send each other and when."""
+
+from math import ceil
+from typing import Literal, NamedTuple
+
+from fedlocal.rounds.extensions.base import defined, has_cohorts
+from fedlocal.rounds.memory_needs import (
+    describe_extension,
+    list_state_readers,
+    single_update_readers,
+)
+from fedlocal.rounds.ranks.message_sizes import measure_message
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Timing
+from fedlocal.slots.capabilities import SendsStartModel
+from fedlocal.utils.opt_in import opted_in
+
+Form = Literal["sums", "messages", "states"]
+
+
+class Exchange(NamedTuple):
+    """The exchange of a round.
+
+    Attributes:
+        form: With "sums", the ranks add up their decoded messages. With "messages", each rank sends
+            its clients' encoded messages to all others. With "states", it sends their unpacked
+            messages and their states.
+        overlaps: Whether the sums or messages travel during the local steps.
+    """
+
+    form: Form
+    overlaps: bool
+
+
+def choose_exchange(sim: Simulation) -> Exchange:
+    """Return the exchange of a run, which is the same for any number of ranks."""
+    if not has_cohorts(sim) or list_state_readers(sim):
+        return Exchange("states", overlaps=False)
+    overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
+    sends_messages = single_update_readers(sim) or _are_messages_smaller(sim)
+    return Exchange("messages" if sends_messages else "sums", overlaps)
+
+
+def _are_messages_smaller(sim: Simulation) -> bool:
+    """Return whether the messages of a cohort take fewer bytes than its sums."""
+    members = ceil(sim.participation * len(sim.clients))
+    size = sim.once(measure_message)
+    # Among N ranks, a message travels N - 1 times, and the sum for a global model twice as often.
+    copies = 2 * max(1, sim.messages.shared)
+    if size.shortest < size.longest and members <= copies:
+        # Optional parts are not all sent in every round, and whole vectors would only tie.
+        return True
+    return members * size.longest < copies * count_sum_bytes(sim)
+
+
+def count_sum_bytes(sim: Simulation) -> int:
+    """Return the length of a sum of updates, whose numbers have at least 32 bits."""
+    return len(sim.start) * max(4, sim.start.element_size())
+
+
+def find_overlap_obstacle(sim: Simulation) -> str:
+    """Return why messages cannot be sent before the local steps; "" if they can."""
+    strategy = sim.strategy
+    mixing = strategy.mixing
+    hook = opted_in(mixing, "transmitted_model", SendsStartModel)
+    is_known = hook is not None and hook.sends_start_model(mixing)  # type: ignore[arg-type]
+    if not is_known or strategy.sends_gradients:
+        return f"mixing={type(mixing).__name__} has its messages only after the local steps"
+    if sim.hooks.reads_losses:
+        return f"mixing={type(mixing).__name__} reads the clients' losses"
+    if strategy.companion is not None:
+        return "a personalized model may change the start of the local steps"
+    for extension in sim.extensions:
+        if defined(extension, "train", "arrive", "accept"):
+            return f"{describe_extension(sim, extension)} may alter or drop uploads"
+    return ""

@@ -1,0 +1,83 @@
+"""The length with which a client's message travels between ranks, packed or as tensors."""
+
+from contextlib import suppress
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from fedlocal.rounds.cohort import draw_uplink_noise
+from fedlocal.rounds.messages.packing import (
+    OVERHEAD,
+    nbytes,
+    optional_nbytes,
+    pack_rows,
+    unpack_rows,
+)
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots.custom import find_custom
+from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
+
+
+class MessageSize(NamedTuple):
+    """The length of a message without its reports, in bytes.
+
+    Attributes:
+        shortest: Without its optional parts.
+        longest: With all of them.
+        is_packed: Whether it is packed into the bits of its layout; otherwise its tensors travel.
+        fits_layout: False if packing would shorten it, but change its values.
+    """
+
+    shortest: int
+    longest: int
+    is_packed: bool
+    fits_layout: bool = True
+
+
+def measure_message(sim: Simulation) -> MessageSize:
+    """Return the length of the run's messages between ranks."""
+    sample, _ = sim.messages.upload.sample
+    layout, _ = sim.messages.upload.layout
+    unpacked = sum(tensor.nbytes for tensor in leaves(sample))
+    longest = nbytes(layout, sim.start.dtype) - OVERHEAD
+    shortest = longest - optional_nbytes(layout, sim.start.dtype)
+    if unpacked <= shortest:
+        return MessageSize(unpacked, unpacked, is_packed=False)
+    if find_custom(sim.strategy.uplink) and pack_exactly(sim, _encode_probe(sim), 1) is None:
+        return MessageSize(unpacked, unpacked, is_packed=False, fits_layout=False)
+    return MessageSize(shortest, longest, is_packed=True)
+
+
+def pack_exactly(sim: Simulation, messages: Tree, count: int) -> bytes | None:
+    """Pack `count` messages; return None if that would change any value.
+
+    The codes of a diverged update may not fit their fields, and a user's compressor may declare
+    fewer bits than its tensors need.
+    """
+    layout, _ = sim.messages.upload.layout
+    messages = tree_map(lambda tensor: tensor.cpu(), messages)
+    with suppress(ValueError, TypeError), np.errstate(invalid="ignore"):
+        packed = pack_rows(messages, layout, sim.start.dtype, count)
+        restored = unpack_messages(sim, memoryview(packed), count)
+        if all(leaves(tree_map(torch.equal, messages, restored))):
+            return packed
+    return None
+
+
+def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
+    """Return the messages of `pack_exactly`, on the CPU."""
+    sample, _ = sim.messages.upload.sample
+    layout, _ = sim.messages.upload.layout
+    return unpack_rows(data, layout, sample, sim.start.dtype, count)
+
+
+def _encode_probe(sim: Simulation) -> Tree:
+    """Return the message [1, ...] of a fixed update with both signs and many magnitudes."""
+    uplink = sim.strategy.uplink
+    update = torch.arange(1, len(sim.start) + 1).sin().to(sim.start)
+    (noise,) = draw_uplink_noise(sim, 0, np.array([0]))
+    one = update.new_ones(())
+    with sim.watch.trial(reports=False):
+        message, _ = uplink.encode(update, uplink.observe(uplink.init(sim.start), one, one), noise)
+    return expand(message, 1)

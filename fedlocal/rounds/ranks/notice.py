@@ -1,0 +1,65 @@
+"""Say which of a run's savings exist only on the simulated clock when it runs on ranks."""
+
+from collections.abc import Iterator, Sequence
+
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.deadline import WithinDeadline
+from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.ranks.exchange import Exchange, find_overlap_obstacle
+from fedlocal.rounds.ranks.message_sizes import measure_message
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Timing
+from fedlocal.slots.capabilities import EncodesMessages
+from fedlocal.slots.inner.desynced import rounds_between
+
+
+def describe_simulated_savings(
+    sim: Simulation, exchange: Exchange, state_readers: Sequence[str]
+) -> str:
+    """Return one line on what the ranks send beyond the ledger, or wait for; "" if nothing.
+
+    Args:
+        sim: The run.
+        exchange: Its exchange.
+        state_readers: The features for which every rank receives all new client states.
+    """
+    parts = []
+    if savings := [*_list_bytes(sim, exchange), *_list_waits(sim, exchange)]:
+        parts.append(f"these savings exist only on the simulated clock: {', '.join(savings)}")
+    if state_readers:
+        parts.append(f"all client states travel in every round, for {', '.join(state_readers)}")
+    return f"between ranks, {'; '.join(parts)}" if parts else ""
+
+
+def _list_bytes(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+    mixing = sim.strategy.mixing
+    size = sim.once(measure_message)
+    if not size.fits_layout:
+        yield "bit packing (the uplink's layout does not hold the values of its messages)"
+    elif size.shortest < sim.start.nbytes:
+        if exchange.form == "sums":
+            yield "compression (ranks send a dense sum, as all messages together may be larger)"
+        if exchange.form == "states" and size.is_packed:
+            yield "bit packing (messages travel as tensors)"
+    elif sim.messages.has_changes:
+        yield "the compressed broadcast (ranks exchange only updates)"
+    if isinstance(mixing, EncodesMessages) or mixing.polls:
+        yield f"the smaller traffic of mixing={type(mixing).__name__} (ranks send whole updates)"
+    if rounds_between(sim.strategy.inner):
+        yield "rarer averaging of optimizer states (they travel in every round)"
+    if sim.find(RegionLinks):
+        yield "regions (all ranks exchange updates in every round)"
+    elif has_cohorts(sim) and (links := mixing.links(0, len(sim.clients))) is not None:
+        if links.sum() < len(sim.clients) * (len(sim.clients) - 1):
+            yield "having few or no neighbors (every rank receives all updates)"
+
+
+def _list_waits(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+    if not has_cohorts(sim):
+        yield "asynchrony (ranks follow the simulated order of arrivals)"
+    is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay
+    if is_overlapped and not exchange.overlaps:
+        yield f"overlap ({find_overlap_obstacle(sim) or 'updates travel with the states'})"
+    if sim.find(WithinDeadline) or sim.find(AtQuorum):
+        yield "not waiting for stragglers (a round waits for all ranks)"

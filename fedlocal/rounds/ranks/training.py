@@ -1,0 +1,77 @@
+"""A rank's part of a round: train its share of the cohort, and exchange the uploads."""
+
+import numpy as np
+
+from fedlocal.rounds.client_table import ClientTable
+from fedlocal.rounds.cohort import select_members, work_of
+from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.population import receivers
+from fedlocal.rounds.ranks.early_messages import encode_early
+from fedlocal.rounds.ranks.exchange import choose_exchange
+from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.ranks.tables import PartialTable, replicate_states
+from fedlocal.rounds.ranks.uploads import DenseSums, EncodedMessages, RankUploads
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.streaming import create_pool, train_groups
+from fedlocal.rounds.upload_sums import UploadSums
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.shared_rows import distinct_rows
+from fedlocal.vectors.trees import Tree
+
+
+def train_share(
+    sim: Simulation, population: OnRanks, state: RunState, plan: RoundPlan
+) -> tuple[ClientTable, Answers]:
+    """See `Population.train`. All ranks must call this together, and get the same answers."""
+    ranks = population.ranks
+    members = plan.members
+    table = state.clients
+    ranks.check_agreement(distinct_rows(state.server.anchor), members)
+    # Clients without a state can train on any rank, so their cohort is divided evenly.
+    shares = ranks.divide(np.arange(len(members)) if table.is_empty else members)
+    places = ranks.select_rows(shares)
+    # A rank without a member trains one for nothing, which gives it the shapes of the uploads.
+    is_idle = len(shares[ranks.rank]) == 0
+    before = ClientTable.of(table.fresh, len(table)) if is_idle else table
+    cohort = receivers(sim, state._replace(clients=before), select_members(plan, places))
+    work = work_of(sim, plan, lazy=True, places=places)
+
+    uploads = _create_uploads(sim, population, state, plan, shares, cohort.choice)
+    early = None
+    if sim.once(choose_exchange).overlaps:
+        early = encode_early(cohort, before, work, uploads.put_messages, population.spill)
+        uploads.send_messages()
+    after = train_groups(cohort, before, work, uploads.put, early)
+    answers = Answers(members, plan.invited, *uploads.receive())
+
+    table = table if is_idle else after
+    if not (isinstance(table, PartialTable) or table.is_empty):
+        table = replicate_states(table, members, ranks, population.spill, sim.once(create_pool))
+    return table, answers
+
+
+def _create_uploads(
+    sim: Simulation,
+    population: OnRanks,
+    state: RunState,
+    plan: RoundPlan,
+    shares: list[IntArray],
+    own_choices: Tree,
+) -> RankUploads:
+    if sim.once(single_update_readers):
+        return EncodedMessages(sim, plan, None, population, shares)
+    ranks = population.ranks
+    exchange = sim.once(choose_exchange)
+    sums = UploadSums(
+        sim,
+        state,
+        plan,
+        plan.members,
+        choice=ranks.gather_rows(own_choices, shares),
+        places=ranks.select_rows(shares),
+        separates_messages=exchange.overlaps or exchange.form == "messages",
+    )
+    if exchange.form == "messages":
+        return EncodedMessages(sim, plan, sums, population, shares)
+    return DenseSums(sums, ranks, shares)

@@ -1,0 +1,144 @@
+"""Give every rank the uploads of a whole cohort, as sums or as a stack.
+
+A message is sent separately from the rest of its upload, so that it can travel during the local
+steps. All ranks must call `send_messages` and `receive` together.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from fedlocal.rounds.cohort import draw_uplink_noise
+from fedlocal.rounds.ranks.group import Ranks
+from fedlocal.rounds.ranks.outboxes import Receive, create_outbox
+from fedlocal.rounds.ranks.population import OnRanks
+from fedlocal.rounds.run_state import RoundPlan, Upload
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.upload_sums import UploadSums
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.running_sums import rows_per_block
+from fedlocal.vectors.stacking import Stack, gathered
+from fedlocal.vectors.trees import Tree, take
+
+
+class RankUploads(ABC):
+    """The uploads of one round. In all methods, `rows` [n] are indices in this rank's share."""
+
+    @abstractmethod
+    def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
+        """Add encoded messages, and the noise that encoded them."""
+
+    @abstractmethod
+    def send_messages(self) -> None:
+        """Start the transfer of the messages, if it is to begin before `receive`."""
+
+    @abstractmethod
+    def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
+        """Add uploads and their noise after the local steps."""
+
+    @abstractmethod
+    def receive(self) -> tuple[Upload, Tensor]:
+        """Complete the transfers, and return the uploads and the noise of all members."""
+
+
+class DenseSums(RankUploads):
+    """Each rank decodes its own messages, and the ranks add up their sums."""
+
+    def __init__(self, sums: UploadSums, ranks: Ranks, shares: list[IntArray]) -> None:
+        self._sums = sums
+        self._ranks = ranks
+        self._shares = shares
+
+    def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
+        places = self._ranks.select_rows(self._shares)[rows]
+        self._sums.add_messages(places, messages, noise)
+
+    def send_messages(self) -> None:
+        self._sums.send_changes(self._ranks, self._shares)
+
+    def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
+        self._sums.put(rows, trained)
+
+    def receive(self) -> tuple[Upload, Tensor]:
+        self._sums.join(self._ranks, self._shares)
+        return self._sums.result()
+
+
+class EncodedMessages(RankUploads):
+    """Every rank receives all encoded messages."""
+
+    def __init__(
+        self,
+        sim: Simulation,
+        plan: RoundPlan,
+        sums: UploadSums | None,
+        population: OnRanks,
+        shares: list[IntArray],
+    ) -> None:
+        """Add the uploads to `sums`, or stack them if that is None."""
+        self._sim = sim
+        self._plan = plan
+        self._population = population
+        self._shares = shares
+        self._uploads = sums or Stack(len(population.ranks.select_rows(shares)))
+        self._outbox = create_outbox(sim, population.ranks, shares, plan.steps)
+        self._receive_messages: Receive | None = None
+
+    def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
+        self._outbox.put(rows, messages)
+
+    def send_messages(self) -> None:
+        self._receive_messages = self._outbox.send()
+
+    def put(self, rows: IntArray, trained: tuple[Upload, Tensor]) -> None:
+        uploads, _ = trained
+        if self._receive_messages is None:
+            self._outbox.put(rows, uploads.message)
+        if isinstance(self._uploads, Stack):
+            self._uploads.put(rows, uploads._replace(message=()))
+        else:
+            self._uploads.put(rows, trained)
+
+    def receive(self) -> tuple[Upload, Tensor]:
+        receive_messages = self._receive_messages or self._outbox.send()
+        if isinstance(self._uploads, Stack):
+            return self._stack(self._uploads, receive_messages)
+        return self._add_up(self._uploads, receive_messages)
+
+    def _stack(self, own: Stack, receive_messages: Receive) -> tuple[Upload, Tensor]:
+        members = self._plan.members
+        reports = self._population.ranks.gather_rows(own.rows, self._shares)
+        messages = gathered(receive_messages(), len(members))
+        return reports._replace(message=messages), self._draw_noise(members)
+
+    def _add_up(self, sums: UploadSums, receive_messages: Receive) -> tuple[Upload, Tensor]:
+        # The weights may depend on what the clients of other ranks report.
+        sums.join(self._population.ranks, self._shares)
+        width = rows_per_block(len(self._sim.start))
+        # All ranks need the same bits, and rounding may depend on the number of threads.
+        with _limit_threads(self._population.threads):
+            for places, messages in receive_messages():
+                for first in range(0, len(places), width):
+                    block = slice(first, first + width)
+                    noise = self._draw_noise(self._plan.members[places[block]])
+                    sums.add_messages(places[block], take(messages, block), noise)
+        return sums.result()
+
+    def _draw_noise(self, clients: IntArray) -> Tensor:
+        return draw_uplink_noise(self._sim, self._plan.round_index, clients)
+
+
+@contextmanager
+def _limit_threads(count: int) -> Iterator[None]:
+    before = torch.get_num_threads()
+    if before <= count:
+        yield
+        return
+    torch.set_num_threads(count)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
