@@ -138,7 +138,8 @@ class Ranks:
         """Start `add_up` in the background, and return the function that waits for its result."""
         total = part.to(self.via).contiguous()
         transfer = dist.all_reduce(total, dist.ReduceOp.SUM, self.group, True)
-        self._count_sum(total)
+        # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
+        SENT_BYTES.add(2 * (self.size - 1) * total.nbytes)
 
         def wait() -> Tensor:
             _wait_for([transfer])
@@ -146,13 +147,10 @@ class Ranks:
 
         return wait
 
-    @explain_lost_ranks()
     def find_largest(self, numbers: Sequence[int]) -> list[int]:
         """Return the maximum of each number over the ranks."""
-        largest = torch.tensor(numbers, dtype=torch.int64)
-        dist.all_reduce(largest, dist.ReduceOp.MAX)
-        self._count_sum(largest)
-        return largest.tolist()
+        # An all-gather takes half the round trips of an all-reduce.
+        return [max(column) for column in zip(*self._gather_numbers(numbers), strict=True)]
 
     def gather_rows(self, own: Tree, shares: list[IntArray]) -> Tree:
         """Return the rows of all ranks, every tensor [S, ...], in one exchange of bytes.
@@ -197,8 +195,7 @@ class Ranks:
             lengths: Each rank's number of bytes; None exchanges these numbers first.
         """
         if lengths is None:
-            numbers = self.gather_rows(torch.tensor([len(own)]), self.divide(np.arange(self.size)))
-            lengths = [*numbers.tolist()]
+            lengths = [length for (length,) in self._gather_numbers([len(own)])]
         own = own.to(self.via)
         parts = [own.new_empty(length) for length in lengths]
         if 0 < min(lengths) == max(lengths) <= _SHORT:
@@ -256,9 +253,13 @@ class Ranks:
                 " the same configuration, versions and kind of processor"
             )
 
-    def _count_sum(self, total: Tensor) -> None:
-        # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
-        SENT_BYTES.add(2 * (self.size - 1) * total.nbytes)
+    @explain_lost_ranks()
+    def _gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
+        own = torch.tensor(numbers, dtype=torch.int64)
+        parts = [torch.empty_like(own) for _ in range(self.size)]
+        dist.all_gather(parts, own)
+        SENT_BYTES.add(self.size * (self.size - 1) * own.nbytes)
+        return [part.tolist() for part in parts]
 
 
 class SpansRanks(ABC):
