@@ -105,6 +105,7 @@ nav:
   - GPUs and deployment:
       - gpu.md
       - distributed.md
+      - real-time.md
       - flower.md
       - deployment.md
       - deployment/services.md

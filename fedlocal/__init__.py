@@ -55,7 +55,15 @@ if TYPE_CHECKING:
         SignFlip,
         UpdateAttack,
     )
-    from fedlocal.rounds.clock import Clock, Constant, Law, Pareto, RegionClock, ShiftedExponential
+    from fedlocal.rounds.clock import (
+        Clock,
+        Constant,
+        Law,
+        Pareto,
+        RegionClock,
+        ShiftedExponential,
+        read_clock,
+    )
     from fedlocal.rounds.clock import read_trace as read_step_times
     from fedlocal.rounds.evaluations.scoring import Evaluate
     from fedlocal.rounds.extensions.availability import Availability, Day, Markov
@@ -159,6 +167,7 @@ __all__ = [
     "load_ledger",
     "predict",
     "read_availability",
+    "read_clock",
     "read_rows",
     "read_runs",
     "read_step_times",
@@ -249,6 +258,7 @@ HOMES = {
     "read_availability": "rounds.extensions.availability_trace",
     "read_rows": "report.runs",
     "read_runs": "report.runs",
+    "read_clock": "rounds.clock",
     "read_step_times": "rounds.clock",
     "replay": "runs.results.retimed",
     "simulate": "api",

@@ -16,7 +16,7 @@ from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
 from fedlocal.api.method_protocol import add_poison, complete_protocol, create_link
 from fedlocal.api.model_warnings import warn_of_lost_modes, warn_of_unused_l2
-from fedlocal.api.run_checks import check_clock
+from fedlocal.api.run_checks import bind_fitted_clock, check_clock
 from fedlocal.api.run_data import open_data
 from fedlocal.api.scoring_trial import ScoringTrial
 from fedlocal.api.task_trial import find_like, try_task
@@ -134,6 +134,7 @@ def prepare_method(
     )
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))
+    sim = bind_fitted_clock(sim)
     return _resolve_goal(add_poison(sim), observation.checkpoint or Checkpointing())
 
 

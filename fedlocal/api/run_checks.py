@@ -1,19 +1,26 @@
 """Check that the model, the loss, the method and the clients of a run are compatible."""
 
 import logging
+from dataclasses import replace
+from typing import TypeVar
 
 from fedlocal._compat.member_clashes import ours
+from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.context_argument import name_of
 from fedlocal.rounds.attacks import Attack, NoAttack
-from fedlocal.rounds.clock import Clock, Law
+from fedlocal.rounds.clock import Clock, FittedClock, Law
+from fedlocal.rounds.clock.workload import read_workload
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.slots import Timing
 from fedlocal.slots.custom import find_custom
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import cohort_size
 
 log = logging.getLogger(__name__)
+
+Run = TypeVar("Run", bound=AnySimulation)
 
 
 def check_run(sim: Simulation) -> None:
@@ -27,6 +34,17 @@ def check_clock(clock: Clock, count: int) -> None:
     """Raise ValueError if the clock's law does not fit this number of clients."""
     if isinstance(clock.law, Law):
         ours(clock.law).check(count)
+
+
+def bind_fitted_clock(sim: Run) -> Run:
+    """Give a fitted clock the run's workload; raise ValueError if it cannot time the run."""
+    if not isinstance(sim.clock, FittedClock):
+        return sim
+    workload = read_workload(summarize_workload(sim))
+    clock = sim.clock.bind(workload)
+    if warning := clock.describe_extrapolation(workload):
+        log.warning("%s", warning)
+    return replace(sim, clock=clock)
 
 
 def check_cohorts(hooks: Hooks, count: int, participation: float, attack: Attack | None) -> None:

@@ -17,7 +17,7 @@ from fedlocal.utils.escaping import is_number
 TEXTS = re.compile(
     r"name|\+{0,2}(spill|model\.initial_weights|dataset\.(path|preparation|root|test)"
     r"|dataset\.(repo|revision|subset)"
-    r"|clock\.law\.path"
+    r"|clock\.(law\.)?path"
     r"|tracking\.(\w+\.)?(entity|experiment|name|project|uri)"
     r"|hydra\.job\.name|hydra\.run\.dir|hydra\.sweep\.(sub)?dir)"
 )

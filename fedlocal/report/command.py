@@ -18,6 +18,13 @@ from fedlocal.utils.spelling import ALIAS, match_spelling
 # Option, key of the clock, parser, help.
 CLOCK: tuple[tuple[str, str, Callable[[str], Any], str], ...] = (
     (
+        "--clock",
+        "path",
+        str,
+        "file of fedlocal-clock, which replaces the runs' clock and predicts their real time; of"
+        " the other options, only --bandwidth applies, to the link that all processes share",
+    ),
+    (
         "--latency",
         "latency_seconds",
         seconds,
@@ -304,8 +311,8 @@ def _parser() -> argparse.ArgumentParser:
         "Recompute the simulated seconds with these clock settings; the other settings of each"
         " run's clock are unchanged. Comma-separated values are assigned to the clients in turn.",
     )
-    for option, _, _, about in CLOCK:
-        clock.add_argument(option, metavar="VALUE", help=about)
+    for option, key, _, about in CLOCK:
+        clock.add_argument(option, metavar="FILE" if key == "path" else "VALUE", help=about)
     return parser
 
 

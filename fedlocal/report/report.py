@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pandas as pd
 
@@ -46,7 +46,6 @@ from fedlocal.report.selection.lengths import with_schedules, without_caps
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.tabular.published import Comparison, comparisons_of
 from fedlocal.report.tabular.tables import tabulate, tabulate_groups
-from fedlocal.report.units import Numbers
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.run_layout import LEDGER
 
@@ -68,7 +67,7 @@ class ReportOptions(NamedTuple):
     heat: str | None = None
     metric: str | None = None
     target: float | None = None
-    clock: dict[str, Numbers] | None = None
+    clock: dict[str, Any] | None = None
     best: Sequence[str] = ()
     by: str | None = None
     labels: Sequence[str] = ()
@@ -258,13 +257,13 @@ def _has_copies(run: FinishedRun) -> bool:
 
 
 def _timed(
-    runs: list[FinishedRun], clock: dict[str, Numbers] | None
+    runs: list[FinishedRun], clock: dict[str, Any] | None
 ) -> tuple[list[FinishedRun], list[str]]:
     """Recompute the runs' simulated time under another clock if requested; also return notes."""
     if not clock:
         return runs, []
     # A clock imports torch.
-    from fedlocal.report.analysis.retimed import describe_reasons, retime
+    from fedlocal.report.analysis.retimed import describe_reasons, list_extrapolations, retime
 
     runs, left_out = retime(runs, clock)
     settings = ", ".join(f"{key}={value}" for key, value in flat_text(clock).items())
@@ -272,6 +271,7 @@ def _timed(
         f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
         " clock"
     ]
+    notes += list_extrapolations([run for run in runs if run.label not in left_out])
     if left_out:
         reasons = describe_reasons(left_out)
         notes.append(

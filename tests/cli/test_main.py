@@ -29,6 +29,7 @@ from tests.support.conf_groups import (
     CONF,
     GROUPS,
 )
+from tests.support.fitted_clocks import write_clock_for
 from tests.support.strategies_in_conf import OF_ADAPTERS
 
 COLUMNS = (
@@ -197,6 +198,7 @@ ADAPTED = [
 ]
 GIVEN = {
     **{f"strategy={name}": ADAPTED for name in OF_ADAPTERS},
+    "clock=fitted": ["clock.path=clock.json"],
     "clock=trace": ["clock.law.path=trace.csv"],
     "availability=trace": ["availability.path=there.csv"],
     **dict.fromkeys(("outer_rate=step", "outer_rate=cosine", "inner=muon"), ("strategy=diloco",)),
@@ -235,6 +237,9 @@ def test_every_option_builds(option, tmp_path, monkeypatch):
     (tmp_path / "trace.csv").write_text("0.1,0.2\n0.3,0.1\n")
     there = "".join(f"{client},0,100\n" for client in range(9))
     (tmp_path / "there.csv").write_text(f"client,start,end\n{there}")
+    if option == "clock=fitted":
+        plain = build(composed("dataset=quadratic", "K=9"))
+        write_clock_for(plain.simulation, tmp_path / "clock.json")
     # A metric needs examples to be tested on.
     tested = ["evaluate.clients=true"] if option.startswith("metrics=") else []
     given = [*GIVEN.get(option, []), *tested]

@@ -22,6 +22,8 @@ GROUPS = (
 _NO_OPTIONS = ("own", "none")
 # Short names of large networks; smaller networks of their libraries are cases.
 _TOO_LARGE = ("model=resnet50", "model=vgg11")
+# A fitted clock needs runs on several ranks or sites.
+_LEFT_OUT = (*_TOO_LARGE, "clock=fitted")
 
 _RUN = "K=8 H=2 rounds=3 batch_size=8"
 _VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"
@@ -156,7 +158,7 @@ def all_cases() -> list[Case]:
         f"{group}={path.stem}"
         for group in GROUPS
         for path in sorted((HOME / "conf" / group).glob("*.yaml"))
-        if path.stem not in _NO_OPTIONS and f"{group}={path.stem}" not in _TOO_LARGE
+        if path.stem not in _NO_OPTIONS and f"{group}={path.stem}" not in _LEFT_OUT
     ]
     return [
         *map(_case_of, options),

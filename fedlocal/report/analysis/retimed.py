@@ -11,10 +11,10 @@ from fedlocal.config.components import clock_of
 from fedlocal.config.errors import one_line
 from fedlocal.report.overrides import flat_text, is_unfinished
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.units import Numbers
 from fedlocal.rounds import clock as clocks
-from fedlocal.rounds.clock import Clock, RegionClock
-from fedlocal.rounds.ledger import load_ledger
+from fedlocal.rounds.clock import Clock, RegionClock, read_clock
+from fedlocal.rounds.clock.workload import read_workload
+from fedlocal.rounds.ledger import Ledger, load_ledger
 from fedlocal.runs.results.retimed import replay
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.formats import with_present_targets
@@ -25,6 +25,7 @@ GROUP = "clock."
 # Relative tolerance between the stored seconds and a replay of the ledger with the original clock.
 TOLERANCE = 1e-6
 CLOCKS = {f"{clocks.__name__}.{name}" for name in clocks.__all__}
+FITTED = f"{clocks.__name__}.read_clock"
 
 
 class RetimedRuns(NamedTuple):
@@ -39,7 +40,7 @@ class RetimedRuns(NamedTuple):
     left_out: dict[str, str]
 
 
-def retime(runs: list[FinishedRun], changes: dict[str, Numbers]) -> RetimedRuns:
+def retime(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns:
     """Recompute the simulated seconds of finished runs with these clock settings changed.
 
     All other settings stay as each run had them. A run whose rounds depend on the clock keeps its
@@ -47,12 +48,17 @@ def retime(runs: list[FinishedRun], changes: dict[str, Numbers]) -> RetimedRuns:
 
     Args:
         runs: Finished runs; their folders are only read.
-        changes: New values of `RegionClock`'s times and bandwidths.
+        changes: New values of `RegionClock`'s times and bandwidths. With `path`, the arguments of
+            `read_clock`, whose clock replaces that of each run.
 
     Raises:
         ValueError: The clock is invalid, or no run can be timed again; names the reasons.
     """
-    replace(RegionClock(), **changes)
+    if "path" in changes:
+        _check_fitted_changes(changes)
+        read_clock(**changes)
+    else:
+        replace(RegionClock(), **changes)
     reasons = {run.label: _find_retiming_obstacle(run, changes) for run in runs}
     left_out = {label: reason for label, reason in reasons.items() if reason}
     if len(left_out) == len(runs):
@@ -71,7 +77,32 @@ def describe_reasons(left_out: dict[str, str]) -> str:
     return "; ".join(f"{reason} (in {', '.join(names)})" for reason, names in labels.items())
 
 
-def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Numbers]) -> str:
+def list_extrapolations(runs: list[FinishedRun]) -> list[str]:
+    """Return the warnings of the fitted clocks that have timed these runs again."""
+    fitted = (run for run in runs if run.summary["config"]["clock"].get("_target_") == FITTED)
+    notes = set[str]()
+    for run in fitted:
+        clock = read_clock(run.summary["config"]["clock"]["path"])
+        notes.add(clock.describe_extrapolation(read_workload(run.summary)))
+    return sorted(notes - {""})
+
+
+def read_ledger(run: FinishedRun) -> Ledger:
+    """Read a run's ledger; raise ValueError if it is damaged or has changed."""
+    path = run.folder / LEDGER
+    check_npz(path)
+    check_unchanged(path)
+    return load_ledger(path)
+
+
+def _check_fitted_changes(changes: dict[str, Any]) -> None:
+    if others := sorted(changes.keys() - {"path", "bandwidth_bytes"}):
+        raise ValueError(
+            f"only the bandwidth of a fitted clock can be replaced, not {', '.join(others)}"
+        )
+
+
+def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
     """Return the reason why a run cannot be timed again; "" if it can."""
     reason = run.summary.get("clock_decided")
     if is_unfinished(run):
@@ -80,6 +111,8 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Numbers]) -> st
         return "the folder has no ledger, because an older fedlocal wrote it"
     if reason:
         return reason
+    if "path" in changes:
+        return _find_fitting_obstacle(run, changes)
     try:
         again = _replay_ledger(run, _build_clock(run, {}))
     except Exception as error:
@@ -95,15 +128,26 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Numbers]) -> st
     return ""
 
 
-def _retime_run(run: FinishedRun, changes: dict[str, Numbers]) -> FinishedRun:
+def _find_fitting_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
+    """Return why a fitted clock cannot replace a run's own, which need not exist any more."""
+    try:
+        _replay_ledger(run, _build_clock(run, changes))
+    except ValueError as error:
+        return one_line(error)
+    return ""
+
+
+def _retime_run(run: FinishedRun, changes: dict[str, Any]) -> FinishedRun:
     times = _replay_ledger(run, _build_clock(run, changes)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
     summary = run.summary | {
         "sim_seconds": times[-1],
-        "config": config | {"clock": config["clock"] | changes},
+        "config": config | {"clock": _change_settings(run, changes)},
         "overrides": _merge_overrides(run, changes),
     }
+    if "path" in changes:
+        summary["choices"] = summary.get("choices", {}) | {"clock": "fitted"}
     return run._replace(history=rows, summary=summary)
 
 
@@ -112,25 +156,33 @@ def _clear_seconds(run: FinishedRun) -> FinishedRun:
     return run._replace(history=rows, summary=run.summary | {"sim_seconds": None})
 
 
-def _merge_overrides(run: FinishedRun, changes: dict[str, Numbers]) -> list[str]:
+def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
     """Return the run's overrides with the clock changes merged in, so that tables show them."""
     kept = [
         one
         for one in run.summary.get("overrides", [])
         if one.lstrip("+").split("=")[0] not in {GROUP + key for key in changes}
     ]
+    if "path" in changes:
+        kept = [one for one in kept if not one.lstrip("+").startswith((GROUP, "clock="))]
     return kept + [f"{GROUP}{key}={value}" for key, value in flat_text(changes).items()]
 
 
 def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
-    path = run.folder / LEDGER
-    check_npz(path)
-    check_unchanged(path)
-    return replay(load_ledger(path), clock, run.summary["seed"])
+    return replay(read_ledger(run), clock, run.summary["seed"])
 
 
-def _build_clock(run: FinishedRun, changes: dict[str, Numbers]) -> Clock:
-    clock = with_present_targets(run.summary["config"]["clock"]) | changes
+def _change_settings(run: FinishedRun, changes: dict[str, Any]) -> dict[str, Any]:
+    """Return the configuration of the run's new clock."""
+    return ({"_target_": FITTED} if "path" in changes else run.summary["config"]["clock"]) | changes
+
+
+def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
+    clock = with_present_targets(_change_settings(run, changes))
+    if clock.get("_target_") == FITTED:
+        _check_fitted_changes(changes)
+        fitted = read_clock(clock["path"], clock.get("bandwidth_bytes"))
+        return fitted.bind(read_workload(run.summary))
     if clock.get("_target_") == f"{clocks.__name__}.Clock":
         # `RegionClock` is equivalent, and also accepts the settings of the regions' links.
         clock["_target_"] = f"{clocks.__name__}.RegionClock"

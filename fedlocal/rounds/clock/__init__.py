@@ -9,12 +9,14 @@ from fedlocal.rounds.clock.clock import (
     ShiftedExponential,
     combined_seconds,
 )
+from fedlocal.rounds.clock.fitted import FittedClock, read_clock
 from fedlocal.rounds.clock.measured_times import Trace, read_trace
 from fedlocal.rounds.clock.regions import RegionClock
 
 __all__ = [
     "Clock",
     "Constant",
+    "FittedClock",
     "FloatArray",
     "Law",
     "Pareto",
@@ -22,5 +24,6 @@ __all__ = [
     "ShiftedExponential",
     "Trace",
     "combined_seconds",
+    "read_clock",
     "read_trace",
 ]

@@ -295,6 +295,7 @@ class Result:
         clear_run_folder(folder, _get_module(self))
         self.save_files(folder)
         summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
+        summary |= vars(self).get("workload", {})
         save_metrics(self.history, summary, settings, folder)
         return folder
 

@@ -12,7 +12,7 @@ from fedlocal.rounds.client_columns import list_names
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
-from fedlocal.rounds.exchanged_bytes import summarize_exchanged_bytes
+from fedlocal.rounds.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
@@ -25,6 +25,7 @@ from fedlocal.runs.results.shared_model import SharedModel
 from fedlocal.runs.results.sites import client_sites
 from fedlocal.runs.results.trained_models import Separate
 from fedlocal.runs.results.training_protocol import attach_protocol
+from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.trees import assign
 
@@ -63,6 +64,9 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         merged=merged_changes(sim.objective.spec, sim.start, params),
     )
     vars(result)["exchanged"] = summarize_exchanged_bytes(state)
+    if has_exchanged_bytes(state) and result.is_finished:
+        # A clock can be fitted to the folder of `Result.save`.
+        vars(result)["workload"] = summarize_workload(sim)
     return attach_protocol(result, sim)
 
 

@@ -1,0 +1,111 @@
+"""The command `fedlocal-clock DIR...`, which fits a clock to real runs, or checks one on them."""
+
+import argparse
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from fedlocal.report.runs import read_runs, unfinished_notes
+from fedlocal.report.units import bytes_per_second
+from fedlocal.utils.escaping import visible
+
+if TYPE_CHECKING:
+    from fedlocal.rounds.clock.fitted import FittedClock
+
+# Relative error of a fitted run above which the command warns.
+TOLERANCE = 0.15
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the command; exit with 2 if the runs or the clock are refused."""
+    parser = argparse.ArgumentParser(
+        prog="fedlocal-clock",
+        description="Fit a clock to a few short distributed or deployed runs. With clock=fitted or"
+        " fedlocal-report --clock, it predicts the real time of other runs; see docs/real-time.md.",
+    )
+    parser.add_argument("folders", type=Path, nargs="+", metavar="DIR", help="folders with runs")
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument(
+        "--out", type=Path, default="clock.json", metavar="FILE", help="default: clock.json"
+    )
+    action.add_argument(
+        "--check", type=Path, metavar="FILE", help="compare the runs with this clock; fit nothing"
+    )
+    parser.add_argument(
+        "--bandwidth", metavar="VALUE", help="with --check: another bandwidth, such as 100Mbit"
+    )
+    options = parser.parse_args(arguments)
+    if options.bandwidth is not None and not options.check:
+        parser.error("--bandwidth needs --check; a fit measures the bandwidth")
+    try:
+        _run(options)
+    except (ValueError, OSError) as error:
+        _warn(str(error))
+        sys.exit(2)
+
+
+def _run(options: argparse.Namespace) -> None:
+    # These import torch, which --help need not wait for.
+    from fedlocal.report.analysis.clock_fit import fit_clock, measure_run, predict_round
+    from fedlocal.rounds.clock.fitted import read_clock, write_clock
+
+    for folder in options.folders:
+        if not folder.is_dir():
+            raise ValueError(f"there is no folder {folder}")
+    for note in unfinished_notes(options.folders):
+        _warn(note)
+    runs = []
+    for finished in read_runs(options.folders):
+        with _name_run(finished.label):
+            runs.append(measure_run(finished))
+    if options.check:
+        bandwidth = options.bandwidth and bytes_per_second(options.bandwidth)
+        clock = read_clock(options.check, cast(float | None, bandwidth))
+    else:
+        clock = fit_clock(runs)
+
+    lines = [*_describe_terms(clock), "", "rounds  measured s  predicted s  error  run"]
+    for run in runs:
+        with _name_run(run.label):
+            predicted = predict_round(clock, run)
+        error = predicted / run.seconds - 1
+        times = f"{run.seconds:10.4f}  {predicted:11.4f}"
+        lines.append(f"{len(run.loads):6}  {times}  {error:+z5.0%}  {run.label}")
+        if abs(error) > TOLERANCE and not options.check:
+            _warn(
+                f"the fit misses {run.label} by {abs(error):.0%}; check that all runs had the same"
+                " link, devices and optimizer, and idle machines"
+            )
+    if not options.check:
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+        write_clock(clock, options.out)
+        lines += ["", f"wrote {options.out}; use it with clock=fitted clock.path={options.out}"]
+    print("\n".join(map(visible, lines)))
+
+
+def _describe_terms(clock: "FittedClock") -> Iterator[str]:
+    yield f"{clock.runtime}, {clock.processes} processes, batch_size={clock.batch_size}"
+    yield f"model: {clock.model}"
+    yield f"fixed cost of a round: {1e3 * clock.seconds_per_round:.1f} ms"
+    yield f"local step: {1e3 * clock.seconds_per_step:.2f} ms"
+    yield f"shared link: {8e-6 * clock.bandwidth_bytes:,.1f} Mbit/s"
+    for kind, seconds in clock.seconds_per_encoding.items():
+        yield f"compression with {kind}: {1e3 * seconds:.1f} ms"
+
+
+@contextmanager
+def _name_run(label: str) -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise ValueError(f"run {label}: {error}") from error
+
+
+def _warn(text: str) -> None:
+    print(f"fedlocal-clock: {visible(text)}", file=sys.stderr)
+
+
+if __name__ == "__main__":
+    main()

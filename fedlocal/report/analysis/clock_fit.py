@@ -1,0 +1,192 @@
+"""Fit a clock to the measured rounds of distributed or deployed runs."""
+
+import re
+from collections.abc import Iterator
+from math import ceil
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+from scipy.optimize import least_squares, nnls
+
+from fedlocal.report.analysis.retimed import read_ledger
+from fedlocal.report.analysis.series import is_evaluation
+from fedlocal.report.runs import FinishedRun
+from fedlocal.rounds.clock.fitted import FittedClock
+from fedlocal.rounds.clock.workload import (
+    PROCESS_NAMES,
+    RoundLoad,
+    Workload,
+    count_load,
+    read_workload,
+)
+from fedlocal.rounds.trace_status import find_checked_round
+from fedlocal.utils.arrays import FloatArray
+
+MIN_ROUNDS = 3
+# A round that takes this many times the median was disturbed, for example by a resume.
+OUTLIER_FACTOR = 3
+# A term needs a run in which this share of its largest quantity is independent of the other terms.
+MIN_VARIATION = 0.05
+# Bytes per second of a link that takes no measurable time.
+MAX_BANDWIDTH = 1e12
+
+
+class Measurement(NamedTuple):
+    """A real run, with the loads of its usable rounds and their mean duration in seconds."""
+
+    label: str
+    runtime: str
+    processes: int
+    workload: Workload
+    loads: list[RoundLoad]
+    seconds: float
+
+
+def measure_run(run: FinishedRun) -> Measurement:
+    """Return the measurement in a run's folder; raise ValueError if a clock cannot use it."""
+    runtime, processes = _find_runtime(run.summary)
+    workload = read_workload(run.summary)
+    if run.diverged:
+        raise ValueError("the run has diverged; repeat it with a lower lr")
+    records = read_ledger(run).records
+    seconds = np.diff([0.0, *(row.get("wall_seconds") or np.nan for row in run.history)])
+    if len(records) != len(seconds) or not (seconds > 0).all():
+        raise ValueError("wall_seconds does not increase in each round; repeat the run")
+    usable = [index for index, row in enumerate(run.history[:-1]) if _is_ordinary(row)]
+    if len(usable) < MIN_ROUNDS:
+        raise ValueError(
+            f"a measurement needs {MIN_ROUNDS} rounds without warm-up, checks or an evaluation, and"
+            f" the run has {len(usable)}; repeat it with rounds=15 evaluate.every=15"
+        )
+    limit = OUTLIER_FACTOR * np.median(seconds[usable])
+    usable = [index for index in usable if seconds[index] <= limit]
+    loads = [count_load(workload, records[index], runtime, processes) for index in usable]
+    return Measurement(run.label, runtime, processes, workload, loads, fmean(seconds[usable]))
+
+
+def predict_round(clock: FittedClock, run: Measurement) -> float:
+    """Return the predicted mean of the measured rounds; raise ValueError for another setup."""
+    if _describe_processes(clock) != _describe_processes(run):
+        raise ValueError(
+            f"the clock was fitted to {_describe_processes(clock)}, not"
+            f" {_describe_processes(run)}; fit a clock to runs like this one"
+        )
+    return fmean(map(clock.bind(run.workload).predict_seconds, run.loads))
+
+
+def fit_clock(runs: list[Measurement]) -> FittedClock:
+    """Return the clock with the least squared relative error of the runs' mean rounds.
+
+    Raises:
+        ValueError: The runs have different setups, or cannot determine a term.
+    """
+    _check_setups(runs)
+    kinds = sorted({kind for run in runs for load in run.loads for kind in load.encodings})
+    quantities = np.array([_average_quantities(run, kinds) for run in runs])
+    scales = np.maximum(quantities.max(0), 1)
+    # Overlap hides either the steps or the bytes. The other runs are linear in all terms.
+    is_linear = np.array([not any(load.early_bytes for load in run.loads) for run in runs])
+    design = quantities * is_linear[:, None] / scales
+    if missing := [*_list_missing_runs(design, kinds, runs)]:
+        raise ValueError(f"these runs cannot determine the clock; add {'; and '.join(missing)}")
+    measured = np.array([run.seconds for run in runs])
+    longest = max(runs, key=_average_steps)
+
+    def compute_errors(scaled_terms: FloatArray) -> FloatArray:
+        clock = _create_clock(longest, kinds, scaled_terms / scales)
+        return np.array([predict_round(clock, run) for run in runs]) / measured - 1
+
+    start, _ = nnls(design / measured[:, None], np.ones(len(runs)))
+    solution = least_squares(compute_errors, start, bounds=(0, np.inf), method="dogbox")
+    return _create_clock(longest, kinds, solution.x / scales)
+
+
+def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
+    if sites := summary.get("sites"):
+        return "deployed", len(sites)
+    ranks = re.match(r"(\d+) processes, each", str(summary.get("executor")))
+    if ranks is None or int(ranks[1]) < 2:
+        raise ValueError(
+            "one process trained all clients; repeat the run with runtime=distributed on several"
+            " ranks, or in a deployment"
+        )
+    return "distributed", int(ranks[1])
+
+
+def _is_ordinary(row: dict[str, Any]) -> bool:
+    is_evaluated = any(
+        row[key] is not None for key in row if key == "train_loss" or is_evaluation(key)
+    )
+    return not is_evaluated and find_checked_round(row["round"]) != row["round"]
+
+
+def _describe_processes(setup: Measurement | FittedClock) -> str:
+    return f"{setup.processes} {PROCESS_NAMES[setup.runtime]}"
+
+
+def _check_setups(runs: list[Measurement]) -> None:
+    def describe(run: Measurement) -> tuple[str, ...]:
+        return _describe_processes(run), run.workload.model, f"batch_size={run.workload.batch_size}"
+
+    for run in runs:
+        for first, other in zip(describe(runs[0]), describe(run), strict=True):
+            if first != other:
+                raise ValueError(
+                    f"{runs[0].label} has {first}, and {run.label} has {other}; fit a separate"
+                    " clock for each"
+                )
+
+
+def _average_steps(run: Measurement) -> float:
+    return fmean(load.steps for load in run.loads)
+
+
+def _average_quantities(run: Measurement, kinds: list[str]) -> list[float]:
+    """Return the factor of each term, in the order of `_create_clock`."""
+    return [
+        *(fmean(load.encodings[kind] for load in run.loads) for kind in kinds),
+        fmean(load.exchanges for load in run.loads),
+        fmean(load.early_bytes + load.late_bytes for load in run.loads),
+        _average_steps(run),
+    ]
+
+
+def _create_clock(run: Measurement, kinds: list[str], terms: FloatArray) -> FittedClock:
+    *per_encoding, per_round, per_byte, per_step = terms.tolist()
+    return FittedClock(
+        runtime=run.runtime,
+        processes=run.processes,
+        model=run.workload.model,
+        batch_size=run.workload.batch_size,
+        clients=run.workload.clients,
+        step=run.workload.step,
+        seconds_per_round=per_round,
+        seconds_per_step=per_step,
+        bandwidth_bytes=1 / max(per_byte, 1 / MAX_BANDWIDTH),
+        seconds_per_encoding=dict(zip(kinds, per_encoding, strict=True)),
+    )
+
+
+def _list_missing_runs(
+    design: FloatArray, kinds: list[str], runs: list[Measurement]
+) -> Iterator[str]:
+    """Yield a run for each column of `design` [runs, terms] that the earlier columns explain."""
+    period = max(_average_steps(run) / ceil(run.workload.clients / run.processes) for run in runs)
+    # Averaged momentum doubles the bytes in every runtime, and needs no compressor.
+    has_doubled = any(run.workload.report_bytes >= run.workload.upload_range[1] / 3 for run in runs)
+    momentum = "" if has_doubled else " strategy.momentum=0.5 strategy.buffers=average"
+    remedies = [
+        *(f"strategy=fedavg and only the uplink {kind}, for its time" for kind in kinds),
+        "strategy=local_sgd H=2, for the fixed cost of a round",
+        f"strategy=local_sgd H=2{momentum}, for the bandwidth",
+        f"strategy=local_sgd H={max(64, round(2 * period))}, for the time of a step",
+    ]
+    determined: list[int] = []
+    for index, remedy in enumerate(remedies):
+        earlier = design[:, determined]
+        residual = design[:, index] - earlier @ np.linalg.lstsq(earlier, design[:, index], None)[0]
+        if np.abs(residual).max() < MIN_VARIATION:
+            yield f"a run with {remedy}"
+        else:
+            determined.append(index)

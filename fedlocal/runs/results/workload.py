@@ -1,0 +1,110 @@
+"""Describe a run for fitted clocks, from its configuration alone."""
+
+from collections.abc import Iterator
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.clock.workload import WORKLOAD, Workload
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.memory_needs import single_update_readers
+from fedlocal.rounds.ranks.exchange import choose_exchange, count_sum_bytes
+from fedlocal.rounds.ranks.message_sizes import measure_message
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Compressor
+from fedlocal.slots.compress import Contractive, ErrorFeedback, Identity, PerLayer
+from fedlocal.slots.correction import Chain, NoCorrection
+from fedlocal.vectors.trees import Tree, leaves
+
+# Compressors that take little time beside those that they wrap.
+_CHEAP = (Contractive, ErrorFeedback, Identity, PerLayer)
+
+
+def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
+    """Return the entry of a run's summary: its workload, or why a fitted clock cannot time it."""
+    if not isinstance(sim, Simulation):
+        obstacle = "a fedlocal.Method"
+    elif not has_cohorts(sim):
+        obstacle = "asynchronous runs"
+    elif deadline_of(sim).seconds is not None or sim.find(AtQuorum):
+        obstacle = "rounds with a deadline or a quorum"
+    elif sim.find(RegionLinks):
+        obstacle = "methods with regions"
+    else:
+        try:
+            return {WORKLOAD: sim.once(_describe_workload)._asdict()}
+        except Exception as error:
+            # A user's compressor may reject the probe. That must not cost a run its summary.
+            obstacle = f"a run whose messages cannot be measured ({error!r})"
+    return {WORKLOAD: f"a fitted clock cannot time {obstacle}"}
+
+
+def _describe_workload(sim: Simulation) -> Workload:
+    strategy = sim.strategy
+    formats = sim.messages
+    exchange = choose_exchange(sim)
+    message, reports = formats.upload.sample
+    state_bytes = _count_bytes(sim.fresh_client())
+    size = sim.once(measure_message)
+    message_ranges = {
+        "sums": [0, 0],
+        "messages": [size.shortest, size.longest],
+        "states": [_count_bytes(message) + state_bytes] * 2,
+    }
+    links = strategy.mixing.links(0, len(sim.clients))
+    models = max(formats.shared, 1)
+    return Workload(
+        model=_describe_model(sim),
+        batch_size=",".join(map(str, np.unique(sim.batch_size or 0))),
+        clients=len(sim.clients),
+        step="+".join(_list_step_parts(sim)),
+        uplink="+".join(_list_compressors(strategy.uplink)),
+        downlink="+".join(_list_compressors(strategy.downlink)),
+        has_states=state_bytes > 0,
+        ledger_copies=1.0 if links is None else max(1.0, float(links.sum()) / len(sim.clients)),
+        upload_range=[int(formats.upload.shortest), int(formats.upload.nbytes)],
+        broadcast_range=[int(models * formats.change.shortest), int(models * formats.whole.nbytes)],
+        shares_broadcast=formats.shared > 0,
+        gradient_bytes=formats.model.nbytes if strategy.correction.needs_gradient_exchange else 0,
+        message_range=[*map(int, message_ranges[exchange.form])],
+        sum_bytes=count_sum_bytes(sim) if exchange.form == "sums" else 0,
+        report_bytes=_count_bytes(reports),
+        sums_reports=exchange.form != "states" and not single_update_readers(sim),
+        overlaps=exchange.overlaps,
+    )
+
+
+def _count_bytes(tree: Tree) -> int:
+    return sum(tensor.nbytes for tensor in leaves(tree))
+
+
+def _describe_model(sim: Simulation) -> str:
+    trained = len(sim.start) + sim.objective.layout.personal.size
+    dtype = str(sim.start.dtype).removeprefix("torch.")
+    shapes = sorted(tuple(parameter.shape) for parameter in sim.objective.model.parameters())
+    digest = sha256(repr(shapes).encode()).hexdigest()[:8]
+    return f"{trained} trained {dtype} parameters (shapes {digest})"
+
+
+def _list_step_parts(sim: Simulation) -> Iterator[str]:
+    strategy = sim.strategy
+    yield type(strategy.inner).__name__
+    for part in (*Chain(strategy.correction).parts, strategy.companion):
+        if part is not None and type(part) is not NoCorrection:
+            yield type(part).__name__
+    if sim.objective.private is not None:
+        yield "privacy"
+
+
+def _list_compressors(compressor: Compressor) -> Iterator[str]:
+    """Yield the class names that make up the kind of a compressor, whatever its settings are."""
+    if type(compressor) not in _CHEAP:
+        yield type(compressor).__name__
+    for name in getattr(compressor, "__dataclass_fields__", ()):
+        if isinstance(part := getattr(compressor, name, None), Compressor):
+            yield from _list_compressors(part)
