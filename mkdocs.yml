@@ -133,6 +133,7 @@ nav:
           - reference/distributed-runs.md
           - reference/sweep-rules.md
           - reference/round-times.md
+          - reference/real-savings.md
           - reference/report-rules.md
           - reference/recipes.md
           - reference/privacy-accounting.md

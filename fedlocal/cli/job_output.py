@@ -7,7 +7,7 @@ from fedlocal.config.build import Job
 from fedlocal.config.run_banner import print_first_lines
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import line_name
-from fedlocal.report.show import show_published_run, show_rounds, time_spent
+from fedlocal.report.show import show_exchanged_bytes, show_published_run, show_rounds, time_spent
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
@@ -74,7 +74,10 @@ def print_result(
         _print_goal(job.simulation.goal, history)
         if PUBLISHED in description:
             show_published_run(folder)
-        spent = time_spent(read_json(folder / SUMMARY))
+        summary = read_json(folder / SUMMARY)
+        if isinstance(job.simulation, Simulation):
+            show_exchanged_bytes(summary)
+        spent = time_spent(summary)
     else:
         name = line_name(folder, description, sweep)
     row = _select_comparable_metrics(job, history[-1])

@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
+from operator import index
 from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
@@ -62,6 +63,14 @@ class Site:
         self.last_answer = datetime.now(UTC).isoformat(timespec="seconds")
 
 
+@dataclass
+class PayloadCount:
+    """The bytes of a run's messages in both directions, and the first round that they include."""
+
+    total: int = 0
+    first_round: int = 1
+
+
 def named(sites: Iterable[Site], most: int = 10) -> str:
     """Return the names of sites for a message.
 
@@ -78,9 +87,11 @@ def are_numbered(sites: Sequence[Site]) -> bool:
     return all(site.name == str(partition) for partition, site in enumerate(sites))
 
 
-def save_sites(folder: Path, sites: Sequence[Site]) -> None:
-    """Write the sites into a run's folder."""
+def save_sites(folder: Path, sites: Sequence[Site], exchanged: PayloadCount | None = None) -> None:
+    """Write the sites, and the bytes exchanged with them, into a run's folder."""
     content = {"format": FORMAT, "sites": [*map(asdict, sites)]}
+    if exchanged is not None:
+        content["exchanged"] = asdict(exchanged)
     write_atomically(folder / SITES, json.dumps(content, indent=1) + "\n")
 
 
@@ -97,3 +108,17 @@ def load_sites(folder: Path) -> list[Site]:
         content = read_json(path)
         check_format(path, content["format"])
         return [Site(**site) for site in content["sites"]]
+
+
+def load_payload_count(folder: Path, done: int) -> PayloadCount:
+    """Read the count of a run with `done` rounds; begin a new count if the folder has none.
+
+    Raises:
+        FileRefused: The file is damaged.
+    """
+    path = folder / SITES
+    with parsing(path, "the sites of a run"):
+        stored = read_json(path).get("exchanged") if path.exists() else None
+        if stored is None:
+            return PayloadCount(first_round=done + 1)
+        return PayloadCount(index(stored["total"]), index(stored["first_round"]))

@@ -109,6 +109,7 @@ def write_outcome(
 
 def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     sim = job.simulation
+    of_sites = sites_summary(sim, result.ledger)
     return {
         "format": FORMAT,
         **result.summary(),
@@ -131,7 +132,8 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
             if isinstance(job.tested, Fold)
             else {}
         ),
-        **sites_summary(sim, result.ledger),
+        # A `fedlocal.Method` may log a metric of its own as `exchanged_bytes`.
+        **{key: value for key, value in of_sites.items() if key not in result.history[-1]},
     }
 
 

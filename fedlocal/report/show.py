@@ -141,6 +141,19 @@ def show_rounds(history: list[dict[str, Any]], count: int = 10) -> None:
     print_rows(rows, ["round", "steps"])
 
 
+def show_exchanged_bytes(summary: dict[str, Any]) -> None:
+    """Print the bytes that a run's processes exchanged beside the ledger's, if it counted them."""
+    if "exchanged_bytes" not in summary:
+        return
+    first_round = summary.get("exchanged_from_round")
+    since = f" from round {first_round} on" if first_round else ""
+    print(
+        f"exchanged {decimal(summary['exchanged_bytes'])}{since}, including evaluations;"
+        f" the ledger counts {decimal(summary['uplink_bytes'])} up and"
+        f" {decimal(summary['downlink_bytes'])} down{' in all rounds' if since else ''}"
+    )
+
+
 def time_spent(summary: dict[str, Any]) -> str:
     """Return how long a run took, and for what; "" where an earlier version has run it."""
     parts = {name: summary.get(f"{name}_seconds") for name in ("training", "evaluation", "other")}

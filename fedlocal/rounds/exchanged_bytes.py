@@ -2,6 +2,9 @@
 
 from fedlocal.rounds.run_state import RunState
 
+# Keys in a run's summary.
+EXCHANGED_BYTES = "exchanged_bytes"
+EXCHANGED_FROM_ROUND = "exchanged_from_round"
 # Key in `RunState.extensions` of the number of bytes, and of the first round that they include.
 _KEY = "exchanged bytes"
 
@@ -23,9 +26,13 @@ def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
     """Return the entries of a run's summary; none for a run in one process."""
     if not has_exchanged_bytes(state):
         return {}
-    total, first_round = state.extensions[_KEY]
-    entries = {"exchanged_bytes": total}
+    return summarize_count(*state.extensions[_KEY])
+
+
+def summarize_count(total: int, first_round: int) -> dict[str, int]:
+    """Return the entries of a run's summary for the bytes since the start of a round."""
+    entries = {EXCHANGED_BYTES: total}
     if first_round > 1:
         # The run began in one process, or with a version that did not count.
-        entries["exchanged_from_round"] = first_round
+        entries[EXCHANGED_FROM_ROUND] = first_round
     return entries

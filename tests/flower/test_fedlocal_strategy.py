@@ -142,6 +142,7 @@ def test_the_server_app_leaves_the_same_folder(tmp_path):
     summaries = [json.loads((folder / "summary.json").read_text()) for folder in (here, there)]
     assert all(summary.pop(key) > 0 for summary in summaries for key in MEASURED)
     assert summaries[1].pop("node_devices") == ["cpu"] * 3
+    assert summaries[1].pop("exchanged_bytes") > summaries[1]["uplink_bytes"]
     assert [site["name"] for site in summaries[1].pop("sites")] == ["0", "1", "2"]
     assert summaries[0] == summaries[1]
     tables = [read_rows(folder) for folder in (here, there)]

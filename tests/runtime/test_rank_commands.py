@@ -68,6 +68,7 @@ def test_a_run_of_srun_resumes_from_the_folder_of_rank_0(tmp_path):
     copytree(first / "cut", first / "alone")
     said, other = srun(2, tmp_path, "resume=cut", "rounds=5")
     assert "resuming after round 2" in said and "2 processes, each" in said and other == ""
+    assert "B, including evaluations; the ledger counts" in said
     (said,) = srun(1, tmp_path, "resume=alone", "rounds=5", variables=plain)
     assert "the run resumes in one process" in said and "resuming after round 2" in said
     torch.testing.assert_close(

@@ -195,7 +195,14 @@ def ask(
     group = str(next(iter(asked.values())).plan.round_index)
     replies, at_once = dict[int, RecordDict](), None if reader is None else reader.at_once
     for node, content in stream_replies(
-        registry.grid, kind, by_node, group, registry.timeout_seconds, names, at_once
+        registry.grid,
+        kind,
+        by_node,
+        group,
+        registry.timeout_seconds,
+        names,
+        at_once,
+        registry.exchanged,
     ):
         partition = partitions[node]
         restore_payloads(content)
@@ -214,6 +221,8 @@ def ask(
             registry.dismiss(partition)
     if record is not None:
         record.refund({p: plans[p] for p, one in replies.items() if cause_of(one) in NOT_COMPUTED})
+    # The bytes of this exchange count even if its round is never completed.
+    registry.save()
     _check_declined(registry, replies)
     return replies
 

@@ -31,6 +31,7 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import is_optional_score, list_client_metrics, metrics_of
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.exchanged_bytes import summarize_count
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import link_noise
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
@@ -73,6 +74,9 @@ class RemoteSites(OnSites):
             ]
         if any(site.data_changes for site in sites):
             entries["clock_decided"] = "the data of a site changed during the run"
+        if self.registry.folder is not None:
+            count = self.registry.exchanged
+            entries |= summarize_count(count.total, count.first_round)
         return entries
 
     def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:

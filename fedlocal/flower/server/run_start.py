@@ -18,7 +18,7 @@ from fedlocal.flower.server.remote_population import needs_all_sites
 from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.sites import Site, load_sites, named
+from fedlocal.flower.sites import Site, load_payload_count, load_sites, named
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.messages.payload import check_messages
@@ -65,7 +65,7 @@ def _check_slots(sim: Simulation, has_masks: bool) -> None:
 
 
 def restore_sites(registry: SiteRegistry, folder: Path) -> int:
-    """Give a registry the token and the sites of the run in a folder; return its rounds so far.
+    """Give a registry the token, sites and byte count of a folder's run; return its rounds.
 
     Raises:
         FileRefused: A file is damaged.
@@ -80,7 +80,9 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
         registry.sites = [Site(str(one.partition), outline=one.outline) for one in remote.machines]
     for site, machine in zip(registry.sites, remote.machines, strict=True):
         site.examples, site.is_awaited = machine.examples, False
-    return len(saved.progress.history)
+    done = len(saved.progress.history)
+    registry.exchanged = load_payload_count(folder, done)
+    return done
 
 
 def meet_sites(

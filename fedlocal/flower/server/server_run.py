@@ -26,6 +26,7 @@ from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.node_overrides import resolve_aliases
+from fedlocal.flower.server.notice import describe_simulated_savings
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import (
     create_registry,
@@ -51,6 +52,8 @@ from fedlocal.jobs.kept_settings import keep_settings
 from fedlocal.jobs.provenance import Origin, check_same, load_origin, origin_of, other_settings
 from fedlocal.jobs.run import remove_checkpoint, run_job
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
+from fedlocal.report.show import show_exchanged_bytes
+from fedlocal.rounds.exchanged_bytes import EXCHANGED_BYTES
 from fedlocal.rounds.ledger import RoundRecord, load_ledger
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress, with_whole_stacks
@@ -64,7 +67,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
 from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import read_divergence
+from fedlocal.runs.results.result_files import read_divergence, replace_summary
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
@@ -110,6 +113,9 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     engine = job.engine if isinstance(job.engine, FlowerEngine) else FlowerEngine()
     warn_of_limits(job)
     registry = create_registry(job, line, grid, engine.patience_seconds, engine.timeout_seconds)
+    if isinstance(job.simulation, Simulation) and not place.is_simulated:
+        if notice := describe_simulated_savings(job.simulation):
+            log.warning("%s", notice)
     registry.names, registry.folder = place.site_names, None if place.is_simulated else folder
     registry.faults.are_tolerated = engine.min_nodes is not None
     run = _ServerRun(job, composed, registry, engine.min_nodes, place)
@@ -175,13 +181,25 @@ class _ServerRun:
 
     def finish(self) -> None:
         """Print the closing message, and give the model to the sites."""
-        folder, sites = self.place.folder, self.registry.sites
+        folder = self.place.folder
+        summary = read_json(folder / SUMMARY)
         if (folder / LEDGER).exists():
             self._print_attendance(load_ledger(folder / LEDGER).records)
         if self.registry.step_record is not None:
-            print_epsilons(read_json(folder / SUMMARY)["privacy"])
-        if not any(site.keeps_models for site in sites):
-            return
+            print_epsilons(summary["privacy"])
+        count = self.registry.exchanged
+        # The summary of an earlier command lacks this command's handshakes, and stays as it is.
+        is_current = summary.get(EXCHANGED_BYTES) == count.total
+        if any(site.keeps_models for site in self.registry.sites):
+            self._deliver_final_model()
+        if is_current:
+            if summary[EXCHANGED_BYTES] != count.total:
+                summary[EXCHANGED_BYTES] = count.total
+                replace_summary(folder, summary)
+            show_exchanged_bytes(summary)
+
+    def _deliver_final_model(self) -> None:
+        folder = self.place.folder
         job, saved = self._with_sites()[0], self._checkpoint()
         if saved is None or read_divergence(folder) or self._deliver(job, saved, is_finished=True):
             remove_checkpoint(job, folder)

@@ -26,7 +26,15 @@ from fedlocal.flower.server.objections import objection_to
 from fedlocal.flower.server.site_faults import SiteFaults
 from fedlocal.flower.server.split_checks import warn_of_earlier_split
 from fedlocal.flower.server.step_record import StepRecord
-from fedlocal.flower.sites import CONTINUED, RESUMABLE, Site, Stopped, named, save_sites
+from fedlocal.flower.sites import (
+    CONTINUED,
+    RESUMABLE,
+    PayloadCount,
+    Site,
+    Stopped,
+    named,
+    save_sites,
+)
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
@@ -74,6 +82,7 @@ class SiteRegistry:
         lost: Partition ids of the sites without which a masked run continues.
         step_record: Counts the requests to sites that add their own noise; else None.
         faults: Decides whether the fault of a site stops the run.
+        exchanged: The payload bytes of all messages to and from the nodes.
     """
 
     grid: Grid
@@ -90,6 +99,7 @@ class SiteRegistry:
     lost: set[int] = field(default_factory=set, init=False)
     step_record: StepRecord | None = field(default=None, init=False)
     faults: SiteFaults = field(default_factory=SiteFaults, init=False)
+    exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
     _left_out: dict[int, _LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
@@ -208,9 +218,9 @@ class SiteRegistry:
         append_event(self.folder, text)
 
     def save(self) -> None:
-        """Write the sites into the run's folder."""
+        """Write the sites and the exchanged bytes into the run's folder."""
         if self.folder is not None:
-            save_sites(self.folder, self.sites)
+            save_sites(self.folder, self.sites, self.exchanged)
 
     def missing_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
         """Return the error for a run that timed out while waiting for these sites."""
@@ -249,7 +259,9 @@ class SiteRegistry:
         if self.parts:
             handshake[PARTS] = ConfigRecord({PARTS: self.parts})
         contents = dict.fromkeys(nodes, handshake)
-        replies = exchange(self.grid, "query", contents, "hello", self.timeout_seconds)
+        replies = exchange(
+            self.grid, "query", contents, "hello", self.timeout_seconds, self.exchanged
+        )
         answers = {node: read_greeting(node, content) for node, content in replies.items()}
         greetings = [one for node in nodes if isinstance(one := answers.get(node), Greeting)]
         if self._claims is not None and greetings:

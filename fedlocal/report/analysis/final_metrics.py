@@ -82,11 +82,15 @@ def direction(metric: str, groups: Sequence[Group] = ()) -> int:
     """Return 1 if larger values are better, -1 if smaller ones are, and 0 if that is unknown.
 
     The direction that the runs have stored takes precedence over the metric's name. A standard
-    deviation over clients has no direction: it is smallest if all clients are equally bad.
+    deviation over clients has no direction: it is smallest if all clients are equally bad. Nor have
+    the bytes that a run really exchanged, which depend on its runtime and its restarts.
     """
     stored = (run.summary.get(DECLARED, {}) for group in groups for run in group.runs)
     declared = {each.get(metric.removeprefix("best_")) for each in stored} - {None}
-    if not declared and not metric.endswith("_std"):
+    is_count = metric in ("exchanged_bytes", "exchanged_from_round") and not any(
+        metric in row for group in groups for run in group.runs for row in run.history
+    )
+    if not declared and not is_count and not metric.endswith("_std"):
         declared = {infer_direction(metric)}
     return (True in declared) - (False in declared)
 

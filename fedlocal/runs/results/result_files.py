@@ -20,8 +20,16 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged, write_checksums
 from fedlocal.utils.escaping import csv_cell
 from fedlocal.utils.reading import parsing, read_json
-from fedlocal.utils.run_layout import CLIENT_SCORES, MODEL, ORIGIN, PERSONAL, SUMMARY, insert_suffix
-from fedlocal.utils.secret_files import SECRET
+from fedlocal.utils.run_layout import (
+    CHECKSUMS,
+    CLIENT_SCORES,
+    MODEL,
+    ORIGIN,
+    PERSONAL,
+    SUMMARY,
+    insert_suffix,
+)
+from fedlocal.utils.secret_files import SECRET, inherit_mode
 
 log = logging.getLogger(__name__)
 
@@ -53,10 +61,22 @@ def replace_non_finite(values: dict[str, Any]) -> dict[str, Any]:
 
 def write_summary(folder: Path, summary: Mapping[str, Any]) -> None:
     """Write the checksums of the run's files, and then its summary, which marks it as finished."""
-    # JSON has no literal for infinity, but parsers read 1e999 as infinity.
-    text = re.sub(r"\bInfinity(?=,?$)", "1e999", json.dumps(summary, indent=2), flags=re.M) + "\n"
+    text = _format_summary(summary)
     write_checksums(folder, {SUMMARY: text.encode()})
     write_atomically(folder / SUMMARY, text, SECRET if summary.get("privacy") else None)
+
+
+def replace_summary(folder: Path, summary: Mapping[str, Any]) -> None:
+    """Replace the summary of a run that has just finished; a crash leaves the run readable."""
+    # Reports accept a folder without checksums, but not one with outdated checksums.
+    (folder / CHECKSUMS).unlink(missing_ok=True)
+    write_atomically(folder / SUMMARY, _format_summary(summary), inherit_mode(folder / SUMMARY))
+    write_checksums(folder, {})
+
+
+def _format_summary(summary: Mapping[str, Any]) -> str:
+    # JSON has no literal for infinity, but parsers read 1e999 as infinity.
+    return re.sub(r"\bInfinity(?=,?$)", "1e999", json.dumps(summary, indent=2), flags=re.M) + "\n"
 
 
 def read_divergence(folder: Path) -> str:

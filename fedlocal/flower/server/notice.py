@@ -1,0 +1,45 @@
+"""Say which of a run's savings exist only on the simulated clock when it is deployed."""
+
+from collections.abc import Iterator
+
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.extensions.deadline import WithinDeadline
+from fedlocal.rounds.extensions.quorum import AtQuorum
+from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Mixing, Timing
+from fedlocal.slots.capabilities import EncodesMessages
+from fedlocal.slots.compress import Identity
+
+
+def describe_simulated_savings(sim: Simulation) -> str:
+    """Return one line on what a deployment sends beyond the ledger, or waits for; "" if nothing."""
+    savings = ", ".join([*_list_bytes(sim), *_list_waits(sim)])
+    if not savings:
+        return ""
+    return f"in a deployment, these savings exist only on the simulated clock: {savings}"
+
+
+def _list_bytes(sim: Simulation) -> Iterator[str]:
+    mixing = sim.strategy.mixing
+    links = mixing.links(0, len(sim.clients))
+    counts_messages = type(mixing).message_counts is not Mixing.message_counts
+    if isinstance(mixing, EncodesMessages) or counts_messages:
+        yield f"the smaller traffic of mixing={type(mixing).__name__} (sites send whole updates)"
+    if sim.find(RegionLinks):
+        yield "regions (every update travels to the one server)"
+    elif hasattr(mixing, "graph") or (links is not None and links.sum()):
+        yield "sending only to neighbors (the server relays all updates)"
+        if type(sim.strategy.uplink) is not Identity and not sim.messages.has_changes:
+            yield "receiving compressed messages (the server sends dense vectors)"
+    elif links is not None:
+        yield "rounds without messages (models pass the server in every round)"
+
+
+def _list_waits(sim: Simulation) -> Iterator[str]:
+    if not has_cohorts(sim):
+        yield "asynchrony (the server follows the simulated order of arrivals)"
+    if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:
+        yield "overlap (sites send after their local steps)"
+    if sim.find(WithinDeadline) or sim.find(AtQuorum):
+        yield "not waiting for stragglers (a round waits up to runtime.timeout_seconds)"
