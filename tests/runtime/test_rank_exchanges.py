@@ -15,6 +15,7 @@ import fedlocal
 import strategies as s
 from fedlocal.rounds import client
 from fedlocal.rounds.attacks import SignFlip
+from fedlocal.rounds.clock.workload import count_load, read_workload
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ranks import group
 from fedlocal.rounds.ranks.tables import list_stored
@@ -43,6 +44,7 @@ from tests.support.runtime.rank_runs import (
     normalized,
     simulate,
 )
+from tests.support.strategies_in_conf import NAMES, strategy_of
 
 pytestmark = pytest.mark.integration
 OWN_STATISTICS = {"model": normalized, "buffers": "personal"}
@@ -187,6 +189,33 @@ def test_the_bytes_on_the_link(tmp_path):
     assert first["checkpoints"] - first["plain"] == pytest.approx(12 * model, rel=0.01)
     # The count continues, and includes rank 1's states and the server's six vectors at the resume.
     assert first["resumed"] > first["checkpoints"] + (4 + 6) * model
+
+
+def compare_with_fitted_clock():
+    """Return by method the bytes that this rank writes in a round, and a clock's count."""
+    found = {}
+    for name in NAMES:
+        strategy = strategy_of(name)
+        if strategy.adapters is not None or strategy.mixing.exchanges is not None:
+            continue
+        marks = []
+        result = train_wide_model(
+            strategy, 4, on_round=lambda _, marks=marks: marks.append(count_written_bytes())
+        )
+        if len(marks) == 3 and isinstance(result.workload["workload"], dict):
+            workload = read_workload(result.workload)
+            load = count_load(workload, result.ledger.records[1], "distributed", 2)
+            found[name] = marks[1] - marks[0], load.early_bytes + load.late_bytes
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not Path("/proc/self/io").exists(), reason="needs Linux")
+def test_a_fitted_clock_prices_the_bytes_of_every_method(tmp_path):
+    first, second = on_ranks(2, tmp_path, compare_with_fitted_clock)
+    written = {name: first[name][0] + second[name][0] for name in first}
+    assert len(written) > 70
+    assert written == pytest.approx({name: priced for name, (_, priced) in first.items()}, abs=8000)
 
 
 def list_events(case):

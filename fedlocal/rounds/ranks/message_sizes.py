@@ -44,7 +44,7 @@ def measure_message(sim: Simulation) -> MessageSize:
     shortest = longest - optional_nbytes(layout, sim.start.dtype)
     if unpacked <= shortest:
         return MessageSize(unpacked, unpacked, is_packed=False)
-    if find_custom(sim.strategy.uplink) and pack_exactly(sim, _encode_probe(sim), 1) is None:
+    if find_custom(sim.strategy.uplink) and not _can_pack_probe(sim):
         return MessageSize(unpacked, unpacked, is_packed=False, fits_layout=False)
     return MessageSize(shortest, longest, is_packed=True)
 
@@ -70,6 +70,15 @@ def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     return unpack_rows(data, layout, sample, sim.start.dtype, count)
+
+
+def _can_pack_probe(sim: Simulation) -> bool:
+    try:
+        message = _encode_probe(sim)
+    except Exception:
+        # A user's compressor may accept only real updates, whose messages are checked anyway.
+        return True
+    return pack_exactly(sim, message, 1) is not None
 
 
 def _encode_probe(sim: Simulation) -> Tree:
