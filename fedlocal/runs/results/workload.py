@@ -72,7 +72,7 @@ def _describe_workload(sim: Simulation) -> Workload:
         shares_broadcast=formats.shared > 0,
         gradient_bytes=formats.model.nbytes if strategy.correction.needs_gradient_exchange else 0,
         message_range=[*map(int, message_ranges[exchange.form])],
-        sum_bytes=count_sum_bytes(sim) if exchange.form == "sums" else 0,
+        sum_bytes=models * count_sum_bytes(sim) if exchange.form == "sums" else 0,
         report_bytes=_count_bytes(reports),
         sums_reports=exchange.form != "states" and not single_update_readers(sim),
         overlaps=exchange.overlaps,
