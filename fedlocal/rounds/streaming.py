@@ -70,7 +70,8 @@ def train_groups(
         early: The `EarlyMessage` of each member, by its index; None if no message is encoded yet.
     """
     sim, members = cohort.sim, cohort.plan.members
-    runner, pool = trains_in_groups(sim), sim.once(create_pool)
+    runner = trains_in_groups(sim)
+    pool = sim.once(create_pool)
     assert runner is not None and isinstance(sim.population, InProcess)
     broadcast = for_each(cohort.starts(lazy=True))
     # From here on only the writer holds the states that were released.

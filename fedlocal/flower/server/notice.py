@@ -6,6 +6,7 @@ from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.extensions.deadline import WithinDeadline
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.messages.traffic import has_neighbors
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Mixing, Timing
 from fedlocal.slots.capabilities import EncodesMessages
@@ -28,7 +29,7 @@ def _list_bytes(sim: Simulation) -> Iterator[str]:
         yield f"the smaller traffic of mixing={type(mixing).__name__} (sites send whole updates)"
     if sim.find(RegionLinks):
         yield "regions (every update travels to the one server)"
-    elif hasattr(mixing, "graph") or (links is not None and links.sum()):
+    elif has_neighbors(sim):
         yield "sending only to neighbors (the server relays all updates)"
         if type(sim.strategy.uplink) is not Identity and not sim.messages.has_changes:
             yield "receiving compressed messages (the server sends dense vectors)"

@@ -206,7 +206,7 @@ def score_task(
     with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
         score = scorer.score(model, batches, batches.sizes)
     if "perplexity" not in metrics.metrics:
-        # As after `score`, the caller derives it, so that it follows a mean loss of several models.
+        # The caller derives the perplexity from the loss, which may be a mean over several models.
         score.values.pop("perplexity", None)
     return score
 

@@ -95,7 +95,7 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
     formats, dtype = sim.messages, sim.start.dtype
     # The last part, the number of targets, belongs to the update.
     reports, controls = [*formats.upload.layout[1][:-1]], [*formats.whole.layout[1]]
-    if has_own(controls[1]) and _has_neighbors(sim):
+    if has_own(controls[1]) and has_neighbors(sim):
         # Each client computes its own control variate from the reports of its neighbors.
         reports[1] = controls[1] = ()
     return ServerBytes(
@@ -124,7 +124,7 @@ def with_count_of(sim: Simulation, state: RunState) -> Simulation:
     return sim.with_computed(measure_server_bytes, ServerBytes())
 
 
-def _has_neighbors(sim: Simulation) -> bool:
+def has_neighbors(sim: Simulation) -> bool:
     """Return whether clients are on a graph, which may have no link in some rounds."""
     mixing = sim.strategy.mixing
     links = mixing.links(0, len(sim.clients))
