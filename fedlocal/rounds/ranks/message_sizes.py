@@ -49,8 +49,8 @@ def measure_message(sim: Simulation) -> MessageSize:
     return MessageSize(shortest, longest, is_packed=True)
 
 
-def pack_exactly(sim: Simulation, messages: Tree, count: int) -> bytes | None:
-    """Pack `count` messages; return None if that would change any value.
+def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tree] | None:
+    """Return `count` messages packed, and unpacked again; None if that changes any value.
 
     The codes of a diverged update may not fit their fields, and a user's compressor may declare
     fewer bits than its tensors need.
@@ -61,7 +61,7 @@ def pack_exactly(sim: Simulation, messages: Tree, count: int) -> bytes | None:
         packed = pack_rows(messages, layout, sim.start.dtype, count)
         restored = unpack_messages(sim, memoryview(packed), count)
         if all(leaves(tree_map(torch.equal, messages, restored))):
-            return packed
+            return packed, restored
     return None
 
 

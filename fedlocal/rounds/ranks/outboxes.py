@@ -1,11 +1,13 @@
 """Send the encoded messages of a rank's clients to all ranks, as tensors or packed into bits."""
 
-import pickle
 import struct
 from collections.abc import Callable, Iterator
+from itertools import chain, starmap
+from math import ceil
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.message_sizes import measure_message, pack_exactly, unpack_messages
@@ -14,7 +16,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import rows_per_block
 from fedlocal.vectors.stacking import Blocks, Stack
-from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+from fedlocal.vectors.trees import Tree, concatenate, leaves, like, tree_map
 
 # Waits for the messages of all ranks, and yields them in the same blocks on every rank: their
 # indices in the cohort, [n], and their tensors, [n, ...].
@@ -56,6 +58,10 @@ class PackedOutbox:
         self._orders = [share[longest_first(steps[share])] for share in shares]
         self._blocks = Blocks(longest_first(steps[shares[ranks.rank]]), self._width)
         self._payload = bytearray()
+        # The block that this rank has packed last, which it need not unpack again.
+        self._last_block: Tree = ()
+        # Blocks that packing would change. Their tensors follow the payloads.
+        self._unpackable: list[Tree] = []
 
     def put(self, rows: IntArray, messages: Tree) -> None:
         """See `TensorOutbox.put`."""
@@ -66,35 +72,55 @@ class PackedOutbox:
 
     def send(self) -> Receive:
         """See `TensorOutbox.send`."""
+        lengths = self._measure_payloads()
+        if lengths is not None:
+            self._payload += bytes(lengths[self._ranks.rank] - len(self._payload))
         payload = torch.from_numpy(np.frombuffer(self._payload, np.uint8))
-        wait = self._ranks.start_gathering_bytes(payload)
+        wait = self._ranks.start_gathering_bytes(payload, lengths)
 
         def receive() -> Iterator[tuple[IntArray, Tree]]:
-            for order, data in zip(self._orders, wait(), strict=True):
-                yield from self._read_blocks(order, data.cpu().numpy().data)
+            blocks = chain.from_iterable(starmap(self._read_blocks, enumerate(wait())))
+            if sum(map(len, self._orders)) > self._width:
+                return blocks
+            # Decoding a few short messages takes hardly longer than decoding one.
+            places, messages = zip(*blocks, strict=True)
+            return iter([(np.concatenate(places), concatenate(messages))])
 
         return receive
 
-    def _serialize(self, messages: Tree, count: int) -> bytes:
-        """Return a block with its prefix. It is packed only if that keeps every value."""
-        packed = pack_exactly(self._sim, messages, count)
-        if packed is not None:
-            return _PREFIX.pack(True, len(packed)) + packed
-        # A pickled view would include all of its storage.
-        pickled = pickle.dumps([tensor.cpu().clone() for tensor in leaves(messages)])
-        return _PREFIX.pack(False, len(pickled)) + pickled
+    def _measure_payloads(self) -> list[int] | None:
+        """Return each rank's padded length, which saves an exchange; None if lengths vary."""
+        size = self._sim.once(measure_message)
+        if size.shortest < size.longest:
+            return None
+        counts = map(len, self._orders)
+        return [count * size.longest + ceil(count / self._width) * _PREFIX.size for count in counts]
 
-    def _read_blocks(self, order: IntArray, data: memoryview) -> Iterator[tuple[IntArray, Tree]]:
+    def _serialize(self, messages: Tree, count: int) -> bytes:
+        """Return a packed block with its prefix; only the prefix if packing changes a value."""
+        if forms := pack_exactly(self._sim, messages, count):
+            packed, self._last_block = forms
+            return _PREFIX.pack(True, len(packed)) + packed
+        self._unpackable.append(tree_map(lambda tensor: tensor.cpu().clone(), messages))
+        return _PREFIX.pack(False, 0)
+
+    def _read_blocks(self, rank: int, payload: Tensor) -> Iterator[tuple[IntArray, Tree]]:
+        order = self._orders[rank]
+        is_own = rank == self._ranks.rank
+        data = payload.cpu().numpy().data
         end = 0
         for first in range(0, len(order), self._width):
             places = order[first : first + self._width]
             is_packed, length = _PREFIX.unpack_from(data, end)
             start = end + _PREFIX.size
             end = start + length
-            if is_packed:
-                messages = unpack_messages(self._sim, data[start:end], len(places))
+            if not is_packed:
+                own = self._unpackable.pop(0) if is_own else ()
+                messages = like(self._sample, self._ranks.move([*leaves(own)], rank, None))
+            elif is_own and places[-1] == order[-1]:
+                messages = self._last_block
             else:
-                messages = like(self._sample, pickle.loads(data[start:end]))
+                messages = unpack_messages(self._sim, data[start:end], len(places))
             yield places, tree_map(lambda tensor: tensor.to(self._sim.start.device), messages)
 
 

@@ -79,8 +79,7 @@ class ErrorFeedback(Compressor):
         return message, FeedbackState(owed - sent, inner)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        scale = 1 / (1 + self.compressor.variance(size))
-        return scale * self.compressor.decode(message, noise, size)
+        return _decode_scaled(self.compressor, message, noise, size)
 
     def layout(self, size: int) -> Tree:
         return self.compressor.layout(size)
@@ -335,8 +334,15 @@ class Contractive(CompressorWrapper):
         return self.compressor.encode(v, state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        scale = 1 / (1 + self.compressor.variance(size))
-        return scale * self.compressor.decode(message, noise, size)
+        return _decode_scaled(self.compressor, message, noise, size)
+
+
+def _decode_scaled(compressor: Compressor, message: Tree, noise: Tensor, size: int) -> Tensor:
+    """Return the decoded vector times 1 / (1 + omega), without a copy if that changes nothing."""
+    scale = 1 / (1 + compressor.variance(size))
+    decoded = compressor.decode(message, noise, size)
+    is_unchanged = isinstance(scale, float) and scale == 1 and decoded.is_floating_point()
+    return decoded if is_unchanged else scale * decoded
 
 
 def contraction(compressor: Compressor, size: int) -> float:
