@@ -30,7 +30,7 @@ from fedlocal.objective.checks.set_sample import (
     ModelFailure,
     SetSample,
     count_logits,
-    is_task_rowwise,
+    probe_outputs,
     sample_set,
     select_batch,
 )
@@ -103,10 +103,16 @@ def try_task(
         # The examples of clients on other machines are placeholders.
         starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
         source = [*sets.values()][-1] if data.clients.here == () else sets["clients"]
-        is_rowwise = is_task_rowwise(task, trial.model, source, min(starts, default=0))
-    output, check = widen(train.output[:1]).clone(), trial.select_check(loss)
-    task = Task(task.forward, output, train.targets, train.has_labels, is_rowwise, check)
-    return replace(task, logit_count=trial.logit_count), loss
+        task = probe_outputs(task, trial.model, source, min(starts, default=0))
+    task = replace(
+        task,
+        output=widen(train.output[:1]).clone(),
+        targets=train.targets,
+        has_labels=train.has_labels,
+        check=trial.select_check(loss),
+        logit_count=trial.logit_count,
+    )
+    return task, loss
 
 
 @dataclass

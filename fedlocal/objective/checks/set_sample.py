@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.lazy.sources import Source, split_rows
+from fedlocal.data.lazy.sources import Source, has_own_batches, split_rows
 from fedlocal.objective.checks.dry_run import DryRun
 from fedlocal.objective.checks.rowwise_check import (
     SMALL_BATCH,
@@ -100,8 +100,8 @@ def select_batch(source: Source, size: int, start: int = 0) -> IntArray:
     return split_rows(source.x, np.arange(start, min(len(source.x), start + size)), size)[0]
 
 
-def is_task_rowwise(task: Task, model: nn.Module, source: Source, start: int) -> bool:
-    """Return False if outputs provably depend on their batch; this changes the parameters."""
+def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> Task:
+    """Return the task with `is_rowwise` and `is_random`; this changes the model's parameters."""
     rows = select_batch(source, SMALL_BATCH, start)
 
     def call(ids: Tensor) -> Tensor:
@@ -112,11 +112,12 @@ def is_task_rowwise(task: Task, model: nn.Module, source: Source, start: int) ->
     with suppress(Exception):
         whole, halves = call(ids), torch.cat([*map(call, ids.chunk(2))])
         if halves.shape != whole.shape:
-            return True
+            return task
         if are_close(whole, call(ids)):
-            return is_rowwise(model, ids, call)
-        return not mixes_examples(model, ids, call, whole.device)
-    return True
+            return replace(task, is_rowwise=is_rowwise(model, ids, call))
+        is_mixed = mixes_examples(model, ids, call, whole.device)
+        return replace(task, is_rowwise=not is_mixed, is_random=True)
+    return task
 
 
 def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
@@ -130,6 +131,9 @@ def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
         rows += x.stream.examples.starts[:-1].tolist()
     batches = split_rows(x, np.arange(len(x)), size)
     found = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
+    if size > 1 and len(batches[-1]) == 1 and not has_own_batches(x):
+        # A model that normalizes over its batch refuses one example, and never gets it in the run.
+        batches[-1] = np.arange(len(x))[-2:]
     return [batches[index] for index in np.unique(found)]
 
 

@@ -31,6 +31,7 @@ class Task:
         is_rowwise: Whether an output in eval mode is independent of the rest of its batch.
         check: Raises ValueError for the output and targets of a collated batch; None checks none.
         logit_count: The largest number of logits of one example; 0 if it is unknown.
+        is_random: Whether two calls in eval mode gave different outputs for one batch.
     """
 
     forward: ForwardFunction | None = None
@@ -40,6 +41,7 @@ class Task:
     is_rowwise: bool = True
     check: Callable[[Tensor, Tensor], None] | None = None
     logit_count: int = 0
+    is_random: bool = False
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Return the output and the targets; a scalar loss is an output with empty targets."""

@@ -17,6 +17,8 @@ def describe_batch_correction(sim: AnySimulation, version: str | None, done: int
     causes = []
     if not isinstance(sim, MethodSimulation) and task is None and sim.objective.random[1]:
         causes.append("evaluations drew their random numbers for a whole set, and not per batch")
+    if task is not None and task.is_random and not task.is_rowwise:
+        causes.append("evaluations cut a set although its random outputs depend on their batch")
     if task is not None and task.targets is not None and task.targets.dim() >= 2:
         is_plain = is_mean_over_tokens(loss, task.targets) and not sim.metrics.metrics
         # Only sequences of targets that are not known in advance can differ in shape.

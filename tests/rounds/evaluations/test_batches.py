@@ -234,6 +234,20 @@ def test_an_earlier_run_warns_of_other_draws(tmp_path, monkeypatch, caplog):
     assert "after round 1: before 0.8, evaluations drew" in caplog.text
 
 
+@pytest.mark.parametrize(("kind", "call"), [(fedavg, forward), (fedlocal.Method, None)])
+@pytest.mark.parametrize(("mixes", "is_random"), [(True, True), (True, False), (False, True)])
+def test_an_earlier_run_warns_if_its_sets_are_no_longer_cut(
+    kind, call, mixes, is_random, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr(batch_corrections, "_CORRECTED_IN", (99, 0))
+    data = torch.randn(17, 4).double(), torch.arange(17) % 3
+    norm = nn.BatchNorm1d(3, track_running_stats=not mixes)
+    model = nn.Sequential(nn.Linear(4, 3), norm, Shifted() if is_random else nn.Identity())
+    for rounds in (1, 2):
+        run(kind, model, [data], rounds, forward=call, resume=tmp_path)
+    assert ("after round 1: before 0.8, evaluations cut" in caplog.text) == (mixes and is_random)
+
+
 def pad(rows):
     return pad_sequence(rows, True), pad_sequence(rows, True, -100)
 
