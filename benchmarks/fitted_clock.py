@@ -10,7 +10,6 @@ loopback of a new network namespace, whose rate is limited. Each has one client,
 import argparse
 import json
 import os
-import subprocess
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -21,6 +20,7 @@ from time import perf_counter
 import numpy as np
 
 from benchmarks.clock_cases import COMPARED_ROUNDS, FITTED_MBIT, UNSEEN, Case
+from benchmarks.links import limit_link, run_in_namespace
 
 FITTED = {
     "distributed": (
@@ -59,12 +59,6 @@ def list_runs(runtime: str, folder: Path, only: str | None) -> dict[Path, Case]:
         for index, case in enumerate(cases)
         if only in (None, part)
     }
-
-
-def limit_link(mbit: int) -> None:
-    """Set the rate of the loopback."""
-    command = f"tc qdisc replace dev lo root tbf rate {mbit}mbit burst 64kb latency 2s"
-    subprocess.run(command.split(), check=True)
 
 
 def run_on_ranks(runs: dict[Path, Case]) -> None:
@@ -121,13 +115,7 @@ def launch(runtime: str, folder: Path) -> None:
     x = rng.standard_normal((4096, 784), dtype=np.float32)
     y = rng.integers(10, size=len(x))
     np.savez(folder / "data.npz", x_train=x, y_train=y, x_test=x[:100], y_test=y[:100])
-    command = ["unshare", "-n", "sh", "-c", 'ip link set lo up mtu 9000 && exec "$@"', "sh"]
-    command.append(sys.executable)
-    if runtime == "distributed":
-        command += ["-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
-    variables = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    variables["PYTHONPATH"] = str(Path(__file__).parents[1])
-    subprocess.run([*command, __file__, *sys.argv[1:], "--inside"], env=variables, check=True)
+    run_in_namespace(__file__, has_ranks=runtime == "distributed")
 
 
 def print_errors(runtime: str, folder: Path) -> None:

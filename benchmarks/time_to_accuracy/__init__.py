@@ -1,0 +1,1 @@
+"""The time to a test accuracy on two ranks, for fedlocal's methods and torch's own."""
