@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from copy import copy
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -130,6 +131,8 @@ class GridSweeper(BasicSweeper):
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """See Hydra; with baselines, without copies, and each job with its folder."""
         from fedlocal.cli.sweep_jobs import placed
+        from fedlocal.cli.sweep_keys import KeyRouter
+        from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import targets_of_own
         from fedlocal.config.per_strategy import is_users_variable, without_other_methods
@@ -138,7 +141,12 @@ class GridSweeper(BasicSweeper):
         assert self.config is not None
         check_sweep_size(overrides)
         (jobs,) = BasicSweeper.split_arguments(overrides, None)
-        jobs = targets_of_own(jobs)
+        sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
+        folder = Path(self.config.hydra.sweep.dir)
+        is_numbered = sweep["subdir"] == "${hydra.job.num}"
+        jobs = targets_of_own(round_ranges(jobs, overrides, folder, is_numbered))
+        router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides))
+        jobs, skipped = router.route(jobs)
         notes = list[str]()
         if self.config.get("baselines") is True:
             # It imports torch.
@@ -146,25 +154,44 @@ class GridSweeper(BasicSweeper):
 
             jobs = [[x for x in job if x.lower() != BASELINES] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._composed)
-        sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
         lines, unused = list[str](), list[str]()
         if not is_users_variable(OmegaConf.to_container(self.config)):
             jobs, unused = without_other_methods(jobs)
         # Folders that the user names stay as they are named.
-        if sweep["subdir"] == "${hydra.job.num}":
-            numbered, lines = placed(jobs, Path(self.config.hydra.sweep.dir), self._composed)
+        if is_numbered:
+            numbered, lines = placed(jobs, folder, self._composed)
             pairs = enumerate(numbered.items())
             jobs = [[*job, *[f"{FOLDER}{n}"] * (n != at)] for at, (n, job) in pairs]
         shared = [one.lstrip("+") for one in jobs[0] if all(one in job for job in jobs)]
         if len(jobs) > 1:
             lines.insert(0, f"{len(jobs)} jobs" + f", all with {' '.join(shared)}" * bool(shared))
-        self._lines = [*map(visible, [*lines, *notes, *unused])]
+        self._lines = [*map(visible, [*lines, *skipped, *notes, *unused])]
         return [*BasicSweeper.split_overrides_to_chunks(jobs, max_batch_size)]
 
-    def _composed(self, job: Sequence[str]) -> DictConfig | None:
+    def _list_planned_jobs(self, overrides: Any) -> list[list[str]]:
+        """Return a job for each combination of options in the experiment's own grid."""
+        from fedlocal.cli.sweep_keys import selects_option
+
+        # Hydra puts the command line after the grid.
+        count = len(self.params)
+        typed = {one.key_or_group: one for one in overrides[count:]}
+        experiment = [typed["experiment"]] if "experiment" in typed else []
+        axes = list[list[str]]()
+        for one in (*experiment, *overrides[:count]):
+            is_option = one.is_choice_sweep() or not one.is_sweep_override()
+            if one.key_or_group in typed and not (is_option and selects_option(one.input_line)):
+                continue
+            values = [value for (value,) in BasicSweeper.split_arguments([one], None)[0]]
+            axes.append(values if any(map(selects_option, values)) else values[:1])
+        return [[*job] for job in product(*axes)]
+
+    def _load(self, job: Sequence[str]) -> DictConfig:
         assert self.hydra_context is not None and self.config is not None
+        return self.hydra_context.config_loader.load_sweep_config(self.config, [*job])
+
+    def _composed(self, job: Sequence[str]) -> DictConfig | None:
         try:
-            return self.hydra_context.config_loader.load_sweep_config(self.config, [*job])
+            return self._load(job)
         except (HydraException, OmegaConfBaseException, ValueError):
             return None
 

@@ -4,6 +4,8 @@ Every class is held by equally many clients and is divided evenly among them, so
 classes per client varies.
 """
 
+import logging
+
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
@@ -13,6 +15,9 @@ from ._grouping import deal
 from ._repair import repair
 from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
+from .statistics import label_histogram
+
+log = logging.getLogger(__name__)
 
 
 def classes_per_client(
@@ -22,6 +27,7 @@ def classes_per_client(
 
     Every class has a holder: if num_clients * classes is below the number of classes, some
     clients hold more. If classes have too few examples for that many holders, clients hold fewer.
+    A warning gives the real numbers whenever a client does not hold exactly `classes` classes.
 
     Args:
         labels: Class of each example, [n].
@@ -53,7 +59,31 @@ def classes_per_client(
     for label, size in enumerate(class_sizes):
         holders = rng.permutation(np.flatnonzero(holds[label]))
         counts[label, holders] = split_evenly(int(size), len(holders))
-    return repair(deal(codes, counts, rng), num_clients, min_size, rng)
+    partition = repair(deal(codes, counts, rng), num_clients, min_size, rng)
+    held = np.count_nonzero(label_histogram(partition, codes), axis=1)
+    if (held != classes).any():
+        log.warning(
+            "partition.classes=%d cannot be kept: the clients hold %s classes, because %s",
+            classes,
+            held.min() if held.min() == held.max() else f"{held.min()} to {held.max()}",
+            _explain_other_count(holds, classes, min_size),
+        )
+    return partition
+
+
+def _explain_other_count(holds: NDArray[np.bool_], classes: int, min_size: int) -> str:
+    """Return why clients do not hold `classes` classes, given the choice of `_choose`, [C, K]."""
+    num_classes, num_clients = holds.shape
+    if classes > num_classes:
+        return f"the data have only {num_classes}"
+    if num_clients * classes < num_classes:
+        return (
+            f"{num_clients} clients must cover all {num_classes} classes; use at least"
+            f" {-(-num_classes // classes)} clients"
+        )
+    if holds.sum() < num_clients * classes:
+        return f"some classes have too few examples for {num_clients} clients; use fewer clients"
+    return f"small clients are filled up to min_size={min_size}; set partition.min_size=1"
 
 
 def _choose(

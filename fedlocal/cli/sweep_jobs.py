@@ -23,6 +23,7 @@ from fedlocal.config.known_keys import top_level
 from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use_natural
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.protocol import RECORD
+from fedlocal.config.rounding import round_override
 from fedlocal.config.unused_settings import TOP, unread
 from fedlocal.jobs.kept_settings import former_version
 from fedlocal.jobs.provenance import TARGET, Origin, is_bound_override, load_origin
@@ -66,6 +67,8 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         for at, job in enumerate(jobs)
         if at not in copies
     }
+    for at, number in places.items():
+        numbers[number] = _keep_stored_values(jobs[at], earlier[number])
     if earlier:
         there = sum((sweep / str(number) / SUMMARY).exists() for number in places.values())
         lines.append(f"{there} of {len(numbers)} runs are in {sweep} already")
@@ -81,6 +84,24 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
             f" {', '.join(names)}{more}"
         )
     return Placed(numbers, lines)
+
+
+def _keep_stored_values(job: Job, run: Origin) -> Job:
+    """Return a job with its run's unrounded values, such as 0.30000000000000004 for 0.3."""
+    for stored in (one for one in run.overrides if round_override(one) != one):
+        key = override_key(stored)
+        if key in map(override_key, job):
+            job = [stored if _is_rounded(one, stored) else one for one in job]
+        elif is_bound_override(stored):
+            job = [*job, stored]
+    return job
+
+
+def _is_rounded(override: str, stored: str) -> bool:
+    value = override.partition("=")[2]
+    if override_key(override) != override_key(stored) or not is_number(value):
+        return False
+    return float(value) == float(round_override(stored).partition("=")[2])
 
 
 def _runs(sweep: Path) -> Iterator[tuple[int, Origin]]:
@@ -115,16 +136,21 @@ def _matched(
     places = {
         at: at
         for at, job in enumerate(jobs)
-        if at in earlier and ([*job] == texts[at] or _is_filled_in(job, earlier[at], compose))
+        if at in earlier
+        and (
+            [*job] in (texts[at], [*map(round_override, texts[at])])
+            or _is_filled_in(job, earlier[at], compose)
+        )
     }
     for bound in (False, True):
         used = {*places.values()}
         waiting = [at for at in range(len(jobs)) if at not in places]
         folders: dict[str, list[int]] = {}
         for number in (number for number in earlier if waiting and number not in used):
-            if (cfg := composed(texts[number], bound)) is not None:
-                for key in map(_resolved, _as_decided(cfg, earlier[number].config)):
-                    folders.setdefault(key, []).append(number)
+            for text in {(*texts[number],), (*map(round_override, texts[number]),)}:
+                if (cfg := composed(text, bound)) is not None:
+                    for key in map(_resolved, _as_decided(cfg, earlier[number].config)):
+                        folders.setdefault(key, []).append(number)
         for at in waiting if folders else ():
             cfg = composed(jobs[at], bound)
             found = [] if cfg is None else folders.get(_resolved(cfg), [])
@@ -141,7 +167,7 @@ def _is_filled_in(job: Job, run: Origin, compose: Composer) -> bool:
         return False
     cfg.K = run.config["K"]
     try:
-        return filled_in(overrides_of(cfg), cfg) == run.overrides
+        return [*_keep_stored_values(filled_in(overrides_of(cfg), cfg), run)] == run.overrides
     except OmegaConfBaseException:
         # Another reference may need the job's own folder.
         return False

@@ -24,12 +24,14 @@ from fedlocal.config.aliases import Aliases, resolve_composition
 from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
+from fedlocal.config.missing_keys import compose_sweep
 from fedlocal.config.named_clients import mark_open_settings
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.own_clients import overrides_of, with_own_clients
 from fedlocal.config.protocol import record_published
 from fedlocal.config.replaced_options import (
     ConfigFile,
+    drop_experiment_settings,
     drop_foreign_settings,
     drop_overridden_method_settings,
     drop_unexpected_settings,
@@ -87,7 +89,9 @@ class Loader(ConfigLoaderImpl):
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:
-            return with_method_settings(load, overrides, strategies, is_sweep=True)
+            return with_method_settings(
+                partial(compose_sweep, load), overrides, strategies, is_sweep=True
+            )
         cfg = with_method_settings(load, overrides, strategies)
         if any(map(ALIAS.search, [*overrides, *loaded[-1]])):
             aliases = Aliases.from_config(cfg)
@@ -107,7 +111,9 @@ class Loader(ConfigLoaderImpl):
         # With the settings of the strategy.
         applied = loaded[-1]
         drop_foreign_settings(cfg, protocol)
-        drop_unexpected_settings(cfg, applied, lambda: self._read_files(config_name, applied))
+        read_applied = cache(partial(self._read_files, config_name, applied))
+        drop_unexpected_settings(cfg, applied, read_applied)
+        drop_experiment_settings(cfg, read_applied)
         record_published(cfg, protocol)
         return cfg
 

@@ -7,6 +7,14 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
+from fedlocal.config.baselines import override_key
+from fedlocal.config.missing_keys import (
+    OF_EXPERIMENT,
+    Load,
+    compose_known,
+    record_dropped_keys,
+    restore_overrides,
+)
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.per_strategy import (
     PER_STRATEGY,
@@ -19,9 +27,6 @@ from fedlocal.config.per_strategy import (
 )
 
 log = logging.getLogger(__name__)
-
-# Composes a configuration from overrides.
-Load = Callable[[list[str]], DictConfig]
 
 
 def with_method_settings(
@@ -57,11 +62,16 @@ def with_method_settings(
             _warn_once(no_effect(setting))
     own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
     given, typed = for_strategy(overrides, strategy), [*map(method_setting, overrides)]
+    of_recipe = [one.applied for one in own if one not in typed]
     if own:
-        cfg = load([*ordinary(given), *(one.applied for one in own)])
+        replaced = {*map(override_key, plain)} - {"strategy"}
+        optional = [one for one in of_recipe if one.partition(".")[0] in replaced]
+        applied = [*ordinary(given), *(one.applied for one in own)]
+        cfg, missing = compose_known(load, applied, optional)
+        record_dropped_keys(cfg, OF_EXPERIMENT, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
-    return _with_overrides(cfg, given, [one.applied for one in own if one not in typed])
+    return _with_overrides(cfg, given, of_recipe)
 
 
 def _with_overrides(
@@ -69,15 +79,7 @@ def _with_overrides(
 ) -> DictConfig:
     """Record the typed `per_strategy` settings as overrides, and none of a recipe's settings."""
     recorded = [one for one in overrides_of(cfg) if one not in of_recipe]
-    for place, one in enumerate(one for one in given if not _is_hydras(one)):
-        if method_setting(one):
-            recorded.insert(place, one)
-    cfg.hydra.overrides.task = recorded
-    return cfg
-
-
-def _is_hydras(override: str) -> bool:
-    return override.lstrip("+~").startswith(("hydra.", "hydra/"))
+    return restore_overrides(cfg, recorded, given, [*filter(method_setting, given)])
 
 
 @cache

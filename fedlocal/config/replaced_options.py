@@ -1,4 +1,4 @@
-"""Keep the settings of an option or a recipe from reaching what the user chose in its place.
+"""Keep the settings of an option or experiment from reaching what the user chose in its place.
 
 Only settings that the user did not give are removed.
 """
@@ -11,6 +11,7 @@ from inspect import CO_VARKEYWORDS, Parameter, signature
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
+from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys, is_added
 from fedlocal._compat.recipes_v4 import as_legacy_file
@@ -18,6 +19,7 @@ from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
 from fedlocal.config.arguments import override_text
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS
+from fedlocal.config.missing_keys import OF_EXPERIMENT, OF_RECIPE, record_dropped_keys
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate
@@ -28,6 +30,13 @@ log = logging.getLogger(__name__)
 
 _GROUPS = ("dataset", "model", "partition", "augment", "period", "rate")
 _TARGET = "_target_"
+# Groups whose default option the option of another group may select.
+_SELECTED_BY = {
+    "partition": ("dataset",),
+    "model": ("dataset",),
+    "uplink": ("strategy",),
+    "downlink": ("strategy",),
+}
 
 
 class ConfigFile(NamedTuple):
@@ -71,6 +80,7 @@ def drop_foreign_settings(
             for key in ({*stated} & {*cfg[group]}) - {*offered}:
                 if f"{group}.{key}" not in typed:
                     del cfg[group][key]
+                    record_dropped_keys(cfg, OF_RECIPE, [f"{group}.{key}"])
 
 
 def drop_unexpected_settings(
@@ -93,8 +103,11 @@ def drop_unexpected_settings(
     files, text = read_files(), str(settings)
     # The last file that sets a key decides its value.
     setters = {key: file for file in files for key in file.settings}
+    of_recipe = [
+        key for key in _of_replaced_parts(cfg, files, setters) if not _is_accepted(cfg, key)
+    ]
     unexpected = [
-        *(key for key in _of_replaced_parts(cfg, files, setters) if not _is_accepted(cfg, key)),
+        *of_recipe,
         *(key for file in files for key in _of_later_releases(cfg, file, setters)),
     ]
     for key, former in _find_changed_settings(cfg, files, setters):
@@ -110,6 +123,66 @@ def drop_unexpected_settings(
             _warn_of_own_default(cfg, key, settings.get(key))
             with open_dict(node := OmegaConf.select(cfg, group)):
                 del node[name]
+            record_dropped_keys(cfg, OF_RECIPE, [key] * (key in of_recipe))
+
+
+def drop_experiment_settings(cfg: DictConfig, read_files: Callable[[], list[ConfigFile]]) -> None:
+    """Remove an experiment's keys of replaced options, if the run would refuse these keys.
+
+    A key that the user types too stays. It is still recorded, for a sweep over the options.
+
+    Args:
+        cfg: The configuration of a run; changed in place.
+        read_files: Returns its files, in the order in which they were merged.
+    """
+    if not cfg.hydra.runtime.choices.get("experiment"):
+        return
+    overrides = overrides_of(cfg)
+    keys = _list_foreign_keys(cfg, read_files())
+    refused = {key: part for key in keys if (part := _find_refused_part(cfg, key))}
+    record_dropped_keys(cfg, OF_EXPERIMENT, refused)
+    for part in {*refused.values()}:
+        if not _is_typed(part, overrides):
+            group, _, name = part.rpartition(".")
+            with open_dict(node := OmegaConf.select(cfg, group)):
+                del node[name]
+
+
+def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
+    """Yield the keys that only experiments set, in groups whose option was chosen afterwards."""
+    experiments = [file for file in files if file.path.startswith("experiment/")]
+    offered = {key for file in files if file not in experiments for key in file.settings}
+    choices = cfg.hydra.runtime.choices
+    typed = {override_key(one).partition("@")[0] for one in overrides_of(cfg)}
+    places = {key: place for place, file in enumerate(experiments) for key in file.settings}
+    for key, place in places.items():
+        group = key.partition(".")[0]
+        if key in offered or group not in choices.keys():
+            continue
+        later = {name for file in experiments[place + 1 :] for name in file.choices}
+        own = [file.choices[group] for file in experiments[: place + 1] if group in file.choices]
+        deciders = {group} if own else {group, *_SELECTED_BY.get(group, ())}
+        if deciders & (typed | later) and own[-1:] != [choices[group]]:
+            yield key
+
+
+def _find_refused_part(cfg: DictConfig, key: str) -> str | None:
+    """Return the key, or the mapping around it, that its target does not take; None if it does."""
+    # It imports torch, which help and completion do not need.
+    from fedlocal.config.type_checks import list_accepted_keys
+
+    group, *names = key.split(".")
+    for name in names:
+        if name.startswith("_") or not _has(cfg, f"{group}.{name}"):
+            return None
+        try:
+            if name not in list_accepted_keys(group, OmegaConf.select(cfg, group), [name]):
+                return f"{group}.{name}"
+        except (ValueError, OmegaConfBaseException):
+            # Building the run reports a target that is missing or cannot be imported.
+            return None
+        group = f"{group}.{name}"
+    return None
 
 
 def drop_overridden_method_settings(

@@ -80,13 +80,8 @@ def _check_group(name: str, group: Any) -> None:
     """Check a group and its nested groups against the signatures of their targets."""
     if not isinstance(group, DictConfig):
         return
-    keys, hints = _keys(group), _settings(name, group)
-    if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
-        if is_method_class(locate(name, group._target_)):
-            hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
-    if name == "dataset" and has_data_function(group) and not takes(name, group, "seed"):
-        hints["seed"] = int | None
-    for key in keys:
+    hints = _list_hints(name, group)
+    for key in _keys(group):
         if key not in hints and Parameter.VAR_KEYWORD not in hints.values():
             near = suggestion(group, name, key, [*hints])
             # The advice for a usual name may be this very key.
@@ -96,6 +91,23 @@ def _check_group(name: str, group: Any) -> None:
             )
         _require(f"{name}.{key}", group[key], hints.get(key, Any))
         _check_group(f"{name}.{key}", group[key])
+
+
+def _list_hints(name: str, group: DictConfig) -> dict[str, Any]:
+    """Return `_settings`, and those that the run applies for a user's method or data function."""
+    hints = _settings(name, group)
+    if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
+        if is_method_class(locate(name, group._target_)):
+            hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
+    if name == "dataset" and has_data_function(group) and not takes(name, group, "seed"):
+        hints["seed"] = int | None
+    return hints
+
+
+def list_accepted_keys(name: str, group: DictConfig, given: Sequence[str]) -> list[str]:
+    """Return the keys that a group may have, with the given ones if its target takes any key."""
+    hints = _list_hints(name, group)
+    return [*hints, *given] if Parameter.VAR_KEYWORD in hints.values() else [*hints]
 
 
 def is_method_class(target: Any) -> bool:

@@ -26,7 +26,7 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import as_csv, replace_non_finite, write_summary
 from fedlocal.runs.results.retimed import clock_decided
 from fedlocal.runs.results.sites import sites_summary
-from fedlocal.runs.results.training_protocol import describe_protocol
+from fedlocal.runs.results.training_protocol import get_protocol
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
@@ -121,7 +121,7 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         # Reason why the run cannot be retimed under another clock; "" if it can.
         "clock_decided": clock_decided(sim),
         "client_weights": np.round(sim.clients.counts, 6).tolist(),
-        "protocol": describe_protocol(sim),
+        "protocol": get_protocol(result),
         **summarize_workload(sim),
         "code_sha256": code_sha256(origin),
         "versions": origin.versions,

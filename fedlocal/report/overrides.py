@@ -7,6 +7,7 @@ from typing import Any
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.per_strategy import PER_STRATEGY, MethodSetting, method_setting
+from fedlocal.config.rounding import round_override, round_setting
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.escaping import encodable, is_number
 from fedlocal.utils.flat_config import flatten
@@ -31,7 +32,7 @@ def overrides(run: FinishedRun) -> dict[str, str]:
     given = [one for one in given if not _applied_setting(one, given)]
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in given]
-    return dict(override.split("=", 1) for override in plain if "=" in override)
+    return dict(round_override(override).split("=", 1) for override in plain if "=" in override)
 
 
 def with_method_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
@@ -75,7 +76,7 @@ def resolved_value(run: FinishedRun, key: str) -> str:
         return str(choice)
     if "config" not in run.summary:
         return overrides(run).get(key, "")
-    return as_text(_value(run, key))
+    return as_text(round_setting(_value(run, key)))
 
 
 def resolved_settings(run: FinishedRun, runs: list[FinishedRun]) -> dict[str, str]:
@@ -90,7 +91,7 @@ def flat_text(config: dict[str, Any]) -> dict[str, str]:
     >>> flat_text({"K": 8, "model": {"hidden": [4, 3]}})
     {'K': '8', 'model.hidden': '[4,3]'}
     """
-    return {key: as_text(value) for key, value in flatten(config).items()}
+    return {key: as_text(round_setting(value)) for key, value in flatten(config).items()}
 
 
 def as_text(value: Any) -> str:

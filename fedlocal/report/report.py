@@ -17,6 +17,7 @@ from fedlocal.report.analysis.comparison_keys import (
 from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
 from fedlocal.report.analysis.final_metrics import Finals
 from fedlocal.report.analysis.series import AXES
+from fedlocal.report.analysis.swept_keys import note_identical_weights, note_missing_keys
 from fedlocal.report.analysis.target import (
     MetricTarget,
     automatic_target,
@@ -123,11 +124,13 @@ class Report:
 
     @cached_property
     def unequal(self) -> list[str]:
-        """Notes under every table, on the methods' unequal conditions, protocols and bytes."""
+        """Notes under every table, on idle keys, and unequal conditions, protocols and bytes."""
         rows, names = [group.settings for group in self.shown], self.design.names
         contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
         finished = select_finished(self.shown)
         return [
+            *note_missing_keys(self.runs),
+            *note_identical_weights(self.runs),
             *note_conditions(self.shown, contest, names),
             *note_protocols(finished, contest, names),
             *note_dense_broadcast(self.runs, names),

@@ -20,7 +20,9 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.method_corrections import describe_corrections, describe_lost_best
 from fedlocal.runs.checkpoints.method_identity import identify_method_run
 from fedlocal.runs.results.method_result import build_method_result
+from fedlocal.runs.results.parameter_groups import GroupWatch
 from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.training_protocol import get_protocol
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 from fedlocal.utils.checks import did_you_mean
@@ -34,6 +36,7 @@ class MethodTrainer(Trainer):
 
     def __init__(self, sim: MethodSimulation) -> None:
         self.sim = sim
+        self._watch = GroupWatch(sim)
         self.settings = RunSettings(
             *(sim.rounds, sim.device, sim.evaluate, sim.goal, sim.keep_best, sim.guard),
             max_steps=sim.max_steps,
@@ -66,7 +69,7 @@ class MethodTrainer(Trainer):
         keep_freed()
         if self.sim.population.is_local:
             _load_optimizers()
-        with reset_modes(self.sim.device):
+        with reset_modes(self.sim.device), self._watch.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         before = progress.history[-1] if progress.history else {}
         if (tokens := self.sim.data.count_tokens(record)) is not None:
@@ -80,7 +83,10 @@ class MethodTrainer(Trainer):
         return Step(state, row, record, EXECUTOR)
 
     def build_result(self, progress: Progress) -> Result:
-        return build_method_result(self.sim, self.server, progress)
+        result = build_method_result(self.sim, self.server, progress)
+        if self._watch.groups is not None:
+            get_protocol(result)["parameter_groups"] = self._watch.groups
+        return result
 
     def identify(self, saved: Identity | None = None) -> Identity:
         return identify_method_run(self.sim, saved)

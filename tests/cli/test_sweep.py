@@ -125,7 +125,7 @@ def test_settings_that_only_the_swept_options_have(cli, here):
         summary = json.loads((here / "2026_12_21" / job / "summary.json").read_text())
         assert summary["config"]["strategy"]["mu"] == 0.1
         assert "strategy.mu=0.1" in summary["overrides"]
-    outcome = cli("-m", *QUICK, "strategy=fedprox,local_sgd", "strategy.mu=0.1")
+    outcome = cli("-m", *QUICK, "strategy=local_sgd,fedavg", "strategy.mu=0.1")
     assert outcome.refused.startswith("fedlocal: strategy=local_sgd: there is no key strategy.mu (")
     assert "strategy=fedprox strategy.mu=0.01); strategy has lr, " in outcome.refused
 

@@ -1,6 +1,7 @@
 """A recipe's settings of an option that the user replaces."""
 
 import pytest
+from omegaconf import OmegaConf
 
 from fedlocal.config.compose import compose
 
@@ -62,3 +63,23 @@ def test_a_key_of_the_extending_file_precedes_the_recipes_setting_for_a_method(h
     cfg = compose(given).cfg
     assert (cfg.rate.factor, cfg.strategy.alpha) == (0.9, 0.1)
     assert compose("experiment=fl_simulator_cifar10 strategy=feddyn").cfg.rate.factor == 0.9995
+
+
+@pytest.mark.parametrize(
+    ("experiment", "option", "key"),
+    [
+        ("adacomm", "partition=iid", "partition.alpha"),
+        ("byzantine", "model=logistic", "model.hidden"),
+        ("diloco_gpt", "strategy=fedavg", "strategy.decayed"),
+        ("mcmahan_mnist", "model=logistic", "model.hidden"),
+        (
+            "compression_speedup strategy=double_compression",
+            "uplink=qsgd",
+            "uplink.compressor.ratio",
+        ),
+    ],
+)
+def test_a_line_names_the_dropped_keys_of_any_experiment(caplog, experiment, option, key):
+    assert OmegaConf.select(compose(f"experiment={experiment} {option}").cfg, key) is None
+    line = f"{option} runs without the experiment's {key}, which it does not have"
+    assert caplog.messages == [line]

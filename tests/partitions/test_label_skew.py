@@ -191,3 +191,25 @@ def test_more_shards_than_examples():
         "shards_per_client must be at most the number of examples, got 3000 shards for each client"
         " and 1437 examples in all; use 2, as in the paper"
     )
+
+
+@pytest.mark.parametrize(
+    ("class_sizes", "num_clients", "classes", "expected"),
+    [
+        ([20] * 10, 3, 1, "3 to 4 classes, because 3 clients must cover all 10 classes; use at"),
+        ([20] * 3, 2, 5, "3 classes, because the data have only 3"),
+        ([99, 1], 3, 2, "1 to 2 classes, because some classes have too few examples"),
+        ([98, 2], 2, 1, "1 to 2 classes, because small clients are filled up to min_size=10"),
+    ],
+)
+def test_classes_per_client_warns_with_the_real_numbers(
+    caplog, class_sizes, num_clients, classes, expected
+):
+    classes_per_client(np.repeat(np.arange(len(class_sizes)), class_sizes), num_clients, 0, classes)
+    (line,) = caplog.messages
+    assert f"partition.classes={classes} cannot be kept: the clients hold {expected}" in line
+
+
+def test_classes_per_client_is_quiet_if_the_number_is_kept(caplog):
+    classes_per_client(np.arange(200) % 10, 5, 0, classes=2)
+    assert not caplog.messages

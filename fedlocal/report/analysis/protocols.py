@@ -2,11 +2,18 @@
 
 from typing import Any
 
+import numpy as np
+
 from fedlocal.report.overrides import as_text, flat_text, resolved_value
 from fedlocal.report.printing import spellings
 from fedlocal.report.runs import FinishedRun
+from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_layout import LEDGER
 
 UNKNOWN = "unknown"
+EXAMPLES = "examples per step"
+# Most parameter groups that a note lists for a method.
+_LISTED = 3
 # Groups whose options and keys are compared as they are.
 _GROUPS = ("model", "loss", "augment", "sampling", "deadline", "clock", "uplink", "downlink")
 # Each aspect of a protocol, with the keys and groups whose columns show it.
@@ -15,11 +22,13 @@ ASPECTS = {
     "Adam's betas": ("inner", "strategy.betas"),
     "optimizer state": ("inner", "strategy.buffers"),
     "weight decay": ("strategy.weight_decay",),
+    "parameter groups": ("strategy.decayed",),
     "learning rate": ("lr", "strategy.lr", "rate"),
     "schedule": ("rate",),
     "clipping": ("clip_norm",),
     "client weights": ("strategy.weights", "mixing.weights"),
     **{key: (key,) for key in ("batch_size", *_GROUPS)},
+    EXAMPLES: ("batch_size",),
     "H": ("H", "period", "strategy.period"),
     "local steps": (),
     "tokens": (),
@@ -61,10 +70,12 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         "Adam's betas": as_text(known.get("betas") or None),
         "optimizer state": as_text(known.get("buffers")) * (optimizer not in ("SGD", UNKNOWN)),
         "weight decay": as_text(known.get("weight_decay", UNKNOWN) or "none"),
+        "parameter groups": _describe_parameter_groups(known),
         **_describe_rates(run),
         "clipping": as_text(known.get("clip_norm", UNKNOWN) or "none"),
         "client weights": as_text(known.get("weights", UNKNOWN * is_recorded)) * has_weights,
         "batch_size": resolved_value(run, "batch_size"),
+        EXAMPLES: _read_examples_per_step(run),
         **{group: as_text(choices.get(group)) for group in _GROUPS},
         **{k: resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")},
         "H": resolved_value(run, "H") * ("H" not in run.summary.get("used", ())),
@@ -82,6 +93,27 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
 def list_columns(aspect: str) -> tuple[str, ...]:
     """Return the keys and groups whose columns show an aspect."""
     return ASPECTS.get(aspect, (aspect.split()[0],))
+
+
+def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
+    """Return the settings that only some of the parameters have."""
+    groups = protocol.get("parameter_groups", ...)
+    if not isinstance(groups, list):
+        # Earlier versions did not record groups, and an unknown optimizer is named anyway.
+        return UNKNOWN if groups is None and "optimizer" in protocol else ""
+    more = [f"{len(groups) - _LISTED} more"] * (len(groups) > _LISTED)
+    return " and ".join([*map(str, groups[:_LISTED]), *more]) or "all alike"
+
+
+def _read_examples_per_step(run: FinishedRun) -> str:
+    """Return the largest mini-batch of any client; "" if the run's ledger does not have it."""
+    path = run.folder / LEDGER
+    try:
+        # `load_ledger` would also read every round.
+        with parsing(path, "a ledger"), path.open("rb") as file, np.load(file) as ledger:
+            return str(ledger["examples"].max())
+    except (OSError, ValueError):
+        return ""
 
 
 def _describe_rates(run: FinishedRun) -> dict[str, str]:
@@ -108,6 +140,8 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     if package != "strategies" or name not in spellings():
         return {}
     known = {key: strategy[key] for key in ("weight_decay", "buffers") if key in strategy}
+    is_grouped = strategy.get("decayed") == "matrices" and bool(strategy.get("weight_decay"))
+    known["parameter_groups"] = ["weight_decay=0"] if is_grouped else []
     known["clip_norm"] = run.summary["config"].get("clip_norm")
     if resolved_value(run, "mixing") not in ("", "none"):
         weights = _get_group(run, "mixing").get("weights")

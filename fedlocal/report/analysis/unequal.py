@@ -7,7 +7,7 @@ from fedlocal.report.analysis.comparison_keys import (
     is_crossed,
     is_fixed_condition,
 )
-from fedlocal.report.analysis.protocols import UNKNOWN, list_columns, read_protocol
+from fedlocal.report.analysis.protocols import EXAMPLES, UNKNOWN, list_columns, read_protocol
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 from fedlocal.utils.escaping import is_number
@@ -42,6 +42,8 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
     for aspect in _list_aspects(protocols.values()):
         keys = list_columns(aspect)
         values = {at: protocol.get(aspect, "") for at, protocol in protocols.items()}
+        if aspect == EXAMPLES and all(values[at] == protocols[at]["batch_size"] for at in values):
+            continue
         shown = [key for key in contest.contenders if {key, key.split(".")[0]} & {*keys}]
         # The first condition with each difference; "" stands for no difference.
         found, verb = dict[str, str](), "may differ"
@@ -100,15 +102,16 @@ def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
     holders: dict[str, list[str]] = {}
     for method, value in dict.fromkeys(zip(methods, values, strict=True)):
         holders.setdefault(value, []).append(method.replace(", ", " ") or "default")
-    texts = {value: f"{value} ({_abridge(some)})" for value, some in holders.items() if value}
+    texts = {value: f"{value} ({abridge(some)})" for value, some in holders.items() if value}
     usual = max(holders, key=lambda value: len(holders[value]))
     if len(holders[usual]) >= _LISTED and "" not in holders:
         del texts[usual]
-        return f"{_abridge([*texts.values()])}, otherwise {usual}"
-    return _abridge([*texts.values()])
+        return f"{abridge([*texts.values()])}, otherwise {usual}"
+    return abridge([*texts.values()])
 
 
-def _abridge(texts: list[str]) -> str:
+def abridge(texts: list[str]) -> str:
+    """Join a few texts, and count the others."""
     if len(texts) <= _LISTED:
         return ", ".join(texts)
     return f"{', '.join(texts[: _LISTED - 1])} and {len(texts) - _LISTED + 1} more"

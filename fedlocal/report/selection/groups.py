@@ -4,6 +4,7 @@ from collections import Counter
 
 import pandas as pd
 
+from fedlocal.config.rounding import round_override
 from fedlocal.report.overrides import (
     flat_text,
     is_unfinished,
@@ -41,6 +42,8 @@ def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
         key, given, value = setting.partition("=")
         if not given:
             raise ValueError(f"--only must be KEY=VALUE, got {setting!r}")
+        if (rounded := round_override(setting)) != setting:
+            value = rounded.partition("=")[2].removesuffix(".0")
         values.setdefault(key, []).append("" if value == "null" else value)
     for key, some in values.items():
         counts = Counter(resolved_value(run, key) for run in runs)

@@ -22,6 +22,11 @@ def attach_protocol(result: Result, sim: AnySimulation) -> Result:
     return result
 
 
+def get_protocol(result: Result) -> dict[str, Any]:
+    """Return the protocol that `attach_protocol` has given a result."""
+    return vars(result)["training_protocol"]
+
+
 def describe_protocol(sim: AnySimulation) -> dict[str, Any]:
     """Return the known parts of a run's protocol."""
     if isinstance(sim, MethodSimulation):
@@ -46,6 +51,8 @@ def _describe_method(sim: MethodSimulation) -> dict[str, Any]:
         # The hook may keep its optimizer between rounds, or build one of its own.
         is_used = any(given.list_step_settings())
         steps = {key: value for key, value in steps.items() if is_used and key != "buffers"}
+        # Unknown, until `GroupWatch` has seen a step.
+        steps["parameter_groups"] = None
     return steps | ({} if overrides(sim.method, "aggregate") else {"weights": given.weights})
 
 
@@ -56,8 +63,10 @@ def _describe_optimizer(inner: InnerOptimiser) -> dict[str, Any]:
     if isinstance(inner, OptimizerWrapper):
         return _describe_optimizer(inner.inner)
     name = "SGD" if isinstance(inner, SGD) else type(inner).__name__.removeprefix("Layered")
+    is_grouped = getattr(inner, "decayed", "") == "matrices" and getattr(inner, "weight_decay", 0)
     return {
         "optimizer": name,
+        "parameter_groups": ["weight_decay=0"] if is_grouped else [],
         "momentum": float(getattr(inner, "momentum", 0)),
         "nesterov": bool(getattr(inner, "nesterov", False)),
         "betas": [*map(float, getattr(inner, "betas", ()))],

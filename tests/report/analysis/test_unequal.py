@@ -180,3 +180,32 @@ def test_the_settings_of_an_earlier_run_give_the_stored_protocol(name):
     )
     known = {key: value for key, value in earlier.items() if value not in ("", UNKNOWN)}
     assert "client optimizer" in known and known == {key: stored[key] for key in known}
+
+
+class Grouped(fedlocal.Method):
+    def train(self, client, message):
+        client.model.load_state_dict(message)
+        *body, bias = client.model.parameters()
+        groups = [{"params": body, "lr": 0.1 * client.lr}, {"params": [bias], "weight_decay": 0.5}]
+        optimizer = client.optimizer(groups)
+        for x, y in client.batches():
+            optimizer.zero_grad()
+            client.loss(client.model(x), y).backward()
+            optimizer.step()
+        return client.model.state_dict()
+
+
+def test_the_note_names_parameter_groups(tmp_path):
+    for name, kind in {"a": fedlocal.Method, "b": Own, "c": Grouped}.items():
+        given = ragged.small_model(), ragged.ragged_clients(), kind(0.1, 2), 1
+        fedlocal.simulate(*given, clip_norm=2, progress=False).save(tmp_path / name, strategy=name)
+    assert (
+        "The methods also differ in parameter groups: all alike (a, b), lr x 0.1 and"
+        " weight_decay=0.5 (c)."
+    ) in build_tables(tmp_path).results.notes
+
+
+def test_the_note_names_the_examples_per_step(cli):
+    outcome = cli("-m", "strategy=local_sgd,ri_sgd", "partition=iid", "rounds=1", "H=1", "K=4")
+    # With mu = 1 / K, a client holds two chunks and takes a batch of each.
+    assert "differ in examples per step: 32 (Local SGD), 64 (RI-SGD)." in outcome.out

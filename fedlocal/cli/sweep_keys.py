@@ -1,0 +1,238 @@
+"""Give each key of a grid sweep to the swept options that have it."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from hydra.errors import HydraException
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from fedlocal.cli.libraries import import_libraries
+from fedlocal.cli.sweep_jobs import Job
+from fedlocal.config.baselines import override_key
+from fedlocal.config.errors import OURS, ConfigError
+from fedlocal.config.missing_keys import (
+    OF_EXPERIMENT,
+    Load,
+    compose_known,
+    get_dropped_keys,
+    sets_nested_key,
+)
+from fedlocal.config.per_strategy import for_strategy, is_users_variable, method_setting
+from fedlocal.utils.escaping import is_number
+from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.spelling import respell
+
+# The overrides of a job that decide which keys it has.
+Options = tuple[str, ...]
+_INVALID = (HydraException, OmegaConfBaseException, ValueError)
+
+
+@dataclass
+class _Keys:
+    """The keys of the jobs with one combination of options.
+
+    Attributes:
+        known: All keys that these jobs have.
+        given: The keys that their overrides set.
+        missing: The keys that the command or the experiment sets, and that they do not have.
+        unlisted: The given keys that the user's class or function takes, and no file lists.
+        error: The reason why the jobs cannot be composed, even without the missing keys.
+    """
+
+    known: set[str] = field(default_factory=set)
+    given: set[str] = field(default_factory=set)
+    missing: set[str] = field(default_factory=set)
+    unlisted: set[str] = field(default_factory=set)
+    error: Exception | None = None
+
+    def has(self, key: str) -> bool:
+        """Return whether the jobs have a key."""
+        return key not in self.missing and (key in self.given or key in self.known)
+
+
+def selects_option(override: str) -> bool:
+    """Return whether an override may choose an option or a target, also in a user's group."""
+    key, _, value = override.partition("=")
+    return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
+
+
+class KeyRouter:
+    """Removes the keys that a job's options do not have, if other jobs of the sweep have them."""
+
+    def __init__(self, sweep: DictConfig, load: Load, planned: Sequence[Job] = ()) -> None:
+        """Create a router for one sweep.
+
+        Args:
+            sweep: Configuration of the sweep.
+            load: Composes the overrides of a job.
+            planned: A job for each combination of options in the experiment's own grid, with the
+                keys of that grid that the user has not typed.
+        """
+        self._load = load
+        self._planned = planned
+        self._has_method_settings = not is_users_variable(OmegaConf.to_container(sweep))
+        launcher = sweep.hydra.launcher
+        self._forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
+        self._inspected: dict[tuple[str, ...], _Keys] = {}
+
+    def route(self, jobs: Sequence[list[str]]) -> tuple[list[list[str]], list[str]]:
+        """Return the jobs without duplicates, and a line for each key that some do not get.
+
+        A key that no job has stays, so that composing the jobs reports it.
+
+        Raises:
+            ConfigError: An option has a key under a longer name or another path.
+        """
+        selectors = {*filter(selects_option, {one for job in jobs for one in job})}
+        chosen = [tuple(one for one in job if one in selectors) for job in jobs]
+        examples: dict[Options, Job] = {}
+        for options, job in zip(chosen, jobs, strict=True):
+            examples.setdefault(options, job)
+        if not self._needs_routing(examples):
+            return [*jobs], []
+        found = {options: self._inspect(job) for options, job in examples.items()}
+        missing = sorted({key for keys in found.values() for key in keys.missing})
+        lines = {key: line for key in missing if (line := self._explain(key, found))}
+        kept = list[list[str]]()
+        seen = set[tuple[str, ...]]()
+        for options, job in zip(chosen, jobs, strict=True):
+            keys = found[options]
+            routed = [*_rewrite_job(job, keys.missing & lines.keys(), keys.unlisted)]
+            if len(routed) == len(job) or (*routed,) not in seen:
+                kept.append(routed)
+                seen.add((*routed,))
+        return kept, [*lines.values()]
+
+    def _needs_routing(self, examples: dict[Options, Job]) -> bool:
+        """Compose each option once, since composing all combinations would delay the first job."""
+        if len(examples) < 2 and not any(map(sets_nested_key, next(iter(self._planned), ()))):
+            return False
+        seen = set[str]()
+        for options, job in examples.items():
+            if not seen.issuperset(options):
+                keys = self._inspect(job)
+                if keys.missing or keys.unlisted:
+                    return True
+                seen.update(options)
+        return False
+
+    def _explain(self, key: str, found: dict[Options, _Keys]) -> str:
+        """Return the line for a key that some options lack; "" if it cannot be left out."""
+        holders = {options: keys for options, keys in found.items() if keys.has(key)}
+        lacking = {options: keys for options, keys in found.items() if key in keys.missing}
+        if not holders:
+            # A misspelled option may be the one with the key.
+            for error in (keys.error for keys in found.values() if keys.error):
+                raise error
+            return self._explain_replaced(key, lacking)
+        names = dict[str, None]()
+        for options, keys in lacking.items():
+            nearest = _find_nearest(options, holders)
+            name = _name_difference(options, nearest[0])
+            shared = set[str].intersection(*(holders[one].known for one in nearest))
+            _check_other_names(key, name, keys.known - shared - keys.given - keys.missing)
+            names[name] = None
+        return f"{key} goes only to the options that have it, and not to {', '.join(names)}"
+
+    def _explain_replaced(self, key: str, lacking: Iterable[Options]) -> str:
+        """Return the line for a key of the experiment's grid whose option the user has replaced."""
+        for job in self._planned:
+            if key in map(override_key, job) and self._inspect(job).has(key):
+                differences = [one for options in lacking for one in options if one not in job]
+                own = [one for one in differences if key.startswith(f"{override_key(one)}.")]
+                names = ", ".join(dict.fromkeys(own or differences))
+                return f"the experiment's {key} is dropped, because it is no key of {names}"
+        return ""
+
+    def _inspect(self, job: Job) -> _Keys:
+        if (*job,) not in self._inspected:
+            try:
+                self._inspected[(*job,)] = self._read_keys(job)
+            except _INVALID as error:
+                self._inspected[(*job,)] = _Keys(error=error)
+        return self._inspected[(*job,)]
+
+    def _read_keys(self, job: Job) -> _Keys:
+        strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
+        if strategies and self._has_method_settings:
+            job = for_strategy(job, strategies[-1])
+        cfg, missing = compose_known(self._load, job, job)
+        written: Any = OmegaConf.to_container(cfg, resolve=False)
+        settings = flatten(written)
+        keys = _Keys(
+            known={key for key in settings if not key.startswith("hydra.")},
+            given={own.key if (own := method_setting(one)) else override_key(one) for one in job},
+            missing={*map(override_key, missing), *get_dropped_keys(cfg.hydra, OF_EXPERIMENT)},
+        )
+        plain = {override_key(one) for one in job if sets_nested_key(one)}
+        plain = {key for key in plain | keys.missing if not key.endswith("_")}
+        for group in {key.rpartition(".")[0] for key in plain}:
+            if not str(settings.get(f"{group}._target_", OURS[0])).startswith(OURS):
+                inside = {key for key in plain if key.rpartition(".")[0] == group}
+                self._apply_signature(keys, cfg, group, inside)
+        return keys
+
+    def _apply_signature(self, keys: _Keys, cfg: DictConfig, group: str, inside: set[str]) -> None:
+        """Correct the keys of a group by the parameters of the user's class or function."""
+        import_libraries()
+        read = partial(_list_parameters, cfg, group, inside)
+        taken = _call_in_process(read) if self._forks else read()
+        if taken is not None:
+            keys.known |= taken
+            keys.unlisted |= keys.missing & taken
+            keys.missing = (keys.missing | inside) - taken
+
+
+def _list_parameters(cfg: DictConfig, group: str, given: set[str]) -> set[str] | None:
+    """Return the keys that a group's target takes; None if it cannot be imported."""
+    # It imports torch.
+    from fedlocal.config.type_checks import list_accepted_keys
+
+    names = [key.rpartition(".")[2] for key in given]
+    try:
+        accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
+    except _INVALID:
+        # The job reports it.
+        return None
+    return {f"{group}.{name}" for name in accepted}
+
+
+def _call_in_process(read: Callable[[], set[str] | None]) -> set[str] | None:
+    """Import the user's module elsewhere: if it starts CUDA here, forked jobs cannot use a GPU."""
+    from fedlocal.cli.processes import run_in_processes
+
+    return run_in_processes([lambda _: read()], 1, lambda *_: None, assigns_gpus=False)[0]
+
+
+def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[str]:
+    for one in job:
+        # With its sign, the key of a `+` or `~` is in neither set.
+        key = one.partition("=")[0]
+        if key not in dropped:
+            yield f"++{one}" if key in unlisted else one
+
+
+def _find_nearest(options: Options, others: Iterable[Options]) -> list[Options]:
+    """Return the combinations that differ from one in the fewest options."""
+    distances = {other: len({*options} - {*other}) for other in others}
+    least = min(distances.values())
+    return [other for other, distance in distances.items() if distance == least]
+
+
+def _name_difference(options: Options, other: Options) -> str:
+    return " ".join(one for one in options if one not in other)
+
+
+def _check_other_names(key: str, option: str, unset: Iterable[str]) -> None:
+    """Refuse a key that is among an option's own unset keys, with a longer name or another path."""
+    name = respell(key.rpartition(".")[2])
+    candidates = (one for one in unset if not one.endswith("_"))
+    if others := sorted(x for x in candidates if f"_{name}_" in f"_{x.rpartition('.')[2]}_"):
+        raise ConfigError(
+            f"{option}: there is no key {key}, but there is {' and '.join(others)}, so leaving the"
+            f" key out would make the comparison unequal; set {' and '.join(others)} too, or run"
+            f" {option} in a second sweep with the same hydra.sweep.dir"
+        )

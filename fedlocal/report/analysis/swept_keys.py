@@ -1,0 +1,112 @@
+"""Notes under a table on keys that an option did not get, or whose values had no effect."""
+
+from collections.abc import Iterator, Sequence
+
+from fedlocal.config.per_strategy import PER_STRATEGY
+from fedlocal.report.analysis.comparison_keys import Settings, values_of
+from fedlocal.report.analysis.series import is_evaluation
+from fedlocal.report.analysis.unequal import abridge
+from fedlocal.report.overrides import (
+    ADDED,
+    is_determined,
+    is_unfinished,
+    override_keys,
+    overrides,
+    resolved_value,
+)
+from fedlocal.report.runs import FinishedRun
+
+# Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
+_NOT_OF_TRAINING = (
+    *("name", "tracking", "checkpoint", "callbacks", "baselines", "hydra", PER_STRATEGY, *ADDED),
+    *("clock", "evaluate", "goal", "metrics", "scoring", "diagnostics"),
+    *("runtime", "device", "deterministic", "spill", "accumulate"),
+)
+
+
+def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
+    """Return a note on the options that do not have a key which other runs were given."""
+    per_strategy = resolved_value(runs[0], PER_STRATEGY).split(",")
+    given = override_keys(runs)
+    parts = [
+        f"{', '.join(options)} did not get {key}"
+        for key in given
+        if "." in key and not key.endswith("_") and key not in per_strategy
+        if (options := _list_options_without(runs, key, given))
+    ]
+    return [f"Not every option has every key: {'; '.join(parts)}."] if parts else []
+
+
+def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str]) -> list[str]:
+    """Return the options of the first group that decides whether a run has a key."""
+    lacking = [run for run in runs if not _has_key(run, key)]
+    having = [run for run in runs if _has_key(run, key)]
+    root = key.partition(".")[0]
+    own = [one for one in given if one.partition("@")[0] == root]
+    # An option may select that of another group, as a strategy selects its uplink.
+    for group in (own or given) if having and lacking else ():
+        chosen = (run for run in lacking if group in run.summary.get("choices", ()))
+        options = [resolved_value(run, group) for run in chosen if group in overrides(run)]
+        if options and {resolved_value(run, group) for run in having}.isdisjoint(options):
+            return [f"{group}={option}" for option in dict.fromkeys(options)]
+    return []
+
+
+def _has_key(run: FinishedRun, key: str) -> bool:
+    if "config" not in run.summary or key in run.summary.get("choices", ()):
+        return True
+    node = run.summary["config"]
+    for part in key.split("."):
+        if not isinstance(node, dict) or part not in node:
+            return False
+        node = node[part]
+    return True
+
+
+def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
+    """Return one note on the swept keys whose values gave identical final weights."""
+    runs = [run for run in runs if run.summary.get("params_sha256")]
+    runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
+    if len({*map(_identify_weights, runs)}) == len(runs):
+        return []
+    keys = [key for key in override_keys(runs) if not key.endswith("_")]
+    varied = [key for key in keys if len({resolved_value(run, key) for run in runs}) > 1]
+    parts = [
+        part
+        for key in varied
+        if key.partition(".")[0] not in _NOT_OF_TRAINING
+        for part in _describe_ties([run for run in runs if _has_key(run, key)], key, varied)
+    ]
+    return [f"The final weights are identical for {'; '.join(parts)}."] if parts else []
+
+
+def _identify_weights(run: FinishedRun) -> str:
+    """Return the digest of the global model, and the scores, which show personalized models."""
+    scores = {key: value for key, value in run.summary.items() if is_evaluation(key)}
+    return f"{run.summary['params_sha256']} {sorted(scores.items())}"
+
+
+def _describe_ties(runs: list[FinishedRun], key: str, varied: Sequence[str]) -> Iterator[str]:
+    """Yield each set of a key's values that gave identical weights in otherwise equal runs."""
+    rows = [{one: resolved_value(run, one) for one in varied} for run in runs]
+    others = [one for one in varied if one != "name" and not is_determined(rows, one, key)]
+    alike: dict[tuple[str, ...], list[Settings]] = {}
+    for run, row in zip(runs, rows, strict=True):
+        alike.setdefault((_identify_weights(run), *values_of(row, others)), []).append(row)
+    ties: dict[tuple[str, ...], list[Settings]] = {}
+    for same in alike.values():
+        if len(values := tuple(dict.fromkeys(row[key] for row in same))) > 1:
+            ties.setdefault(values, []).extend(same)
+    for values, tied in ties.items():
+        place = _describe_place(tied, [row for row in rows if row[key] in values], others)
+        yield f"{key}={abridge([value or 'null' for value in values])}{place}"
+
+
+def _describe_place(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
+    """Return the settings that set the tied rows apart; "" if all rows are tied."""
+    if len(tied) == len(rows):
+        return ""
+    shared = [key for key in keys if tied[0][key] and len({row[key] for row in tied}) == 1]
+    count = sum(values_of(row, shared) == values_of(tied[0], shared) for row in rows)
+    settings = " ".join(f"{key}={tied[0][key]}" for key in shared)
+    return " in some runs" * (count > len(tied)) + f" with {settings}" * bool(settings)

@@ -1,0 +1,70 @@
+"""Observe the parameter groups with which the clients of a `fedlocal.Method` take their steps."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+from weakref import WeakSet
+
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from fedlocal.methods.method import overrides
+from fedlocal.methods.optimizers import ClientOptimizer
+from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.methods.step_schedule import find_schedule
+
+# The settings of a group that are compared, besides its learning rate.
+_SETTINGS = ("weight_decay", "momentum", "nesterov", "dampening", "betas", "eps")
+
+
+class GroupWatch:
+    """Reads the groups of each optimizer in this process at its first step of a round.
+
+    Attributes:
+        groups: A description of each group with settings of its own, in the latest round that had
+            a step. Earlier rounds do not count, so that a resumed run has the same summary. None
+            until a step has been seen.
+    """
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self._sim = sim
+        self.groups: list[str] | None = None
+
+    @contextmanager
+    def observe_round(self) -> Iterator[None]:
+        """Observe the steps of one round, unless the default `train` takes them."""
+        if not overrides(self._sim.method, "train"):
+            yield
+            return
+        seen = WeakSet[Optimizer]()
+        found = set[str]()
+
+        def read_groups(optimizer: Optimizer, *_: Any) -> None:
+            # Only a client's hook has a schedule; the server may have an optimizer too.
+            if find_schedule() is not None and optimizer not in seen:
+                seen.add(optimizer)
+                found.update(_describe_groups(optimizer))
+
+        with register_optimizer_step_pre_hook(read_groups):
+            yield
+        if found:
+            self.groups = sorted(found - {""})
+
+
+def _describe_groups(optimizer: Optimizer) -> list[str]:
+    """Return the differences of each group from its optimizer's settings; "" for none."""
+    if len(optimizer.param_groups) == 1 and not isinstance(optimizer, ClientOptimizer):
+        return [""]
+    return [" ".join(_list_changes(group, optimizer.defaults)) for group in optimizer.param_groups]
+
+
+def _list_changes(group: Mapping[str, Any], defaults: Mapping[str, Any]) -> Iterator[str]:
+    # The run's schedule keeps `lr_factor`, and torch's schedulers keep `initial_lr`.
+    factor = group.get("lr_factor")
+    rate = group.get("initial_lr", group.get("lr"))
+    if factor is None and rate is not None and defaults.get("lr"):
+        factor = float(rate) / float(defaults["lr"])
+    if factor is not None and factor != 1:
+        yield f"lr x {factor:.4g}"
+    for key in _SETTINGS:
+        if key in defaults and group.get(key) != defaults[key]:
+            yield f"{key}={group.get(key)}".removesuffix(".0")

@@ -1,0 +1,148 @@
+"""A key goes to the swept options that have it, and ranges give the decimals that were typed."""
+
+import json
+
+import pytest
+
+from fedlocal.cli import sweep_ranges
+from fedlocal.report.runs import read_runs
+from fedlocal.report.selection.groups import groups_of, select
+from hydra_plugins.fedlocal_sweeps import LocalLauncher
+
+QUICK = ("-m", "rounds=1", "H=1", "K=2", "model=logistic", "hydra.sweep.dir=s")
+RATIO = "uplink.compressor.ratio"
+METHODS = """
+import dataclasses, fedlocal
+
+class Plain(fedlocal.Method):
+    pass
+
+@dataclasses.dataclass
+class Pulled(fedlocal.Method):
+    mu: float = 0.0
+
+@dataclasses.dataclass
+class Renamed(fedlocal.Method):
+    prox_mu: float = 0.0
+"""
+EXPERIMENTS = {
+    "grid": "hydra: {sweeper: {params: {partition.alpha: '1,2'}}}",
+    "typo": "hydra: {sweeper: {params: {partition.alpah: '1,2'}}}",
+    "methods": "hydra: {sweeper: {params: {strategy: 'fedavg,fedprox'}}}",
+    "body": "defaults: [{override /uplink: topk}]\nuplink: {compressor: {ratio: 0.5}}",
+}
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+@pytest.fixture
+def plan(cli, here, monkeypatch):
+    """Return the outcome and the jobs of a sweep, without running them."""
+    (here / "mine.py").write_text(METHODS)
+    (here / "own/experiment").mkdir(parents=True)
+    for name, text in EXPERIMENTS.items():
+        (here / f"own/experiment/{name}.yaml").write_text(f"# @package _global_\n{text}\n")
+    jobs = []
+
+    def launch(self, job_overrides, initial_job_idx):
+        jobs.extend(" ".join(x for x in job if "experiment=" not in x) for job in job_overrides)
+        return []
+
+    def run(line):
+        path = [f"hydra.searchpath=[file://{here}/own]"] * ("experiment=" in line)
+        return cli("-m", *line.split(), *path), jobs
+
+    monkeypatch.setattr(LocalLauncher, "launch", launch)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("line", "expected", "message"),
+    [
+        (f"uplink=identity,topk {RATIO}=0.1,0.2",
+         f"uplink=identity|uplink=topk {RATIO}=0.1|uplink=topk {RATIO}=0.2", "to uplink=identity"),
+        ("strategy=mine.Plain,mine.Pulled strategy.mu=1",
+         "strategy=mine.Plain|strategy=mine.Pulled strategy.mu=1", "to strategy=mine.Plain"),
+        ("experiment=grid partition=iid", "partition=iid", "partition.alpha is dropped"),
+        ("experiment=methods strategy.mu=1",
+         "strategy=fedavg|strategy=fedprox strategy.mu=1", "to strategy=fedavg"),
+        ("partition=iid,dirichlet ++partition.alpha=1",
+         "partition=iid ++partition.alpha=1|partition=dirichlet ++partition.alpha=1", "2 jobs"),
+        ("+x=range(-0.3,0.15,0.1)", "+x=-0.3|+x=-0.2|+x=-0.1|+x=0.0|+x=0.1", "5 jobs"),
+        slow("strategy=fedavg,own strategy._target_=mine.Pulled strategy.mu=1",
+             "strategy=fedavg|strategy=own strategy._target_=mine.Pulled ++strategy.mu=1",
+             "to strategy=fedavg"),
+        slow(f"strategy=fedavg,double_compression {RATIO}=0.1",
+             f"strategy=fedavg|strategy=double_compression {RATIO}=0.1", "to strategy=fedavg"),
+        slow(f"experiment=body uplink=identity,topk {RATIO}=0.1",
+             f"uplink=identity|uplink=topk {RATIO}=0.1", "to uplink=identity"),
+        slow("strategy=fedavg,fedopt strategy.optimizer=yogi",
+             "strategy=fedavg|strategy=fedopt strategy.optimizer=yogi", "to strategy=fedavg"),
+        slow("inner=sgd,adam inner.eps=null",
+             "inner=sgd|inner=adam inner.eps=null", "to inner=sgd"),
+        slow("mixing=none,median mixing.f=1",
+             "mixing=none mixing.f=1|mixing=median mixing.f=1", "2 jobs"),
+        slow(f"uplink=topk,qtopk {RATIO}=0.1 uplink.compressor.sparsifier.ratio=0.1",
+             f"uplink=topk {RATIO}=0.1|uplink=qtopk uplink.compressor.sparsifier.ratio=0.1",
+             "to uplink=qtopk"),
+    ],
+)  # fmt: skip
+def test_the_jobs_of_a_sweep(plan, line, expected, message):
+    outcome, jobs = plan(line)
+    assert (outcome.code, outcome.err) == (0, "")
+    assert jobs == expected.split("|")
+    assert message in outcome.out
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("strategy=fedavg,bmuf strategy.momentum=0.9", "strategy.local_momentum, so leaving"),
+        (f"uplink=topk,qtopk {RATIO}=0.1", "there is uplink.compressor.sparsifier.ratio"),
+        slow("experiment=body uplink=topk,qtopk", "there is uplink.compressor.sparsifier.ratio"),
+        slow("strategy=fedprox,mine.Renamed strategy.mu=1", "there is strategy.prox_mu"),
+        slow("partition=iid,shards partition.alpha=1", "there is no key partition.alpha"),
+        slow("partition=iid,dirchlet partition.alpha=1", "there is no partition=dirchlet"),
+        slow("experiment=typo partition=iid", "there is no key partition.alpah"),
+        slow("experiment=grid partition=iid partition.alpha=3", "there is no key partition.alpha"),
+    ],
+)
+def test_an_unknown_key_or_an_unequal_comparison_is_refused(plan, line, message):
+    outcome, jobs = plan(line)
+    assert message in outcome.refused
+    assert not jobs
+
+
+@pytest.mark.parametrize("launcher", ["local", slow("stacked"), slow("basic")])
+def test_iid_runs_once_beside_dirichlet(cli, here, launcher):
+    grid = "partition=iid,dirichlet", "partition.alpha=0.1,1"
+    outcome = cli(*QUICK, *grid, f"hydra/launcher={launcher}")
+    assert outcome.code == 0 and outcome.out.startswith("3 jobs")
+    runs = read_runs([here / "s"])
+    assert [run.summary["config"]["partition"].get("alpha") for run in runs] == [None, 0.1, 1]
+    for text in (outcome.out, (here / "s/summary.md").read_text()):
+        assert "partition=iid did not get partition.alpha." in text
+
+
+@pytest.mark.parametrize(
+    "again",
+    [
+        "lr=0.3",
+        slow("lr=range(0.1,0.35,0.1)"),
+        slow("lr=range(0.1,0.35,0.1) hydra.sweep.subdir=${lr}_${seed}"),
+    ],
+)
+def test_a_stored_job_keeps_its_value_and_matches_the_rounded_one(cli, here, monkeypatch, again):
+    with monkeypatch.context() as patch:
+        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs)
+        assert cli(*QUICK, "lr=range(0.1,0.35,0.1)", *again.split()[1:]).code == 0
+    path = read_runs([here / "s"])[2].folder / "summary.json"
+    stored = path.read_text()
+    assert json.loads(stored)["config"]["lr"] == 0.1 + 0.2
+    assert cli(*QUICK, *again.split(), "seed=0,1").code == 0
+    assert path.read_text() == stored
+    for wanted in ("lr=0.3", f"lr={0.1 + 0.2}"):
+        (group,) = groups_of(select(read_runs([here / "s"]), [wanted]))
+        assert (group.settings["lr"], group.size) == ("0.3", 2)
