@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.runs import read_rows
+from fedlocal.tracking.wandb_history import LOGGED_ROUND
 from fedlocal.utils.run_layout import METRICS_CSV
 
 # Lengths in the log of W&B, which has the format of LevelDB: header, block, head of a part.
@@ -42,8 +43,13 @@ def offline_rounds(folder: Path, run_id: str) -> set[int]:
 
     paths = folder.glob(f"wandb/offline-run-*-{run_id}/*.wandb")
     records = (Record.FromString(one) for path in paths for one in _records(path.read_bytes()))
-    items = (item for record in records for item in record.history.item)
-    return {int(one.value_json) for one in items if "round" in (one.key, *one.nested_key)}
+    rounds = set[int]()
+    for record in records:
+        row = {one.key or ".".join(one.nested_key): one.value_json for one in record.history.item}
+        # Up to version 0.7, rows had only `round`.
+        if number := row.get(LOGGED_ROUND, row.get("round")):
+            rounds.add(int(number))
+    return rounds
 
 
 def _records(log: bytes) -> Iterator[bytes]:

@@ -3,12 +3,14 @@
 import os
 import warnings
 from dataclasses import dataclass, field
+from hashlib import sha256
 from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from fedlocal.tracking.earlier_rounds import earlier_rows, offline_rounds
 from fedlocal.tracking.tracker import load_run_id, save_run_id
+from fedlocal.tracking.wandb_history import LOGGED_ROUND, SharedHistory, has_open_runs
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
 
 SECONDS_TO_CONNECT = 10
@@ -29,8 +31,10 @@ class WandbTracker:
         mode: "online", "offline" (kept in the run's folder until `wandb sync`) or "disabled".
             If `WANDB_MODE` is set, it replaces "online".
         entity: User or team. None uses the default entity of the API key.
-        name: Name of the run. None uses the job's overrides, except the `tracking` overrides.
-        tags: Tags of the run. A tag that W&B does not accept is skipped with a warning.
+        name: Name of the run. None uses the key `name`, or else `WANDB_NAME`, or else the job's
+            overrides, except the `tracking` overrides.
+        tags: Tags of the run; without any, those of `WANDB_TAGS`. A tag that W&B does not accept
+            is skipped with a warning.
         artifacts: Whether to send the partition and the final model.
     """
 
@@ -43,7 +47,7 @@ class WandbTracker:
     title: ClassVar[str] = "W&B"
     _run: Any = field(default=None, init=False)
     _folder: Path = field(default=Path(), init=False)
-    _sent: frozenset[int] = field(default=frozenset(), init=False)
+    _history: Any = field(default=None, init=False)
 
     def __post_init__(self) -> None:
         """Raise ValueError for an unknown mode or an impossible name of a project."""
@@ -68,48 +72,52 @@ class WandbTracker:
         # W&B's background process puts its own log into the cache.
         os.environ.setdefault("WANDB_CACHE_DIR", str(folder / "wandb" / "cache"))
         import wandb
+        from greenlet import getcurrent
 
         wandb.setup(wandb.Settings(silent=True))
         mode: Any = os.environ.get("WANDB_MODE", "online") if self.mode == "online" else self.mode
         if mode == "online" and not _has_key(wandb):
             raise RuntimeError("no API key; run `wandb login`, or set tracking.mode=offline")
-        # The agent of a W&B sweep sets the run's id, which takes precedence.
-        given = os.environ.get("WANDB_RUN_ID")
-        known = given or (load_run_id(folder, "wandb") if resumed else None)
+        known = _choose_run_id(folder, group, resumed)
+        if os.environ.get("WANDB_RUN_ID"):
+            # Under an agent, `init` ignores its argument `id`.
+            wandb.setup(wandb.Settings(run_id=known))
         self._folder = folder
-        # What a private run prints of its rows stays here.
-        console: dict[str, Any] = {"console": "off"} if config.get("privacy") else {}
+        is_stacked = getcurrent().parent is not None
+        is_alone = not (is_stacked and has_open_runs())
+        # The output of a private run stays here, and stacked jobs share their output.
+        console: dict[str, Any] = {"console": "off"} if config.get("privacy") or is_stacked else {}
+        if not config.get("name"):
+            name = os.environ.get("WANDB_NAME") or name
+        tags = self.tags or [tag for tag in os.environ.get("WANDB_TAGS", "").split(",") if tag]
         self._run = wandb.init(
             project=self.project or os.environ.get("WANDB_PROJECT") or "fedlocal",
             entity=self.entity,
             mode=mode,
             name=self.name or name,
-            group=group,
-            tags=_accepted(self.tags),
+            group=os.environ.get("WANDB_RUN_GROUP") or group,
+            tags=_accepted(tags),
             config=config,
             dir=str(folder),
             id=known,
             resume="allow" if resumed and known else None,
-            # Several jobs of a sweep follow one another in one process.
-            reinit="finish_previous",
+            reinit="finish_previous" if is_alone else "create_new",
             settings=wandb.Settings(init_timeout=SECONDS_TO_CONNECT, silent=True, **console),
         )
         # W&B counts steps on its own where runs are resumed offline.
         self._run.define_metric("*", step_metric="round")
+        self._run.define_metric(LOGGED_ROUND, hidden=True)
         save_run_id(folder, "wandb", self._run.id)
-        if resumed:
-            # The server says which step is next, and knows nothing of what is not uploaded yet.
-            offline = offline_rounds(folder, self._run.id)
-            self._sent = frozenset(offline.union(range(self._run.step)))
+        has_steps = mode not in ("disabled", "shared")
+        sent = _find_sent_rounds(self._run, folder, has_steps) if resumed else set[int]()
+        self._history = SharedHistory(self._run, sent, has_steps)
+        self._history.open(is_alone)
         for row in earlier_rows(folder, resumed):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
         """Send one round's metrics, unless W&B already has them. None values are skipped."""
-        if row["round"] in self._sent:
-            return
-        defined = {key: value for key, value in row.items() if value is not None}
-        self._run.log(defined, step=row["round"])
+        self._history.log_round({key: value for key, value in row.items() if value is not None})
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
@@ -117,7 +125,7 @@ class WandbTracker:
             self._run.summary.update({k: v for k, v in summary.items() if k != "config"})
             if self.artifacts:
                 self._send_files()
-        self._run.finish(exit_code=0 if summary is not None else 1)
+        self._history.close(exit_code=0 if summary is not None else 1)
 
     def _send_files(self) -> None:
         import wandb
@@ -130,6 +138,29 @@ class WandbTracker:
                 path, add = path.with_name(ADAPTER), artifact.add_dir
             add(str(path), policy="immutable", skip_cache=True)
             self._run.log_artifact(artifact)
+
+
+def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
+    """Return the id of a job's run; None lets W&B draw one.
+
+    An agent sets `WANDB_RUN_ID` for a whole command. In a sweep, only job 0 gets it unchanged.
+    """
+    given = os.environ.get("WANDB_RUN_ID")
+    stored = load_run_id(folder, "wandb") if resumed else None
+    if not given or (stored and stored.startswith(f"{given}-")):
+        return stored
+    if sweep is None or folder.parts[-2:] == (Path(sweep).name, "0"):
+        return given
+    return f"{given}-{sha256(bytes(folder.absolute())).hexdigest()[:8]}"
+
+
+def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
+    """Return the rounds that the server has, and those that wait in offline logs."""
+    last = run.summary.get(LOGGED_ROUND)
+    if last is None:
+        # Up to version 0.7, the step was the round, unless the user's calls had advanced it.
+        last = min(run.step - 1, run.summary.get("round", 0)) if has_steps else 0
+    return offline_rounds(folder, run.id).union(range(1, int(last) + 1))
 
 
 def _accepted(tags: list[str]) -> list[str]:

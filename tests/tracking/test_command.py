@@ -12,6 +12,7 @@ import yaml
 
 import fedlocal.rounds.single_round
 from fedlocal.tracking import WandbTracker
+from fedlocal.tracking.wandb_history import SharedHistory
 from tests.support.paths import ROOT
 
 SMALL = ("dataset=quadratic", "K=2", "H=2", "rounds=2")
@@ -29,6 +30,7 @@ def home(tmp_path, monkeypatch) -> Path:
     """A home without a key, and no W&B process after the test."""
     for key in [key for key in os.environ if key.startswith("WANDB")]:
         monkeypatch.delenv(key)
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     # The tracker sets it; this has it put back.
     monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "here/cache"))
     place = tmp_path / "home"
@@ -269,6 +271,72 @@ def test_a_resumed_run_is_the_same_and_a_new_one_is_not(here, home):
     assert metrics["*"] == "round"
 
 
+USER_CALLS = {
+    "own round": lambda log, row, number: log(row | {"round": number}),
+    "round as step": lambda log, row, number: log(row, step=number),
+    "passed step": lambda log, row, number: log(row, step=number // 2),
+    "plain": lambda log, row, number: log(row),
+    "large step": lambda log, row, number: log(row, step=100 * number),
+    "uncommitted": lambda log, row, number: log(row, commit=False),
+}
+
+
+@pytest.mark.parametrize(
+    "style",
+    [*[*USER_CALLS][:2], *(pytest.param(one, marks=pytest.mark.slow) for one in [*USER_CALLS][2:])],
+)
+def test_the_users_rows_and_all_rounds_arrive_across_a_resume(here, home, style):
+    import wandb
+
+    # Each process ends within its last round.
+    for resumed, last in ((0, 4), (2, 6)):
+        tracker = WandbTracker(mode="offline")
+        tracker.start(here, {}, "a run", None, resumed)
+        for number in range(resumed + 1, last + 1):
+            USER_CALLS[style](wandb.log, {"hook": number}, number)
+            if number < last:
+                tracker.log({"round": number, "local_steps": number})
+            if number == 5:
+                USER_CALLS[style](wandb.run.log, {"callback": number}, number)
+        tracker.finish(None)
+    rows = [row for written in written_in(here) for row in history_in(written)]
+    rounds = [(row["round"], row["local_steps"]) for row in rows if "local_steps" in row]
+    assert rounds == [(number, number) for number in "12345"]
+    assert {row["hook"] for row in rows if "hook" in row} == {*"123456"}
+    assert [row["callback"] for row in rows if "callback" in row] == ["5"]
+
+
+CALLBACK = """
+import fedlocal
+import wandb
+
+class Copy(fedlocal.Callback):
+    def on_round(self, run):
+        wandb.log({"copy": run.row["local_steps"]})
+"""
+
+
+@pytest.mark.parametrize(
+    "launcher", [["hydra/launcher=stacked"], pytest.param([], marks=pytest.mark.slow)]
+)
+def test_each_job_of_an_agents_command_has_its_own_run(cli, here, home, monkeypatch, launcher):
+    monkeypatch.setenv("WANDB_RUN_ID", "given123")
+    monkeypatch.setenv("WANDB_SWEEP_ID", "sweep123")
+    (here / "copying.py").write_text(CALLBACK)
+    sweep = ("-m", "dataset=quadratic", "K=2", "H=1,2,3", "rounds=2", "hydra.sweep.dir=sweep")
+    tracking = ("tracking=wandb", "tracking.mode=offline", "+callbacks.a._target_=copying.Copy")
+    outcome = cli(*sweep, *tracking, *launcher)
+    assert (outcome.code, outcome.err) == (0, "")
+    ids = []
+    for job in range(3):
+        (written,) = written_in(here / f"sweep/{job}")
+        ids.append(run_in(written).run_id)
+        for key in ("local_steps", "copy"):
+            logged = [int(row[key]) for row in history_in(written) if key in row]
+            assert logged == [job + 1, 2 * (job + 1)]
+    assert ids[0] == "given123" and len({*ids}) == 3
+
+
 def test_offline_by_the_switch_of_wandb(cli, here, home, monkeypatch):
     monkeypatch.setenv("WANDB_MODE", "offline")
     outcome = cli(*QUICK, "hydra.run.dir=run")
@@ -314,7 +382,11 @@ def failing(words: str):
 
 
 def in_place_of_wandb(monkeypatch, run: SimpleNamespace) -> None:
-    monkeypatch.setattr(WandbTracker, "start", lambda self, *_: setattr(self, "_run", run))
+    def start(self, *_):
+        self._run = run
+        self._history = SharedHistory(run, (), has_steps=False)
+
+    monkeypatch.setattr(WandbTracker, "start", start)
 
 
 @pytest.mark.parametrize("broken", ["log", "finish"])
@@ -336,7 +408,7 @@ def test_a_run_that_broke_off_is_closed_as_failed(cli, monkeypatch):
 
     codes = []
     in_place_of_wandb(
-        monkeypatch, SimpleNamespace(finish=lambda exit_code: codes.append(exit_code))
+        monkeypatch, SimpleNamespace(log=None, finish=lambda exit_code: codes.append(exit_code))
     )
     monkeypatch.setattr("fedlocal.rounds.single_round.advance", buggy)
     with warnings.catch_warnings():

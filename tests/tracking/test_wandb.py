@@ -10,37 +10,65 @@ from tests.support.report.metrics_file import write_rounds
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
-def test_rounds_that_the_server_lacks_are_sent_before_the_next(tmp_path, monkeypatch):
-    wandb, sent = pytest.importorskip("wandb"), []
-    run = SimpleNamespace(
-        id="known", step=4, define_metric=lambda *_, **__: None,
-        log=lambda row, step: sent.append((step, row["round"], row["train_loss"])),
-    )  # fmt: skip
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """A mock run; `given` has the arguments of `wandb.init`, and `sent` the steps and rows."""
+    wandb = pytest.importorskip("wandb")
+    run = SimpleNamespace(id="known", step=0, summary={}, config={}, given={}, sent=[])
+    run.define_metric = lambda *_, **__: None
+    run.log = lambda row, step, commit=None: run.sent.append((step, row))
     monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path))
-    monkeypatch.setattr(wandb, "init", lambda **_: run)
+    monkeypatch.setattr(wandb, "setup", lambda settings: None)
+    monkeypatch.setattr(wandb, "init", lambda **settings: run.given.update(settings) or run)
+    # The tracker sets these, and the mock does not reset them.
+    monkeypatch.setattr("fedlocal.tracking.wandb_history._open", [])
+    for name in ("run", "config", "summary", "log"):
+        monkeypatch.setattr(wandb, name, getattr(wandb, name))
+    return run
+
+
+@pytest.mark.parametrize(
+    ("step", "stored"), [(4, {"round": 3}), (40, {"round": 4, "fedlocal_round": 3})]
+)
+def test_rounds_that_the_server_lacks_are_sent_before_the_next(tmp_path, run, step, stored):
+    run.step = step
+    run.summary = stored
     rows = write_rounds(tmp_path, 7)
     tracker = WandbTracker(mode="offline")
     tracker.start(tmp_path, {}, "a run", None, 5)
-    # It has the first three: the next one would be its fourth.
-    assert sent == [(4, 4, 1 / 4), (5, 5, 1 / 5)]
     tracker.log(rows[5])
-    tracker.log(rows[6])
-    assert [step for step, *_ in sent] == [4, 5, 6, 7]
+    sent = [(at, row["round"], row["train_loss"]) for at, row in run.sent]
+    assert sent == [(step, 4, 1 / 4), (step + 1, 5, 1 / 5), (step + 2, 6, 1 / 6)]
 
 
 @pytest.fixture
-def opened(tmp_path, monkeypatch):
-    """What a tracker gives to `wandb.init`."""
-    wandb, given = pytest.importorskip("wandb"), {}
-    run = SimpleNamespace(id="new", define_metric=lambda *_, **__: None)
-    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path))
-    monkeypatch.setattr(wandb, "init", lambda **settings: given.update(settings) or run)
+def opened(tmp_path, run):
+    """Start a tracker, and return the arguments of `wandb.init`."""
 
-    def start(**settings):
-        WandbTracker(mode="offline", **settings).start(tmp_path, {}, "a run", None, 0)
-        return given
+    def start(config=None, sweep=None, resumed=0, **settings):
+        tracker = WandbTracker(mode="offline", **settings)
+        tracker.start(tmp_path, config or {}, "a run", sweep, resumed)
+        return run.given
 
     return start
+
+
+def test_variables_apply_unless_a_key_is_set(opened, monkeypatch):
+    monkeypatch.setenv("WANDB_TAGS", "a,b")
+    monkeypatch.setenv("WANDB_NAME", "theirs")
+    monkeypatch.setenv("WANDB_RUN_GROUP", "study")
+    given = opened(sweep="sweep")
+    assert (given["tags"], given["name"], given["group"]) == (["a", "b"], "theirs", "study")
+    given = opened(tags=["c"], name="key")
+    assert (given["tags"], given["name"]) == (["c"], "key")
+    assert opened({"name": "a run"})["name"] == "a run"
+
+
+def test_a_job_that_is_resumed_alone_keeps_its_id(opened, run, monkeypatch):
+    monkeypatch.setenv("WANDB_RUN_ID", "given")
+    run.id = "given-0123abcd"
+    opened(sweep="sweep")
+    assert opened(resumed=1)["id"] == "given-0123abcd"
 
 
 def test_the_project_of_the_environment_counts_where_none_is_given(opened, monkeypatch):

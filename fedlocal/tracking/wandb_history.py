@@ -1,0 +1,99 @@
+"""Share the history of a W&B run between fedlocal's rounds and the user's `wandb.log` calls.
+
+W&B has one step counter for each run. It drops a row whose step is behind the counter, and merges
+a row without a step into the open one. Both writers therefore go through `SharedHistory`.
+"""
+
+from collections.abc import Collection, Mapping
+from contextvars import ContextVar
+from typing import Any
+
+# Key of the last round that fedlocal has logged. The user's rows may have any `round`.
+LOGGED_ROUND = "fedlocal_round"
+
+# The jobs of a stacked sweep are open together, each in its own context.
+_open: list["SharedHistory"] = []
+_current = ContextVar["SharedHistory | None"]("wandb_history", default=None)
+
+
+class SharedHistory:
+    """Writer of one run's rows. The step equals the round until the user's code advances it.
+
+    Args:
+        run: The W&B run.
+        sent: Rounds that W&B has from before a resume.
+        has_steps: False in W&B's modes without a step counter.
+    """
+
+    def __init__(self, run: Any, sent: Collection[int], has_steps: bool) -> None:
+        self._run = run
+        self._write = run.log
+        self._sent = sent
+        self._has_steps = has_steps
+        self._finished_round = 0
+        self._logged_round = max(sent, default=0)
+        self._round_step = -1
+
+    def open(self, is_alone: bool) -> None:
+        """Receive the user's calls from now on; `is_alone` says that all other runs have ended."""
+        if is_alone:
+            _open.clear()
+        _open.append(self)
+        _current.set(self)
+        self._run.log = _log_to_current
+        self._activate()
+
+    def close(self, exit_code: int) -> None:
+        """Finish the run."""
+        _open[:] = [one for one in _open if one is not self]
+        self._run.log = self._write
+        self._run.finish(exit_code=exit_code)
+        if _open:
+            _open[0]._activate()
+
+    def log_round(self, row: Mapping[str, Any]) -> None:
+        """Log a round unless W&B has it. Its row stays open for a callback's `step=round`."""
+        if len(_open) > 1:
+            self._activate()
+        number = self._finished_round = row["round"]
+        if number in self._sent:
+            return
+        self._logged_round = number
+        step = None
+        if self._has_steps:
+            step = self._round_step = max(number, self._round_step + 1, self._run.step)
+        self._write({**row, LOGGED_ROUND: number}, step=step)
+
+    def log_user_row(self, data: Mapping[str, Any], step: int | None, commit: bool | None) -> None:
+        """Log the arguments of a `wandb.log` call."""
+        if self._has_steps:
+            counter = self._run.step
+            is_repeated = self._finished_round + 1 in self._sent
+            if step is not None and step < counter and not is_repeated:
+                step = None
+            if step is None and counter == self._round_step:
+                # The user's keys, such as `round`, must not replace those of the open round.
+                self._write({}, commit=True)
+        self._write({**data, LOGGED_ROUND: self._logged_round}, step=step, commit=commit)
+
+    def _activate(self) -> None:
+        """Point W&B's global names to this run."""
+        import wandb
+
+        wandb.run = self._run
+        wandb.config = self._run.config
+        wandb.summary = self._run.summary
+        wandb.log = _log_to_current
+
+
+def has_open_runs() -> bool:
+    """Return whether a job of this process has an unfinished W&B run."""
+    return bool(_open)
+
+
+def _log_to_current(
+    data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
+) -> None:
+    # A thread of the user's has no context.
+    history = _current.get() or _open[-1]
+    history.log_user_row(data, step, commit)
