@@ -15,6 +15,7 @@ from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.module_structure import list_entries
 from fedlocal.methods.packing import Packed, is_dense
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.objective.network.attributes import omit_metric_state
 from fedlocal.objective.widening import widen
 from fedlocal.utils.torch_private import count_writes
 
@@ -152,7 +153,7 @@ def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]
             found[name] = value
         elif is_dense(value) and (name in buffers or _updates_attribute(layer, key)):
             found[name] = value.shape, repr((widen(value.detach()) * 1.0).norm().item())
-    return found
+    return {name: found[name] for name in omit_metric_state(model, found, keeps_aggregates=True)}
 
 
 def _updates_attribute(layer: nn.Module | None, key: str) -> bool:

@@ -47,7 +47,7 @@ from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import BATCH_NORMS, Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
-from fedlocal.objective.network.attributes import restore_attributes
+from fedlocal.objective.network.attributes import omit_metric_state, restore_attributes
 from fedlocal.objective.network.evaluation_state import (
     alias_to_vector,
     check_mode_switch,
@@ -238,8 +238,8 @@ def objective_of(
     start = BuiltObjective(objective, initial, own)
     with restore_attributes(model) if writes.attributes else nullcontext():
         check_gradient(*start, rows)
-    if writes.attributes:
-        warn_of_attribute(writes.attributes[0])
+    if state := omit_metric_state(model, writes.attributes):
+        warn_of_attribute(state[0])
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
         check_accumulation(

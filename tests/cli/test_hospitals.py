@@ -207,7 +207,7 @@ def test_answers_have_the_numbers_of_the_rows_of_their_file(summary, here, hospi
     (here / "new.csv").write_text("weight,chol\n80,200\nNA,NA\n" + "70,240\n" * 9 + "70,999\n")
     assert fedlocal.predict("run", "new.csv").index.tolist() == [0, *range(2, 12)]
     out = capsys.readouterr().out
-    assert "1 row without values left out" in out and "999 to 999 in new.csv" in out
+    assert "1 row without values left out" in out and "chol has 999 in 1 rows" in out
     fedlocal.predict("run", {"weight": 70, "chol": "240 mmol"})
     assert "chol is in mmol, and has no unit in the training examples" in capsys.readouterr().out
 

@@ -10,6 +10,7 @@ import numpy as np
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
+    DistributedSampler,
     RandomSampler,
     SequentialSampler,
     Subset,
@@ -24,6 +25,14 @@ log = logging.getLogger(__name__)
 
 # Indices per example from which a sampler counts as endless.
 _ENDLESS = 100
+# Samplers whose examples and probabilities a run reproduces.
+_KNOWN_SAMPLERS = (
+    DistributedSampler,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,11 +107,8 @@ def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
     loader: Any = options.loader
     batches = loader.batch_sampler
     sampler = batches.sampler if type(batches) is BatchSampler else batches
-    known = SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
     if loader.generator is not None or getattr(sampler, "generator", None) is not None:
         yield "generator; the run's seed decides the batches"
-    if loader.pin_memory:
-        yield "pin_memory, which changes no result"
     if not loader.in_order:
         yield "in_order=False; the run's seed decides the order of the batches"
     if type(loader).__iter__ is not DataLoader.__iter__:
@@ -114,7 +120,9 @@ def _list_unused(options: LoaderOptions, is_evaluated: bool) -> Iterator[str]:
             f"batch_sampler ({type(sampler).__name__}) to group examples or to weight them; it only"
             " selects the examples and their median batch size, and collate_fn must join any"
         )
-    elif type(sampler) not in known and not (is_evaluated and isinstance(sampler, Sequence)):
+    elif type(sampler) not in _KNOWN_SAMPLERS and not (
+        is_evaluated and isinstance(sampler, Sequence)
+    ):
         yield (
             f"order of examples; its sampler ({type(sampler).__name__}) only selects them, so give"
             " any probabilities to a WeightedRandomSampler"

@@ -4,6 +4,7 @@ Such differences look like non-IID data, so they are only reported; the data is 
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from difflib import SequenceMatcher
 from itertools import compress, pairwise
 from typing import Any
 
@@ -21,6 +22,8 @@ CLIENTS, COLUMNS = 20, 1000
 TEXTS, NUMBERS = 100, 5
 # Probability below which a client's lack of a category is not attributed to chance.
 CHANCE = 1e-3
+# A category is rare below this share of its clients' rows, in a column with more than `FEW`.
+_RARE = 0.05
 
 Span = Sequence[float]
 
@@ -103,11 +106,31 @@ def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, l
     counts = np.bincount(cells, minlength=len(names) * len(values)).reshape(len(names), -1)
     sizes, has = counts.sum(axis=1, keepdims=True), counts > 0
     share = counts.sum(axis=0) / (sizes * has).sum(axis=0)
-    unlikely = ((1 - share) ** (sizes * ~has) < CHANCE).any(axis=0) & (len(names) <= CLIENTS)
+    rare = (share < _RARE) & (len(values) > FEW)
+    # Among many rare categories, some are absent from some client by chance.
+    chance = np.where(rare, CHANCE / counts.size, CHANCE)
+    unlikely = ((1 - share) ** (sizes * ~has) < chance).any(axis=0) & (len(names) <= CLIENTS)
     # A rare number is no other spelling.
     alone = (has.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
     texts = texts_of(pd.Series(values))
+    for k in np.flatnonzero(alone & rare):
+        alone[k] = any(_are_alike(texts[k], other) for other in texts if other != texts[k])
     return {
         f"{column.name} = {texts[k]}": [*compress(names, has[:, k])]
         for k in np.flatnonzero(unlikely | alone)
     }
+
+
+def _are_alike(first: str, second: str) -> bool:
+    """Return whether two texts differ only in case, punctuation or one mistyped letter.
+
+    >>> _are_alike("Mexcio", "mexico"), _are_alike("Iran", "Ireland"), _are_alike("11th", "12th")
+    (True, False, False)
+    """
+    first = "".join(filter(str.isalnum, first.casefold()))
+    second = "".join(filter(str.isalnum, second.casefold()))
+    length = max(len(first), len(second))
+    if length < FEW or not (first + second).isalpha():
+        return first == second
+    matches = SequenceMatcher(None, first, second).get_matching_blocks()
+    return sum(match.size for match in matches) >= length - 1

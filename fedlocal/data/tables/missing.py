@@ -17,6 +17,8 @@ _ANY_SIGN = (9, 99, 98, 97, 88, 77, 99.9, 999.9, 9999.9, 99.99, 999.99, 777, 777
 CODES = np.array([-1, -7, -8, *_ANY_SIGN, *(-code for code in _ANY_SIGN)], dtype=np.float64)
 # Different values from which the spread of a column says what is far.
 SPREAD = 8
+# Share of zeros from which a column is a sparse amount, such as a capital loss.
+_SPARSE = 0.8
 
 
 def codes_given(given: Any) -> tuple[str, ...]:
@@ -119,6 +121,8 @@ def _far(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
         if coded:
             negative = end < 0 <= rest[0] and rest[-1] > 1
             far = (gap > width or negative) and (count > 1 or abs(end) > 100)
+        elif end == 0 and count >= _SPARSE * np.count_nonzero(~np.isnan(values)):
+            far = False
         else:
             # Zero is no measurement where all others lie together far from it.
             far = count > 1 and different >= SPREAD and gap > (half or width if end == 0 else width)

@@ -4,7 +4,7 @@ import logging
 
 import numpy as np
 
-from fedlocal.data.tables.columns import listed, numbers_of
+from fedlocal.data.tables.columns import Frame, listed, numbers_of
 from fedlocal.data.tables.differences import COLUMNS, apart, mismatch_warnings, span_of
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
@@ -50,19 +50,45 @@ def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
     """Return the ranges of a table's numbers and of the training examples if they are disjoint."""
     values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
     spans = {TRAINED: column.usual, here: span_of(values)}
-    far = values[abs(values - column.mean) > FAR * column.scale]
     if spans[here] is not None:
         common_unit(column.name, {TRAINED: unit, here: sheet.units.get(column.name, "")}, spans.get)
-        far = far[:0] if apart(spans) else far[np.isin(far, CODES)]
-    if far.size:
+    elif (far := values[abs(values - column.mean) > FAR * column.scale]).size:
+        # The rows are too few for a range.
         spans[here] = [far.max()] * 2 if far.max() > column.mean else [far.min()] * 2
     return apart(spans)
 
 
-def log_schema_warnings(sheet: Sheet, made: Preparation) -> None:
-    """Log the schema warnings of a table, its omitted rows, and suspected missing-value codes."""
+def _describe_new_codes(frame: Frame, column: Number, trained: Frame | None) -> list[str]:
+    """Return warnings about missing-value codes that only the training statistics reveal."""
+    values = numbers_of(frame[column.name])
+    is_code = np.isin(values, CODES) & (abs(values - column.mean) > FAR * column.scale)
+    if not is_code.any() or span_of(values) is None or say_codes(frame, [column.name]):
+        return []
+    ordinary = values[~is_code]
+    if trained is not None:
+        ordinary = np.r_[ordinary, numbers_of(trained[column.name])]
+    return [
+        f"far from {TRAINED}: {column.name} has {code:.10g} in {(values == code).sum()} rows; if it"
+        " means a missing value, leave these cells empty"
+        for code in np.unique(values[is_code])
+        # The end of a long tail has neighbors.
+        if not (abs(ordinary - code) <= FAR / 2 * column.scale).any()
+    ]
+
+
+def log_schema_warnings(sheet: Sheet, made: Preparation, trained: Frame | None = None) -> None:
+    """Log the schema warnings of a table, its omitted rows, and suspected missing-value codes.
+
+    Args:
+        sheet: The table.
+        made: The fitted preprocessing.
+        trained: The training rows, if they are available.
+    """
     with located([sheet]):
         lines = find_schema_warnings(sheet, made)
+    for column in made.columns[:COLUMNS]:
+        if isinstance(column, Number) and column.usual:
+            lines += _describe_new_codes(sheet.frame, column, trained)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
     for line in (*lines, *say_codes(sheet.frame, [column.name for column in made.columns])):
         log.warning("%s: %s", sheet.path, line)

@@ -255,7 +255,7 @@ def csv(
     ).prepared(np.arange(len(train)))
     assert data.preparation is not None
     for sheet in () if tests is None else tests.sheets:
-        log_schema_warnings(sheet, data.preparation)
+        log_schema_warnings(sheet, data.preparation, rows.frame)
     return data
 
 

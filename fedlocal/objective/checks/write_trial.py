@@ -15,7 +15,7 @@ from fedlocal.data.lazy.structures import iterate_values
 from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
 from fedlocal.objective.checks.dry_run import KEY, DryRun, deep_copy
 from fedlocal.objective.layout import is_resized
-from fedlocal.objective.network.attributes import list_assigned, read_attributes
+from fedlocal.objective.network.attributes import list_assigned, omit_metric_state, read_attributes
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.forward import call_model
 from fedlocal.objective.network.writes import Writes, are_identical, strip_items
@@ -137,7 +137,9 @@ class _WriteTrial:
             self.call(rows=slice(self._dry_run.other_size))
             third = self._read_attributes()
             state += [path for path in numbers if third.get(path) is first[path]]
-        return tuple(state or self._find_evaluated(held))
+        if not omit_metric_state(self.model, state):
+            state += self._find_evaluated(held)
+        return tuple(state)
 
     def _find_evaluated(self, paths: Collection[str]) -> list[str]:
         """Return those attributes whose tensors training computes and eval mode reads."""

@@ -2,7 +2,7 @@
 
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count, islice
 from types import SimpleNamespace
@@ -47,6 +47,25 @@ def list_assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
         if old is not new
         and (isinstance(old, Tensor) or isinstance(new, Tensor) or repr(old) != repr(new))
     ]
+
+
+def omit_metric_state(
+    model: nn.Module, paths: Iterable[str], keeps_aggregates: bool = False
+) -> list[str]:
+    """Return the paths that lie outside the model's torchmetrics objects, which serve logging.
+
+    Args:
+        model: The model.
+        paths: Paths of its attributes.
+        keeps_aggregates: Also return the state of running means and sums, which a loss may read.
+    """
+    prefixes = list[str]()
+    for place, module in model.named_modules():
+        homes = {kind.__module__ for kind in type(module).__mro__}
+        is_kept = keeps_aggregates and "torchmetrics.aggregation" in homes
+        if "torchmetrics.metric" in homes and not is_kept:
+            prefixes.append(f"{place}.")
+    return [path for path in paths if not path.startswith(tuple(prefixes))]
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import NOT_IN_PLACE
 from fedlocal.objective.layout import ModelTensors, is_resized
-from fedlocal.objective.network.attributes import list_assigned, read_attributes
+from fedlocal.objective.network.attributes import list_assigned, omit_metric_state, read_attributes
 from fedlocal.objective.network.frozen import (
     count_frozen_bytes,
     find_frozen,
@@ -109,7 +109,7 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
 def watch_attributes(model: nn.Module) -> Iterator[None]:
     """Warn if the block assigns to an attribute that the trial left unchanged."""
     writes = get_writes(model)
-    if writes.attributes or not writes.is_conditional:
+    if not writes.is_conditional or omit_metric_state(model, writes.attributes):
         yield
         return
     before = read_attributes(model) | dict(model.named_buffers())
@@ -119,7 +119,7 @@ def watch_attributes(model: nn.Module) -> Iterator[None]:
     if any(torch.is_tensor(a) and torch.is_tensor(b) and is_resized(a, b) for a, b in pairs):
         # A cache has grown.
         return
-    for path in list_assigned(before, after):
+    for path in omit_metric_state(model, list_assigned(before, after)):
         # A recurrent layer keeps the parameters of each call in a list.
         if strip_items(path) not in writes.exempt and "_flat_weight" not in path:
             writes.exempt.add(strip_items(path))

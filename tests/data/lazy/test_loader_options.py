@@ -116,7 +116,14 @@ def test_weights_without_replacement_repeat_no_example_in_an_epoch(kind):
     assert Counter(shares) == {0.5: 6, 0.0: 7}
 
 
-@pytest.mark.parametrize("option", [{"pin_memory": True}, {"generator": torch.Generator()}])
+def test_pinned_memory_and_a_distributed_sampler_are_quiet(kind, caplog):
+    sampler = data.DistributedSampler(PAIRS, num_replicas=3, rank=1)
+    shares = count_draws(kind, DataLoader(PAIRS, 1, sampler=sampler, pin_memory=True), epochs=1)
+    assert shares == pytest.approx(np.bincount([*sampler], minlength=13))
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("option", [{"in_order": False}, {"generator": torch.Generator()}])
 def test_an_unused_option_is_named_once(kind, option, caplog):
     run(kind(period=1), [DataLoader(PAIRS, 4, shuffle=True, **option)] * 2)
     (warning,) = caplog.messages

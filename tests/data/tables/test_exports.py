@@ -97,6 +97,19 @@ def test_values_of_some_clients_are_named(saved, caplog, values, named):
     assert named in caplog.text or values[0] == [0, 1]
 
 
+@pytest.mark.parametrize(
+    ("value", "count", "is_named"),
+    [("Ireland", 2, False), ("Mexcio", 1, True), ("U.S.", 1, True), ("America", 20, True)],
+)
+def test_a_rare_category_is_named_if_it_resembles_another(saved, caplog, value, count, is_named):
+    countries = ["US", "Mexico", "Iran", "India", "Peru", "Cuba"] * 10
+    saved(BASE.assign(country=countries), "h/a.csv")
+    other = saved(BASE.assign(country=[value] * count + countries[count:]), "h/b.csv")
+    read_table(other.parent, target="outcome")
+    assert (f"spelled the same way? country = {value} (b)" in caplog.text) == is_named
+    assert len(caplog.messages) == is_named
+
+
 def test_clients_that_are_alike_get_no_line(saved, caplog):
     frame = BASE.assign(site=np.repeat([*"abc"], 20), sex=RNG.choice([*"fm"], 60))
     csv(saved(frame.assign(pain=RNG.integers(0, 4, 60))), "outcome", "site")

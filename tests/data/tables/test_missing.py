@@ -48,6 +48,7 @@ def test_a_repeated_value_far_outside_is_named(saved, caplog, values, code):
         RNG.exponential(900, 500).round() * RNG.integers(0, 2, 500),
         np.minimum(RNG.normal(95, 3, 500).round(), 99),
         np.maximum(RNG.normal(size=500), -1),
+        np.r_[CHOL, [0] * 3800],
     ],
 )
 def test_ordinary_numbers_are_not(saved, caplog, values):
@@ -140,3 +141,21 @@ def test_no_row_decides_on_the_indicators_of_public_knowledge(saved):
     known = {"columns": {"chol": [0, 400], "age": [0, 9]}, "target": {"label": [0, 1]}}
     table = read_table(saved(patients([200, None], age=[1, 2])), preparation=known, indicators=True)
     assert table.x[:, 2:].tolist() == [[0, 0], [1, 0]]
+
+
+@pytest.mark.parametrize(
+    ("trained", "tested", "warning"),
+    [
+        ([99], [99], None),
+        ([], [70, 80, 95, 99, 99], None),
+        ([], [99], "far from the training examples: chol has 99 in 1 rows"),
+        ([], [99, 99], "far from all other values: chol has 99 in 2 rows"),
+    ],
+)
+def test_a_code_in_a_test_file_is_named_if_new_and_isolated(
+    saved, caplog, trained, tested, warning
+):
+    test = saved(patients(np.r_[CHOL[100:] / 6, tested]), "test.csv")
+    csv(saved(patients(np.r_[CHOL[:100] / 6, trained])), test=str(test))
+    assert len(caplog.messages) == bool(warning)
+    assert all(warning in line for line in caplog.messages)
