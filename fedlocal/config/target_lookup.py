@@ -1,8 +1,10 @@
 """Look up a `_target_` in a package, or in a user's file in the working directory."""
 
 import sys
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from importlib import import_module
+from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -45,6 +47,36 @@ def locate(place: str, path: str, key: str = "_target_") -> Any:
     return found
 
 
+@contextmanager
+def search_working_directory() -> Iterator[None]:
+    """Let a block import from the working directory, after all other places, as the command does.
+
+    These modules are unloaded afterwards, since another directory may have files of their names.
+    """
+    folder = Path.cwd()
+    if any(Path(entry).resolve() == folder for entry in sys.path):
+        yield
+        return
+    known = {*sys.modules}
+    sys.path.append(str(folder))
+    try:
+        yield
+    finally:
+        new = sys.modules.keys() - known
+        local = {name for name in new if "." not in name and _is_in(sys.modules[name], folder)}
+        sys.path.remove(str(folder))
+        for name in new:
+            if name.partition(".")[0] in local:
+                del sys.modules[name]
+
+
+def _is_in(module: ModuleType, folder: Path) -> bool:
+    """Return whether a module's file, or a package's folder, lies directly in a folder."""
+    members = getattr(module, "__dict__", {})
+    places = members.get("__path__") or [members.get("__file__") or ""]
+    return any(Path(place).parent == folder for place in places)
+
+
 def _imported(given: str, module: str) -> ModuleType:
     package = module.partition(".")[0]
     is_ours = package == "fedlocal" or (package in PACKAGES and users_own(package) is None)
@@ -60,6 +92,8 @@ def _imported(given: str, module: str) -> ModuleType:
             )
             if given.endswith(f"={module}"):
                 reason += f"; for a name defined in FILE.py, write FILE.{module}"
+            elif PathFinder.find_spec(module, [str(Path.cwd())]):
+                reason = f"Python does not search {Path.cwd()}; add this folder to PYTHONPATH"
         raise ValueError(f"{given} cannot be imported: {reason}") from error
 
 
