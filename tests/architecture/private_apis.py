@@ -387,6 +387,13 @@ def parsed() -> None:
     assert len(value.list) == 1
 
 
+def check_ranges() -> None:
+    from hydra.core.override_parser.types import RangeSweep
+
+    assert [*RangeSweep(start=0.5, stop=1.0, step=0.25).range()] == [0.5, 0.75]
+    assert RangeSweep(start=0, stop=2).range() == range(2)
+
+
 def lazy_help():
     from hydra._internal.utils import get_args_parser
 
@@ -453,6 +460,7 @@ CHECKS = {
     "hydra.core.utils.JobReturn": returned,
     "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": sweeping,
     "hydra.core.override_parser.overrides_parser.OverridesParser": parsed,
+    "hydra.core.override_parser.types.RangeSweep": check_ranges,
     "hydra._internal.config_loader_impl.ConfigLoaderImpl": loading,
     "hydra._internal.config_repository.ConfigRepository": loading,
     "hydra._internal.hydra": loading,
