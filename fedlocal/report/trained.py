@@ -16,6 +16,7 @@ from torch import nn
 
 from fedlocal.config.components import loss_function
 from fedlocal.config.model import load_weights, model_maker, select_scaling, takes_client_id
+from fedlocal.config.target_lookup import search_working_directory
 from fedlocal.data.tables.columns import listed
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.scoring.settings import Scoring
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+@search_working_directory()
 def predict(
     folder: str | Path,
     rows: "str | Path | DataFrame | Iterable[Any]",
