@@ -84,7 +84,7 @@ class PackedOutbox:
                 return blocks
             # Decoding a few short messages takes hardly longer than decoding one.
             places, messages = zip(*blocks, strict=True)
-            return iter([(np.concatenate(places), concatenate(messages))])
+            return iter([(np.concatenate(places), concatenate([*messages]))])
 
         return receive
 
