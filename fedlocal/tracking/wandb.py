@@ -111,7 +111,7 @@ class WandbTracker:
         has_steps = mode not in ("disabled", "shared")
         sent = _find_sent_rounds(self._run, folder, has_steps) if resumed else set[int]()
         self._history = SharedHistory(self._run, sent, has_steps)
-        self._history.open(is_alone)
+        self._history.attach(is_alone)
         for row in earlier_rows(folder, resumed):
             self.log(row)
 

@@ -34,7 +34,7 @@ class SharedHistory:
         self._logged_round = max(sent, default=0)
         self._round_step = -1
 
-    def open(self, is_alone: bool) -> None:
+    def attach(self, is_alone: bool) -> None:
         """Receive the user's calls from now on; `is_alone` says that all other runs have ended."""
         if is_alone:
             _open.clear()
