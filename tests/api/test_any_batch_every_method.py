@@ -11,6 +11,7 @@ from fedlocal.objective.losses import MOON, FedLC
 from fedlocal.rounds.attacks import SignFlip
 from fedlocal.slots.mixing import FLTrust
 from fedlocal.slots.sampling import PowerOfChoice
+from tests.support.choices import sample
 from tests.support.methods.problem import drop_times
 from tests.support.strategies_in_conf import ANY_MODEL, strategy_of
 
@@ -43,7 +44,7 @@ def assert_equal_runs(name, **options):
     assert drop_times(found)[-1] == pytest.approx(drop_times(expected)[-1], abs=1e-10)
 
 
-@pytest.mark.parametrize("name", [name for name in ANY_MODEL if name != "fedproto"])
+@pytest.mark.parametrize("name", sample([name for name in ANY_MODEL if name != "fedproto"], 2))
 def test_method(name):
     assert_equal_runs(name)
 

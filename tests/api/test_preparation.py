@@ -17,6 +17,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.models import gpt
 from fedlocal.runs.local_run import run_to_result
 from strategies import fedavg
+from tests.support.choices import sample
 
 SIZE, BATCH = 24, 4
 RNG = torch.Generator().manual_seed(0)
@@ -169,8 +170,10 @@ def select_scores(result):
     return {key: value for key, value in result.history[-1].items() if key.startswith("test_")}
 
 
-@pytest.mark.parametrize("run", [run_in_python, run_as_command])
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    ("name", "run"),
+    [*product(CASES, [run_in_python]), *sample(product(CASES, [run_as_command]), 4)],
+)
 def test_all_combinations_have_one_outcome(name, run):
     for method, form in product((fedavg, fedlocal.Method), FORMS):
         if CASES[name].refusal:

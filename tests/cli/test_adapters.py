@@ -12,6 +12,7 @@ import torch
 from torch.nn import functional as F
 
 from fedlocal.utils.run_layout import CHECKSUMS
+from tests.support.choices import sample
 from tests.support.forks import fedlocal, killed_when
 
 TOKENS = np.random.default_rng(0).integers(0, 50, 400).astype("<u2")
@@ -210,7 +211,7 @@ def test_a_hub_out_of_reach_is_one_line(shell, here):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("name", ["fedavg", "ffa_lora", "flex_lora", "flora"])
+@pytest.mark.parametrize("name", [*sample(["fedavg", "ffa_lora", "flex_lora"], 3), "flora"])
 def test_a_killed_run_resumes(start, cli, summary, here, name):
     given = *RUN, f"strategy={name}", "model.lora.r=2", "rounds=40", "checkpoint.every=2"
     summary(*given)

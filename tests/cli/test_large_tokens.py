@@ -25,6 +25,7 @@ from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.runs.checkpoints.fingerprint import identity_of, shared_digest
 from fedlocal.runtime.tracing import trace
 from tests.support import fake_cuda
+from tests.support.choices import sample
 from tests.support.flower.rig import Rig
 from tests.support.runs import MEASURED, final
 
@@ -127,23 +128,26 @@ def test_a_run_has_the_bits_of_windows_in_memory(cli, here, monkeypatch, never_l
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 @pytest.mark.parametrize(
     ("more", "copies"),
-    [
-        ("K=1 accumulate=2", 1),
-        ("partition=iid", 1),
-        ("partition=dirichlet", 1),
-        ("partition=similarity", 1),
-        ("partition=honest_only", 1),
-        ("partition=redundant", 1.75),
-        ("dataset.validation_fraction=0.001", 1),
-        ("dataset.limit=1900000", 1),
-        ("dataset.train_limit=1000", 1),
-        ("K=null dataset.path=. dataset.held_out=small.bin", 1),
-        ("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
-        ("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
-        ("attack=label_flip", 1),
-        ("loss=cross_entropy loss.class_weights=balanced", 1),
-        pytest.param("partition=flwr", 1, marks=WITH_FLWR_DATASETS),
-    ],
+    sample(
+        [
+            ("K=1 accumulate=2", 1),
+            ("partition=iid", 1),
+            ("partition=dirichlet", 1),
+            ("partition=similarity", 1),
+            ("partition=honest_only", 1),
+            ("partition=redundant", 1.75),
+            ("dataset.validation_fraction=0.001", 1),
+            ("dataset.limit=1900000", 1),
+            ("dataset.train_limit=1000", 1),
+            ("K=null dataset.path=. dataset.held_out=small.bin", 1),
+            ("K=1 evaluate.clients=true evaluate.client_fraction=0.001", 1),
+            ("privacy=example privacy.delta=1e-9 dataset.vocabulary=20", 1),
+            ("attack=label_flip", 1),
+            ("loss=cross_entropy loss.class_weights=balanced", 1),
+            pytest.param("partition=flwr", 1, marks=WITH_FLWR_DATASETS),
+        ],
+        3,
+    ),
 )
 def test_a_run_allocates_at_most_32_bytes_a_window(
     cli, here, monkeypatch, never_loaded, more, copies

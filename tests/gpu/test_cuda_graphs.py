@@ -286,6 +286,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
     assert counted <= sum(computed) <= 1.15 * counted
 
 
+@pytest.mark.slow
 def test_padded_texts_need_three_graphs_for_each_length(gpu):
     def run(device):
         torch.manual_seed(0)

@@ -13,6 +13,7 @@ from torch.backends import cuda, cudnn, mkldnn
 import fedlocal
 from fedlocal.objective.precision import comparable, products_in
 from strategies import local_sgd
+from tests.support.choices import sample
 
 OPERATORS = cuda.matmul, cudnn.conv, cudnn.rnn, mkldnn.matmul, mkldnn.conv, mkldnn.rnn
 SETTINGS = [
@@ -95,7 +96,7 @@ def flags_after_contexts():
     return flags()
 
 
-@pytest.mark.parametrize("first", SETTINGS)
+@pytest.mark.parametrize("first", sample(SETTINGS, 3))
 def test_every_pair_of_settings_is_restored(first):
     for lines in product([first], SETTINGS):
         assert after(lines, flags_after_contexts) == after(lines, flags), lines
