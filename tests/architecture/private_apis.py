@@ -394,6 +394,13 @@ def check_ranges() -> None:
     assert RangeSweep(start=0, stop=2).range() == range(2)
 
 
+def check_wandb_globals() -> None:
+    import wandb
+
+    assert {"run", "config", "summary", "log"} <= vars(wandb).keys()
+    assert [*inspect.signature(wandb.Run.log).parameters] == ["self", "data", "step", "commit"]
+
+
 def lazy_help():
     from hydra._internal.utils import get_args_parser
 
@@ -461,6 +468,7 @@ CHECKS = {
     "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": sweeping,
     "hydra.core.override_parser.overrides_parser.OverridesParser": parsed,
     "hydra.core.override_parser.types.RangeSweep": check_ranges,
+    "wandb.run": check_wandb_globals,
     "hydra._internal.config_loader_impl.ConfigLoaderImpl": loading,
     "hydra._internal.config_repository.ConfigRepository": loading,
     "hydra._internal.hydra": loading,
