@@ -10,14 +10,12 @@ from pathlib import Path
 from traceback import FrameSummary, StackSummary, TracebackException
 from typing import Any
 
-from fedlocal.config.errors import LIBRARIES, OUR_FOLDERS
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.user_code import OUR_FOLDERS, is_user_file
 
 # Environment variable that keeps all frames.
 FULL = "FEDLOCAL_FULL_TRACEBACK"
-# Folders of packages that are installed outside the environment.
-_INSTALLED = {"site-packages", "dist-packages"}
 
 
 def print_traceback(error: BaseException) -> None:
@@ -73,9 +71,7 @@ def _select_frames(stack: StackSummary) -> StackSummary:
 
 def _is_users(frame: FrameSummary) -> bool:
     # Generated code and compiled extensions have names such as <string> and lib.pyx.
-    file = Path(frame.filename)
-    is_library = frame.filename.startswith(LIBRARIES) or bool(_INSTALLED & {*file.parts})
-    return file.is_absolute() and not is_library and not frame.filename.startswith(OUR_FOLDERS)
+    return Path(frame.filename).is_absolute() and is_user_file(frame.filename)
 
 
 def _list_attributes(error: BaseException) -> list[str]:

@@ -4,7 +4,6 @@ An error in the user's code is reported with its file and line.
 """
 
 import os
-import sysconfig
 import traceback
 from collections.abc import Sequence
 from difflib import get_close_matches
@@ -31,12 +30,11 @@ from fedlocal.utils import spelling
 from fedlocal.utils.checks import did_you_mean, suggest
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.user_code import OUR_FOLDERS, is_user_file
 
 # Packages of the options of fedlocal.
 OURS = ("fedlocal.", "strategies.", "partitions.")
 ROOT = Path(__file__).parents[2]
-OUR_FOLDERS = tuple(f"{ROOT / name}/" for name in ("fedlocal", "strategies", "partitions"))
-LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")}, "<frozen")
 # A message lists the options of a group only up to this number.
 MOST_LISTED = 50
 # Hydra's messages about a sweep without `-m`.
@@ -231,11 +229,10 @@ def own_failure(error: BaseException) -> str | None:
     An error that a library raises is attributed to the library's caller.
     """
     frames = list_frames(error)
-    # Where fedlocal is installed it lies among the libraries.
     callers = [
         frame
         for frame in frames
-        if frame.filename.startswith(OUR_FOLDERS) or not frame.filename.startswith(LIBRARIES)
+        if frame.filename.startswith(OUR_FOLDERS) or is_user_file(frame.filename)
     ]
     if not callers or callers[-1].filename.startswith(OUR_FOLDERS):
         return None

@@ -7,9 +7,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal._compat.package_shadowing import HOME, PACKAGES
+from fedlocal.utils.user_code import get_module_file, get_package, is_our_module, is_user_file
 
-_OURS = [HOME / name for name in ("fedlocal", "hydra_plugins", *PACKAGES)]
 _tracked = set[str]()
 # The states in which the import of each top-level package left the generators that it changed.
 _import_states = dict[str, dict[str, Any]]()
@@ -27,7 +26,7 @@ def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
     # Help and completion import this file, and need no torch.
     from fedlocal.vectors.global_rng import get_global_states, select_changed_states
 
-    home = _get_package(path)
+    home = get_package(path)
     known = {*sys.modules}
     before = get_global_states()
     yield
@@ -36,17 +35,19 @@ def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
         _import_states[home] = (_import_states.get(home, {}) if home in known else {}) | changed
     files = {name: file for name in sys.modules.keys() - known if (file := _find_file(name))}
     # Compiled code cannot be loaded twice, and a package that was loaded before is the program's.
-    compiled = {_get_package(name) for name, file in files.items() if file.suffix != ".py"}
+    compiled = {get_package(name) for name, file in files.items() if file.suffix != ".py"}
     kept = compiled | (known - {home} - _tracked)
     for name, file in files.items():
-        package = _get_package(name)
-        if package not in kept and (not _is_installed(file) or (package == home and changed)):
+        package = get_package(name)
+        if package not in kept and (
+            is_user_file(file, packages=()) or (package == home and changed)
+        ):
             _tracked.add(name)
 
 
 def get_import_states(path: str) -> dict[str, Any]:
     """Return the states of the global generators that the import of a dotted path has changed."""
-    return _import_states.get(_get_package(path), {})
+    return _import_states.get(get_package(path), {})
 
 
 def list_libraries() -> set[str]:
@@ -102,7 +103,7 @@ def _can_reload(name: str, target: str) -> bool:
     if file.stem != "__init__":
         return True
     member = target.removeprefix(f"{name}.").partition(".")[0]
-    return member in vars(module) and not _is_installed(file)
+    return member in vars(module) and is_user_file(file, packages=())
 
 
 def _find_file(name: str) -> Path | None:
@@ -110,19 +111,11 @@ def _find_file(name: str) -> Path | None:
     if not _has_foreign_code(name):
         return None
     file = Path(vars(sys.modules[name])["__file__"])
-    return None if any(map(file.is_relative_to, _OURS)) else file
+    return None if is_our_module(name) else file
 
 
 def _has_foreign_code(name: str) -> bool:
-    package = _get_package(name)
+    package = get_package(name)
     if package in sys.stdlib_module_names or package == "fedlocal":
         return False
-    return isinstance(getattr(sys.modules.get(name), "__dict__", {}).get("__file__"), str)
-
-
-def _is_installed(file: Path) -> bool:
-    return "site-packages" in file.parts or "dist-packages" in file.parts
-
-
-def _get_package(path: str) -> str:
-    return path.partition(".")[0]
+    return get_module_file(name) is not None

@@ -14,6 +14,7 @@ from fedlocal.methods.participants import Client, Server, find_client_schedule
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.widening import call_widened
+from fedlocal.utils.user_code import register_method
 
 
 @dataclass(eq=False)
@@ -54,6 +55,11 @@ class Method:
     period: int = 20
     epochs: float | None = None
     keeps_models: ClassVar[bool] = False
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        """Count the subclass's package as the user's code, even if it is installed."""
+        super().__init_subclass__(**keywords)
+        register_method(cls.__module__)
 
     def setup_server(self, server: Server) -> None:
         """Fill `server.state` before the first round, and again when a run resumes.

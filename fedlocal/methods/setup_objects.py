@@ -20,6 +20,7 @@ from fedlocal.methods.containers import MUTABLE, PLAIN
 from fedlocal.methods.module_structure import is_hook_table, list_hooks
 from fedlocal.methods.participants import Client, Server
 from fedlocal.utils.snapshot import Snapshot
+from fedlocal.utils.user_code import is_user_module
 
 Named = Iterable[tuple[str, Any]]
 # Elements of an array that are compared to find a change.
@@ -161,11 +162,8 @@ def _is_third_party(value: Any) -> bool:
 
 
 def _is_of_library(definition: Any) -> bool:
-    """Return whether a class or function is installed, as loggers and tokenizers are."""
+    """Return whether a class or function is a library's, as loggers and tokenizers are."""
     module = definition.__module__
     if isinstance(definition, FunctionType):
         module = definition.__globals__.get("__name__")
-    package = str(module).partition(".")[0]
-    file = str(getattr(sys.modules.get(str(module)), "__file__", ""))
-    is_installed = package != "__main__" and ("site-packages" in file or "dist-packages" in file)
-    return is_installed or package in sys.stdlib_module_names or package in ("fedlocal", "torch")
+    return not is_user_module(str(module))

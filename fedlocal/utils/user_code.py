@@ -1,0 +1,75 @@
+"""Decide which code is the user's, and which belongs to Python, a library or fedlocal."""
+
+import os
+import sys
+import sysconfig
+from collections.abc import Collection
+from pathlib import Path
+
+from fedlocal._compat.package_shadowing import HOME, PACKAGES
+
+OUR_FOLDERS = tuple(f"{HOME / name}{os.sep}" for name in ("fedlocal", "hydra_plugins", *PACKAGES))
+SCRIPT_NAMES = ("__main__", "__mp_main__")
+_LIBRARY_FOLDERS = tuple(
+    sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib")
+)
+_INSTALLATION_NAMES = {"site-packages", "dist-packages"}
+# These are libraries even if they run from a clone.
+_LIBRARIES = {"fedlocal", "numpy", "torch", "torchvision", "transformers"}
+_method_packages = set[str]()
+
+
+def register_method(module: str) -> None:
+    """Count the package of a module that defines a method as the user's."""
+    _method_packages.add(get_package(module))
+
+
+def is_user_file(file: str | Path, packages: Collection[str] | None = None) -> bool:
+    """Return whether a source file is the user's.
+
+    Args:
+        file: Path of the file.
+        packages: Top-level packages that are the user's even if they are installed. By default,
+            these are the packages of all methods that this process has imported.
+    """
+    if str(file).startswith((*OUR_FOLDERS, "<frozen")):
+        return False
+    parts = Path(file).parts
+    installations = [index for index, part in enumerate(parts[:-1]) if part in _INSTALLATION_NAMES]
+    if not installations:
+        return not str(file).startswith(_LIBRARY_FOLDERS)
+    package = parts[installations[-1] + 1].removesuffix(".py")
+    return package in (_method_packages if packages is None else packages)
+
+
+def is_user_module(name: str, packages: Collection[str] | None = None) -> bool:
+    """Return `is_user_file` of a loaded module; scripts and notebooks are always the user's."""
+    if name in SCRIPT_NAMES:
+        return True
+    if is_core_library(name):
+        return False
+    file = get_module_file(name) or get_module_file(get_package(name))
+    if file is None:
+        return get_package(name) not in sys.stdlib_module_names
+    return is_user_file(file, packages)
+
+
+def is_core_library(module: str) -> bool:
+    """Return whether a module belongs to fedlocal or to a library that is never the user's."""
+    return get_package(module) in _LIBRARIES
+
+
+def is_our_module(name: str) -> bool:
+    """Return whether a loaded module comes with fedlocal."""
+    return (get_module_file(name) or "").startswith(OUR_FOLDERS)
+
+
+def get_module_file(name: str) -> str | None:
+    """Return the file of a loaded module, without loading a lazy module's contents."""
+    file = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
+    return file if isinstance(file, str) else None
+
+
+def get_package(path: str) -> str:
+    """Return the top-level package of a dotted path."""
+    return path.partition(".")[0]
