@@ -132,6 +132,7 @@ nav:
           - reference/execution.md
           - reference/distributed-runs.md
           - reference/sweep-rules.md
+          - reference/run-record.md
           - reference/round-times.md
           - reference/real-savings.md
           - reference/report-rules.md

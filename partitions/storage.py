@@ -21,7 +21,7 @@ from .statistics import (
 )
 
 # Format of the file, that of `fedlocal.utils.formats`.
-FORMAT = 6
+FORMAT = 7
 # Number of clients above which a matrix of all pairs is large.
 _MANY = 1000
 

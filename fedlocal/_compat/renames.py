@@ -6,7 +6,7 @@ renamed module, function, class, member or argument takes a line here, and nothi
 
 # Modules, with all that is in them.
 MODULES = {
-    "fedlocal.api.call_settings": "fedlocal.runs.checkpoints.call_settings",
+    "fedlocal.api.call_settings": "fedlocal.runs.checkpoints.legacy_digests",
     "fedlocal.api.changed_draws": "fedlocal.runs.checkpoints.changed_draws",
     "fedlocal.api.local_run": "fedlocal.runs.local_run",
     "fedlocal.api.private_calls": "fedlocal.runs.dp_resume",

@@ -38,6 +38,7 @@ from fedlocal.runs.callbacks import OnRound, check_callbacks
 from fedlocal.runs.callbacks.progress_checks import ChangeCheck
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.local_run import run_to_result
+from fedlocal.runs.record.layers import describe_network
 from fedlocal.runs.results.result import Result
 from fedlocal.runtime.changed_values import Changes
 from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
@@ -228,6 +229,7 @@ def simulate(
     users_callbacks = check_callbacks(callbacks) + ([] if on_round is None else [OnRound(on_round)])
     options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
     steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
+    network = describe_network(model)
     saving = _apply_to_models(model, frozen, frozen_dtype, gradient_checkpointing)
     algorithm = Algorithm(
         *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
@@ -258,7 +260,10 @@ def simulate(
             users_callbacks.append(
                 ChangeCheck(Changes(sim, model, sim.objective.loss if loss is None else loss))
             )
-        return run_to_result(sim, users_callbacks, checkpoint, resume, progress)
+        if not isinstance(sim, Simulation) and sim.model is None:
+            network = describe_network(sim.create_model(0))
+            network.definitions.append(model)
+        return run_to_result(sim, users_callbacks, checkpoint, resume, progress, network)
 
 
 def _apply_to_models(model: Any, *options: Any) -> Any:

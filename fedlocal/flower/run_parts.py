@@ -7,7 +7,7 @@ parts exactly.
 
 import json
 from functools import cache
-from hashlib import sha256, shake_128
+from hashlib import shake_128
 from typing import Any
 
 import numpy as np
@@ -19,13 +19,12 @@ from fedlocal.data.windows.lazy_windows import fingerprint_of
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import (
     digest_with_partition,
     examples_digest,
-    list_run_parts,
 )
-from fedlocal.runs.checkpoints.method_identity import list_method_parts
+from fedlocal.runs.record.description import digest_values
+from fedlocal.runs.record.settings import list_client_settings, list_model_state
 from fedlocal.utils.version import __version__
 
 # Record of the handshake with the server's parts, and of a node with two digests that agree.
@@ -36,6 +35,14 @@ _BLOCK = 1 << 16
 # bits, a difference in the last bit of float32 occasionally changes a value by half a percent.
 _TOLERANCES = {2: 1e-3, 4: 1e-5, 8: 1e-5}
 _NAMED = 3
+
+
+def digest_shared_run(sim: AnySimulation) -> str:
+    """Return the digest of all that the server and the nodes build from one configuration."""
+    parts = list_client_settings(sim) | list_model_state(sim) | {"the version": __version__}
+    if examples := [*_list_examples(sim).values()]:
+        parts["the data"] = digest_with_partition(examples, sim.clients, by_scans=True)
+    return digest_values(parts)
 
 
 def describe_parts(sim: AnySimulation) -> str:
@@ -75,25 +82,26 @@ def find_differences(sim: AnySimulation, described: str) -> list[str]:
 
 
 def _list_parts(sim: AnySimulation) -> dict[str, Any]:
-    parts = list_method_parts(sim) if isinstance(sim, MethodSimulation) else _list_slot_parts(sim)
+    parts = list_client_settings(sim) | list_model_state(sim) | _list_examples(sim)
+    if isinstance(account := sim.account, SiteAccount):
+        # The node's objective has the noise that it has calibrated for itself.
+        parts["privacy"] = account.facts["clip"], account.noise, account.calibration
     if sim.clients.here is None:
         parts["the partition"] = digest_with_partition([], sim.clients, by_scans=False)
     return parts | {"the version": __version__}
 
 
-def _list_slot_parts(sim: Simulation) -> dict[str, Any]:
-    parts, clients = list_run_parts(sim), sim.clients
-    if isinstance(account := sim.account, SiteAccount):
-        # The node's objective has the noise that it has calibrated for itself.
-        parts["privacy"] = account.facts["clip"], account.noise, account.calibration
-    if clients.here is None:
-        parts |= {"the inputs": clients.x, "the targets": clients.y}
-    return parts
+def _list_examples(sim: AnySimulation) -> dict[str, Tensor]:
+    """Return the training examples, unless only the nodes have them."""
+    if sim.clients.here is not None:
+        return {}
+    source = sim.data.source if isinstance(sim, MethodSimulation) else sim.clients
+    return {"the inputs": source.x, "the targets": source.y}
 
 
 def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
     if not isinstance(part, Tensor):
-        return sha256(repr(part).encode()).hexdigest(), []
+        return digest_values({"part": part}), []
     # Subclasses stand for files, whose digests need no arithmetic.
     is_plain = type(part) in (Tensor, nn.Parameter) and part.is_floating_point()
     if not is_plain or part.itemsize not in _TOLERANCES:

@@ -11,12 +11,12 @@ from fedlocal.config.build import Job
 from fedlocal.jobs.provenance import (
     TARGET,
     Origin,
-    check_same,
     is_upgrade,
     load_origin,
     other_settings,
     same_part,
 )
+from fedlocal.jobs.stored_run import check_command, check_record, load_origins
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.privacy.checks import is_on_nodes
 from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, restarted
@@ -30,6 +30,7 @@ from fedlocal.runs.checkpoints.lost_rounds import (
     rounds_in_table,
 )
 from fedlocal.runs.checkpoints.private_resume import restarts_of
+from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.tracking.tensorboard import last_logged_round
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
@@ -42,7 +43,7 @@ NOTHING = "fedlocal.config.components.nothing"
 
 
 def find_lost_attempt(
-    folder: Path, job: Job, origin: Origin, unread: Collection[str]
+    folder: Path, job: Job, origin: Origin, record: RunRecord, unread: Collection[str]
 ) -> str | None:
     """Return the code that began this private run and saved no checkpoint, or None.
 
@@ -53,10 +54,11 @@ def find_lost_attempt(
     Raises:
         ConfigError: These rounds cannot be accounted for.
     """
-    if not (folder / ORIGIN).is_file() or not _is_private(before := load_origin(folder)):
+    if not (folder / ORIGIN).is_file() or not _is_private(load_origin(folder)):
         return None
-    if is_upgrade(before, origin) and before.config["seed"] == origin.config["seed"]:
-        check_same(folder, before, origin, job.checkpoint.strict, unread)
+    before, now = load_origins(folder, origin)
+    if is_upgrade(before, now) and before.config["seed"] == origin.config["seed"]:
+        check_command(folder, origin, record, job.checkpoint.strict, unread)
     elif other_settings(before, origin, unread):
         log.warning(
             "%s held a private run with other settings; epsilon assumes that no result of that run"
@@ -64,7 +66,9 @@ def find_lost_attempt(
             folder,
         )
         return None
-    return before.versions["fedlocal"] if is_upgrade(before, origin) else identify_code()
+    if rounds_in_table(folder) and (stored := load_record(folder)) is not None:
+        check_record(folder, stored, record)
+    return before.versions["fedlocal"] if is_upgrade(before, now) else identify_code()
 
 
 def _is_private(origin: Origin) -> bool:

@@ -1,4 +1,4 @@
-"""Record and compare the configuration, code and package versions that a run began with."""
+"""Store and compare the command of a run: its configuration, and the software that ran it."""
 
 import hashlib
 import json
@@ -11,13 +11,14 @@ from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from fedlocal._compat.package_shadowing import full_name, users_own
 from fedlocal._compat.recipes_v4 import restore_selection
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.target_lookup import locate
+from fedlocal.runs.record.comparison import join_differences
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import chooses_gpu, flatten
 from fedlocal.utils.formats import (
@@ -36,6 +37,7 @@ from fedlocal.utils.source_code import (
     hash_sources,
     list_edited_files,
 )
+from fedlocal.utils.user_code import get_package
 from fedlocal.utils.version import __version__
 
 # Key of the checksum of all other keys in the file.
@@ -52,8 +54,6 @@ BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_ste
 WAITING = ("runtime.timeout_seconds", "runtime.patience_seconds", "runtime.min_nodes")
 # Keys of `dataset=on_nodes` that the server sets from the sites' answers.
 OF_SITES = ("dataset.sizes", "dataset.tested", "dataset.learnt", "dataset.has_images")
-# Number of differences that an error lists.
-SHOWN = 8
 TARGET = "_target_"
 PACKAGES = ("torch", "numpy", "hydra-core")
 
@@ -74,9 +74,7 @@ class Origin(NamedTuple):
 
 def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     """Return the origin of a run with this configuration in this process."""
-    forward = str((config.get("model") or {}).get("forward"))
-    named = {TARGET: forward} if re.fullmatch(r"[^\W\d]\w*(\.\w+)+", forward) else None
-    theirs = sorted({*_target_modules([config, named])})
+    theirs = sorted({*map(get_package, list_targets(config))})
     code = {**hash_own_sources(), **dict(pair for module in theirs for pair in _files(module))}
     plain = json.loads(json.dumps(dict(config)))
     weights = plain.get("model", {}).get("initial_weights")
@@ -154,7 +152,7 @@ def check_same(
     settings, code = other_settings(before, now, unread), other_code(before, now)
     if settings:
         raise ConfigError(
-            f"{folder} holds another run: {_join_differences(settings)}; give the same settings, or"
+            f"{folder} holds another run: {join_differences(settings)}; give the same settings, or"
             " another folder"
         )
     if before.files != now.files:
@@ -163,14 +161,35 @@ def check_same(
             " changed; use another folder"
         )
     if code and strict:
-        raise ConfigError(
-            f"{folder} holds a run of other code: {_join_differences(code)}; set"
-            " checkpoint.strict=false to resume it anyway"
-        )
+        refuse_other_code(folder, code)
     if code:
         warnings.warn(
-            f"{folder} is resumed with changed code: {_join_differences(code)}", stacklevel=2
+            f"{folder} is resumed with changed code: {join_differences(code)}", stacklevel=2
         )
+
+
+def refuse_other_code(folder: Path, differences: list[str]) -> NoReturn:
+    """Raise the ConfigError for a resume with these changed files or packages."""
+    raise ConfigError(
+        f"{folder} holds a run of other code: {join_differences(differences)}; set"
+        " checkpoint.strict=false to resume it anyway"
+    )
+
+
+def omit_user_code(before: Origin, now: Origin) -> tuple[Origin, Origin]:
+    """Return two origins without the user's files and the version of Python."""
+    ours = hash_own_sources().keys() - _find_shadowing_files(now)
+
+    def select(origin: Origin) -> Origin:
+        code = {
+            name: digest
+            for name, digest in origin.code.items()
+            if name in ours or name.startswith("fedlocal/")
+        }
+        versions = {name: one for name, one in origin.versions.items() if name != "python"}
+        return origin._replace(code=code, versions=versions)
+
+    return select(before), select(now)
 
 
 def is_upgrade(before: Origin, now: Origin) -> bool:
@@ -235,11 +254,6 @@ def select_bound_overrides(origin: Origin) -> list[str]:
     return [one for one in origin.overrides if is_bound_override(one)]
 
 
-def _join_differences(lines: list[str]) -> str:
-    more = [f"and {len(lines) - SHOWN} more"] if len(lines) > SHOWN else []
-    return "; ".join(lines[:SHOWN] + more)
-
-
 def code_sha256(origin: Origin) -> str:
     """Return one digest of all code of a run."""
     return hashlib.sha256(repr(sorted(origin.code.items())).encode()).hexdigest()
@@ -289,21 +303,27 @@ def same_part(key: str, old: Any, new: Any) -> bool:
             return False
 
 
-def _target_modules(value: Any) -> Iterator[str]:
-    """Return the top-level packages that a configuration names."""
+def list_targets(config: Mapping[str, Any]) -> list[str]:
+    """Return the dotted paths of the classes and functions that a configuration names."""
+    forward = str((config.get("model") or {}).get("forward"))
+    named = {TARGET: forward} if re.fullmatch(r"[^\W\d]\w*(\.\w+)+", forward) else None
+    return [*_find_targets([config, named])]
+
+
+def _find_targets(value: Any) -> Iterator[str]:
     if isinstance(value, Mapping):
         target = value.get(TARGET)
         if isinstance(target, str):
-            yield full_name(target).partition(".")[0]
+            yield full_name(target)
         for part in value.values():
-            yield from _target_modules(part)
+            yield from _find_targets(part)
     elif isinstance(value, list):
         for part in value:
-            yield from _target_modules(part)
+            yield from _find_targets(part)
 
 
 def _files(module: str) -> Iterator[tuple[str, str]]:
-    """Yield name and digest of each source file of a user's package; nothing for others."""
+    """Yield name and digest of each source file of a package, as runs without a record do."""
     spec = None if module in OWN_PACKAGES and users_own(module) is None else find_spec(module)
     if spec is not None and spec.origin and "site-packages" not in Path(spec.origin).parts:
         file = Path(spec.origin)

@@ -10,16 +10,19 @@ from fedlocal.config.stored_split import has_stored_partition
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.private_runs import as_finished, find_lost_attempt, list_round_bounds
-from fedlocal.jobs.provenance import Origin, check_same, load_origin
+from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.jobs.run_files import DATA
+from fedlocal.jobs.stored_run import check_command, check_record, create_job_record
 from fedlocal.methods.simulation import get_decision
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.progress import Progress, has_all_rounds
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.changed_draws import changed_draws
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.fingerprint import SETTINGS, Identity
 from fedlocal.runs.method_trainer import create_trainer
+from fedlocal.runs.record.comparison import compare_code, join_differences, warn_of_reuse
+from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.resume import ResumeRules, resume_run
 from fedlocal.runs.scoring_record import (
@@ -39,8 +42,10 @@ _UNSEEDED = (
 )
 
 
-def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) -> ActiveRun | None:
-    """Return the job's run at its start or at its checkpoint; None if it is finished.
+def resume_job(
+    folder: Path, job: Job, origin: Origin, unread: Collection[str]
+) -> tuple[ActiveRun | None, RunRecord]:
+    """Return the job's run at its start or checkpoint, or None if it is finished, and its record.
 
     Args:
         folder: Folder of the run.
@@ -53,28 +58,38 @@ def resume_job(folder: Path, job: Job, origin: Origin, unread: Collection[str]) 
     """
     can_resume = has_checkpoint(folder / CHECKPOINT)
     is_finished = (folder / SUMMARY).exists()
+    record = create_job_record(job, origin)
+    stored = None
     if can_resume or is_finished:
         # Checked first: other code may be unable to read the checkpoint.
-        check_same(folder, load_origin(folder), origin, job.checkpoint.strict, unread)
+        check_command(folder, origin, record, job.checkpoint.strict, unread)
+        stored = load_record(folder)
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
         rows = read_rows(folder)
         if read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows):
             _check_data(folder, job)
+            if stored is not None:
+                check_record(folder, stored, record, computes=False)
+                warn_of_reuse(folder, stored, record)
             warn_of_finished_scores(folder, get_decision(job.simulation))
-            return None
+            return None, record
         if not can_resume:
             raise ConfigError(
                 f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
                 " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
             )
+    if stored is not None:
+        check_record(folder, stored, record)
     began = record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
-    return resume_run(create_trainer(job.simulation), _JobRules(folder, job, origin, unread), began)
+    rules = _JobRules(folder, stored, record, job, origin, unread)
+    run = resume_run(create_trainer(job.simulation), rules, began)
+    return run, rules.update_record(len(run.progress.history))
 
 
 @dataclass(frozen=True)
 class _JobRules(ResumeRules):
-    """Rules for a folder with an origin, whose settings and code `check_same` has compared."""
+    """Rules for a folder with an origin, which `check_command` has compared."""
 
     job: Job
     origin: Origin
@@ -88,6 +103,13 @@ class _JobRules(ResumeRules):
         return ConfigError(f"{self.folder}: {reason}")
 
     def explain_difference(self, difference: str, saved: Identity) -> ConfigError:
+        if self.stored is not None and (code := compare_code(self.stored, self.record)):
+            return ConfigError(
+                f"{self.folder} holds another run: {difference} differ after a change of"
+                f" {join_differences(code)}. Undo that change, or run in another folder"
+            )
+        if difference == SETTINGS and (changes := self.describe_changed_settings()):
+            difference = f"values that follow from them ({changes})"
         reader = ""
         if saved.version != identify_code():
             reader = f", or fedlocal {saved.version} read it differently"
@@ -125,7 +147,7 @@ class _JobRules(ResumeRules):
         return True
 
     def find_lost_attempt(self) -> str | None:
-        return find_lost_attempt(self.folder, self.job, self.origin, self.unread)
+        return find_lost_attempt(self.folder, self.job, self.origin, self.record, self.unread)
 
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         before = load_origin(self.folder)

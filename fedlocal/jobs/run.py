@@ -33,6 +33,7 @@ from fedlocal.runs.callbacks.progress_checks import (
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import MethodTrainer
 from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
+from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.scoring_record import (
@@ -120,7 +121,7 @@ def _run(
     about = about | {"used": with_lengths(about["used"], job.simulation)}
     choose_threads(job.simulation)
     with announce_refusal(job.simulation):
-        run = resume_job(folder, job, origin, about["used"])
+        run, record = resume_job(folder, job, origin, about["used"])
     if has_ranks(job.simulation):
         lead_run(run, job.callbacks, returns_results=False)
     if run is None:
@@ -134,7 +135,7 @@ def _run(
             print(f"resuming after round {len(run.progress.history)}")
     else:
         print_sweep_lines(job)
-    _write_start(job, origin, folder, is_alone=sweep is None)
+    _write_start(job, origin, record, folder, is_alone=sweep is None)
     scoring = record_scoring(folder, get_decision(job.simulation), len(run.progress.history))
     tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
 
@@ -160,13 +161,14 @@ def _run(
     return run.progress.history
 
 
-def _write_start(job: Job, origin: Origin, folder: Path, is_alone: bool) -> None:
+def _write_start(job: Job, origin: Origin, record: RunRecord, folder: Path, is_alone: bool) -> None:
     """Write the files that a run has before its first round."""
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
     record_split(job, origin.config.get("dataset", {}), folder, is_alone)
     save_origin(folder, origin)
+    save_record(folder, record)
     write_data(job, folder)
     if job.template:
         write_atomically(folder / PUBLIC_TEMPLATE, job.template)

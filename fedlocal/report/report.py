@@ -44,6 +44,7 @@ from fedlocal.report.selection.groups import (
     training_notes,
 )
 from fedlocal.report.selection.lengths import with_schedules, without_caps
+from fedlocal.report.selection.record_notes import list_record_notes
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.tabular.published import Comparison, comparisons_of
 from fedlocal.report.tabular.tables import tabulate, tabulate_groups
@@ -124,13 +125,14 @@ class Report:
 
     @cached_property
     def unequal(self) -> list[str]:
-        """Notes under every table, on idle keys, and unequal conditions, protocols and bytes."""
+        """Notes under every table, on idle keys, and unequal code, conditions and protocols."""
         rows, names = [group.settings for group in self.shown], self.design.names
         contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
         finished = select_finished(self.shown)
         return [
             *note_missing_keys(self.runs),
             *note_identical_weights(self.runs),
+            *list_record_notes(select_finished(self.groups)),
             *note_conditions(self.shown, contest, names),
             *note_protocols(finished, contest, names),
             *note_dense_broadcast(self.runs, names),
@@ -173,7 +175,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = F
         heat, notes = None, [*notes, reason]
     target, reason = _target(select_finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
-    remarks = data_notes(runs) + training_notes(runs) + notes + _code_notes(groups)
+    remarks = data_notes(runs) + training_notes(runs) + notes
     remarks += list_scoring_notes(runs)
     remarks += _step_notes(runs) + ([] if priced else _batch_notes(runs))
     return Report(
@@ -216,15 +218,6 @@ def _nameable(groups: list[Group]) -> set[str]:
     keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
     values = {value for row in rows for value in row.values()}
     return {*keys, *values, *Finals(groups, 1.0).metrics, *(axis.key for axis in AXES)}
-
-
-def _code_notes(groups: list[Group]) -> list[str]:
-    """Name the groups whose runs were made by different code."""
-    codes = {g.label: {run.summary.get("code_sha256") for run in g.runs} for g in groups}
-    mixed = [label for label, found in codes.items() if len(found) > 1]
-    if not mixed:
-        return []
-    return [f"these are means over runs of different code: {'; '.join(mixed)}"]
 
 
 def _step_notes(runs: list[FinishedRun]) -> list[str]:

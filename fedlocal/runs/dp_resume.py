@@ -10,7 +10,7 @@ from pathlib import Path
 from fedlocal.rounds.privacy.restarts import can_restart, restarted
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import CHECKPOINTS, Checkpoint, has_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import has_same_settings
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.lost_rounds import (
     latest_next_checkpoint,
     next_checkpoint,
@@ -33,7 +33,9 @@ def mark_killed(place: Path) -> None:
         (place / KILLED).touch()
 
 
-def bound_later_rounds(sim: Simulation, saved: Checkpoint, folder: Path, every: int) -> int:
+def bound_later_rounds(
+    sim: Simulation, saved: Checkpoint, folder: Path, every: int, matches_record: bool
+) -> int:
     """Return the last round that another version may have computed after its checkpoint.
 
     Args:
@@ -41,12 +43,13 @@ def bound_later_rounds(sim: Simulation, saved: Checkpoint, folder: Path, every: 
         saved: Its checkpoint.
         folder: Folder of the run.
         every: Rounds between two checkpoints of this call, which an earlier call may have had too.
+        matches_record: Whether a stored record shows that the settings are unchanged.
 
     Raises:
         ValueError: The run's settings may differ, which would invalidate the privacy accounting.
     """
     identity, progress = saved
-    if not has_same_settings(identity, sim):
+    if not matches_record and identity.run != identify_run(sim, identity).run:
         raise ValueError(
             f"fedlocal {identity.version} began this run, and its privacy,"
             " method, model or seed cannot be shown to be the same, so its rounds cannot be"
@@ -76,8 +79,8 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
     if not ((folder / CHECKPOINT / KILLED).exists() and can_restart(sim)):
         log.warning(
             "%s has no checkpoint, so epsilon assumes that no other version of fedlocal, and no"
-            " call with other arguments, has computed rounds of this run; if one has, use another"
-            " seed and add both epsilons",
+            " call with other arguments or code, has computed rounds of this run; if one has, use"
+            " another seed and add both epsilons",
             folder,
         )
         return False

@@ -14,9 +14,8 @@ from torch.distributed import get_rank
 
 from fedlocal.data.lazy.prefetch import stop_workers_after
 from fedlocal.methods.simulation import AnySimulation, get_decision
-from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.progress import Progress, has_all_rounds
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.call_settings import find_changed_settings, save_settings
 from fedlocal.runs.checkpoints.changed_draws import changed_draws
 from fedlocal.runs.checkpoints.checkpoint import (
     CHECKPOINTS,
@@ -24,7 +23,8 @@ from fedlocal.runs.checkpoints.checkpoint import (
     Checkpointing,
     has_checkpoint,
 )
-from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.fingerprint import SETTINGS, Identity
+from fedlocal.runs.checkpoints.legacy_digests import find_changed_settings
 from fedlocal.runs.dp_resume import (
     bound_first_rounds,
     bound_later_rounds,
@@ -34,6 +34,10 @@ from fedlocal.runs.dp_resume import (
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
+from fedlocal.runs.record.comparison import explain_refusal, warn_of_reuse
+from fedlocal.runs.record.description import create_record
+from fedlocal.runs.record.layers import Network
+from fedlocal.runs.record.record import RunRecord, load_record, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import check_python_folder
 from fedlocal.runs.resume import ResumeRules, resume_run
@@ -57,6 +61,7 @@ def run_to_result(
     schedule: Checkpointing | None,
     resume: str | Path | None,
     progress_bar: bool,
+    network: Network | None = None,
 ) -> Result:
     """Run to the last round, or to an interruption, and return the result.
 
@@ -66,6 +71,7 @@ def run_to_result(
         schedule: Rounds at which checkpoints are due; None saves ten in a run.
         resume: Folder for the checkpoints; None saves none.
         progress_bar: Whether to show the progress, on a terminal or in a notebook.
+        network: The model as the user gave it, for the record.
     """
     schedule = schedule or Checkpointing(every=ceil(sim.rounds / CHECKPOINTS))
     is_shared = has_ranks(sim)
@@ -80,9 +86,10 @@ def run_to_result(
         if is_shared and get_rank():
             run = follow_run(cast(Simulation, sim), callbacks, returns_results=True)
             assert run is not None
+            record = None
         else:
             with announce_refusal(sim):
-                run = _begin_run(sim, folder, schedule.every, lock)
+                run, record = _begin_run(sim, network or Network(), folder, schedule.every, lock)
             if is_shared:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
                 lead_run(run, callbacks, returns_results=True, sends_state=is_stored)
@@ -113,6 +120,9 @@ def run_to_result(
             )
         result = run.trainer.build_result(run.progress)
         attach_scoring(result, scoring)
+        for one in (result, result.best or result):
+            # The fields of `Result` are fixed, and its pickle must hold no internal class.
+            vars(one)["record"] = record and vars(record)
         return result
 
 
@@ -124,17 +134,33 @@ def _print_notice(line: str) -> None:
     Console(stderr=True).out(line, highlight=False)
 
 
-def _begin_run(sim: AnySimulation, folder: Path | None, every: int, lock: ExitStack) -> ActiveRun:
-    """Return the run at its start or at the folder's checkpoint; `lock` gets the folder's lock."""
+def _begin_run(
+    sim: AnySimulation, network: Network, folder: Path | None, every: int, lock: ExitStack
+) -> tuple[ActiveRun, RunRecord | None]:
+    """Return the run at its start or at its checkpoint, and the record of its rounds.
+
+    `lock` gets the folder's lock.
+    """
+    record = create_record(sim, network, reads_all=folder is not None)
     if folder is None:
-        return create_trainer(sim).begin()
-    if lock.enter_context(_lock_run(folder, sim)):
-        check_python_folder(folder)
-        run = resume_run(create_trainer(sim), _CallRules(folder, sim, every))
-    else:
-        run = create_trainer(sim).begin()
-    save_settings(folder / CHECKPOINT, sim)
-    return run
+        return create_trainer(sim).begin(), record
+    existed = lock.enter_context(_lock_run(folder, sim))
+    check_python_folder(folder)
+    place = folder / CHECKPOINT
+    stored = load_record(place) if has_checkpoint(place) else None
+    if stored is not None and (reason := explain_refusal(stored, record, computes=False)):
+        raise ValueError(f"resume={folder} {reason}")
+    rules = _CallRules(folder, stored, record, sim, every)
+    run = resume_run(create_trainer(sim), rules) if existed else create_trainer(sim).begin()
+    history = run.progress.history
+    if history and (run.progress.state.divergence or has_all_rounds(run.trainer.settings, history)):
+        if stored is not None:
+            warn_of_reuse(folder, stored, record)
+        return run, stored
+    record = rules.update_record(len(history))
+    place.mkdir(exist_ok=True)
+    save_record(place, record)
+    return run, record
 
 
 @dataclass(frozen=True)
@@ -161,7 +187,8 @@ class _CallRules(ResumeRules):
                 "; with a target epsilon the noise depends on the number of rounds: set"
                 " privacy.rounds to the original number"
             )
-        return self._refuse_other_run(f"{difference} differs", hint)
+        changes = self.describe_changed_settings() if difference == SETTINGS else ""
+        return self._refuse_other_run(changes or f"{difference} differs", hint)
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
         compared = "but not all of its settings can be compared"
@@ -180,11 +207,17 @@ class _CallRules(ResumeRules):
                 f"resume={self.folder} holds {done} rounds of this run, more than"
                 f" rounds={self.sim.rounds}; give at least as many, or another folder"
             )
-        # Another version may have corrected a default, so its settings are not compared.
-        if has_same_settings or strip_digest(saved.identity.version) != __version__:
+        computes = not has_all_rounds(self.sim, saved.progress.history)
+        if self.stored and (reason := explain_refusal(self.stored, self.record, computes)):
+            raise ValueError(f"resume={self.folder} {reason}")
+        if has_same_settings:
             return
-        if changes := find_changed_settings(self.folder / CHECKPOINT, self.sim):
-            raise self._refuse_other_run("; ".join(changes[:3]))
+        changes = self.describe_changed_settings()
+        # Without a record, the settings of another version may have other names or defaults.
+        if self.stored is None and strip_digest(saved.identity.version) == __version__:
+            changes = "; ".join(find_changed_settings(self.folder / CHECKPOINT, self.sim)[:3])
+        if changes:
+            raise self._refuse_other_run(changes)
 
     def find_lost_attempt(self) -> str | None:
         if not isinstance(self.sim, Simulation) or self.sim.account is None:
@@ -194,7 +227,11 @@ class _CallRules(ResumeRules):
     def bound_lost_rounds(self, sim: Simulation, progress: Progress, saved: Identity | None) -> int:
         if saved is None:
             return bound_first_rounds(sim, self.folder, self.every)
-        return bound_later_rounds(sim, Checkpoint(saved, progress), self.folder, self.every)
+        # A later version may have added settings.
+        present = self.record.settings.items()
+        matches = self.stored is not None and self.stored.settings.items() <= present
+        checkpoint = Checkpoint(saved, progress)
+        return bound_later_rounds(sim, checkpoint, self.folder, self.every, matches)
 
     def _refuse_other_run(self, difference: str, hint: str = "") -> ValueError:
         return ValueError(

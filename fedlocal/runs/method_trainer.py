@@ -17,8 +17,8 @@ from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
 from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.method_corrections import describe_corrections, describe_lost_best
-from fedlocal.runs.checkpoints.method_identity import identify_method_run
 from fedlocal.runs.results.method_result import build_method_result
 from fedlocal.runs.results.parameter_groups import GroupWatch
 from fedlocal.runs.results.result import Result
@@ -89,7 +89,7 @@ class MethodTrainer(Trainer):
         return result
 
     def identify(self, saved: Identity | None = None) -> Identity:
-        return identify_method_run(self.sim, saved)
+        return identify_run(self.sim, saved)
 
     def evaluate(self, state: MethodState) -> Row:
         return evaluate_state(self.sim, self.server, state)[1]

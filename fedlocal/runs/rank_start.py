@@ -17,9 +17,9 @@ from fedlocal.rounds.ranks.tables import distribute_states, list_stored
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
 from fedlocal.runs.checkpoints.checkpoint import copy_progress
-from fedlocal.runs.checkpoints.fingerprint import digest_data
 from fedlocal.runs.checkpoints.private_resume import as_resumed
 from fedlocal.runs.rank_trainer import RankTrainer
+from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import (
@@ -155,7 +155,7 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
     tensors = *sim.objective.constants.values(), *leaves(sim.own)
     dense = (one for one in tensors if one.layout == torch.strided and not one.is_quantized)
     own = {
-        "examples, or another partition,": digest_data(sim, by_scans=True),
+        "examples, or another partition,": digest_run_data(sim),
         "frozen parameters, personal parameters or buffers": [*map(sum_bits, dense)],
     }
     every = gather_values(own)

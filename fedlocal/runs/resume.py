@@ -16,6 +16,8 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
 from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.private_resume import as_resumed, restart
+from fedlocal.runs.record.comparison import accept_changes, compare_settings, format_changes
+from fedlocal.runs.record.record import RunRecord
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, Trainer
 from fedlocal.runtime.distributed import has_ranks
@@ -31,9 +33,23 @@ class ResumeRules(ABC):
 
     Attributes:
         folder: Folder of the run.
+        stored: The record in the folder, if it has one.
+        record: The record of the run that would resume it.
     """
 
     folder: Path
+    stored: RunRecord | None
+    record: RunRecord
+
+    def describe_changed_settings(self) -> str:
+        """Return the settings that differ from the stored record; "" if none does."""
+        return format_changes(compare_settings(self.stored, self.record)) if self.stored else ""
+
+    def update_record(self, done: int) -> RunRecord:
+        """Return the record of the run that continues after `done` rounds, and warn of changes."""
+        if self.stored is None or not done:
+            return self.record
+        return accept_changes(self.folder, self.stored, self.record, done)
 
     @property
     def accepts_repairs(self) -> bool:
@@ -148,7 +164,7 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
     if difference := saved.identity.difference(now):
         raise rules.explain_difference(difference, saved.identity)
     is_upgrade = saved.identity.version != now.version
-    has_same_settings = not is_upgrade or trainer.has_settings_of(saved.identity)
+    has_same_settings = not is_upgrade or saved.identity.run == now.run
     rules.check(saved, has_same_settings)
     return (
         rules.describe_upgrade(saved.identity, has_same_settings)

@@ -17,7 +17,8 @@ from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.single_round import advance_progress
 from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
-from fedlocal.runs.checkpoints.fingerprint import Identity, has_same_settings, identity_of
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.checkpoints.model_corrections import correct_progress
 from fedlocal.runs.loop import run_rounds
@@ -74,16 +75,13 @@ class SlotTrainer(Trainer):
         return result_of(self.sim, progress)
 
     def identify(self, saved: Identity | None = None) -> Identity:
-        return identity_of(self.sim, saved)
+        return identify_run(self.sim, saved)
 
     def build_model(self, progress: Progress) -> nn.Module:
         return own_frozen(consensus_model(self.sim, progress.state))
 
     def evaluate(self, state: RunState) -> Row:
         return model_metrics(self.sim, state)
-
-    def has_settings_of(self, saved: Identity) -> bool:
-        return has_same_settings(saved, self.sim)
 
     def begin(self, stored: Progress | None = None, version: str | None = None) -> ActiveRun:
         sim, state, warnings = keep_legacy_behavior(self.sim, stored and stored.state, version)

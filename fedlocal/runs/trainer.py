@@ -107,10 +107,6 @@ class Trainer(ABC):
         """Return the progress at the end of the rounds, with all that `build_result` reads."""
         return progress
 
-    def has_settings_of(self, saved: Identity) -> bool:
-        """Return whether a checkpoint of another version provably has this run's settings."""
-        return saved.run == self.identify(saved).run
-
     def begin(self, stored: Progress | None = None, version: str | None = None) -> "ActiveRun":
         """Return the run at its start or at a checkpoint; override this to migrate stored states.
 

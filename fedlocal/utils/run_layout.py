@@ -5,6 +5,8 @@ This module imports nothing, so that every layer and the quick commands can use 
 
 # Written when a run starts. Only runs of the command have an origin.
 ORIGIN = "origin.json"
+# A call of `simulate` has it inside `CHECKPOINT`, and here once its result is saved.
+RECORD = "record.json"
 HYDRA_RECORDS = ".hydra"
 PARTITION = "partition.npz"
 # Only with a user's data function.
@@ -30,6 +32,7 @@ ERROR = "error.txt"
 
 # Inside `CHECKPOINT`.
 STATE = "state.pt"
+# Only up to format 6.
 CALL_SETTINGS = "settings.json"
 NODE_STATES = "nodes"
 # An empty file, which records that another version was killed before its first checkpoint.

@@ -14,6 +14,7 @@ from fedlocal.utils.run_layout import (
     FAILED,
     HYDRA_RECORDS,
     ORIGIN,
+    RECORD,
     SUMMARY,
     SWEEP,
     TENSORBOARD,
@@ -23,7 +24,7 @@ SECRET = 0o600
 SUBMITIT = ".submitit"
 # What may hold the seed in the folder of a run or a sweep; the curves show the run's name.
 WITH_SEED = (
-    *(HYDRA_RECORDS, ORIGIN, SUMMARY, CURVES, ERROR, CHECKPOINT, TENSORBOARD, "wandb"),
+    *(HYDRA_RECORDS, ORIGIN, RECORD, SUMMARY, CURVES, ERROR, CHECKPOINT, TENSORBOARD, "wandb"),
     *(SWEEP, FAILED, SUBMITIT),
 )
 

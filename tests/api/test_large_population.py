@@ -12,7 +12,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.rounds.single_round import advance
-from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.identity import identify_run
 from partitions.statistics import credit
 from partitions.storage import save_npz
 from strategies.local_sgd import local_sgd
@@ -33,7 +33,7 @@ def calls(scheme: str, num_clients: int, folder) -> int:
             Environment(),
             Observation(),
         )
-        identity_of(sim)
+        identify_run(sim)
         advance(sim, initial_state(sim))
 
     profile = Profile()

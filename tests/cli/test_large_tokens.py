@@ -16,13 +16,14 @@ from fedlocal.data.loaders.text import tokens as tokens_module
 from fedlocal.data.windows import lazy_windows, scan_cache, token_stream
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.data.windows.window_table import WindowTable
+from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.objective.steps import accumulation
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.cohort import work_of
 from fedlocal.rounds.evaluations import batching, client_scores, scoring
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.runs.checkpoints.fingerprint import identity_of, shared_digest
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runtime.tracing import trace
 from tests.support import fake_cuda
 from tests.support.choices import sample
@@ -348,7 +349,7 @@ def test_a_batch_that_can_neither_be_split_nor_fit_is_refused(
 
 def test_max_tokens_may_be_a_whole_float(cli):
     whole, typed = (simulation(f"dataset.max_tokens={most}") for most in ("100000", "1e5"))
-    assert identity_of(typed).data == identity_of(whole).data
+    assert identify_run(typed).data == identify_run(whole).data
     refused = cli(*RUN.split(), "dataset.max_tokens=100.5").refused
     assert "dataset.max_tokens must be a whole number >= 2, got 100.5" in refused
 
@@ -383,9 +384,9 @@ def test_a_run_resumes_on_its_own_tokens_only(cli, here, monkeypatch, never_load
 
 def test_digests_tell_partitions_and_test_sets_apart(never_loaded):
     runs = [simulation(more) for more in ("", "", "partition=iid", "dataset.test_windows=5")]
-    first, same, other_partition, other_tests = (identity_of(sim).data for sim in runs)
+    first, same, other_partition, other_tests = (identify_run(sim).data for sim in runs)
     assert first == same and len({first, other_partition, other_tests}) == 3
-    assert shared_digest(runs[0]) == shared_digest(runs[1]) != shared_digest(runs[2])
+    assert digest_shared_run(runs[0]) == digest_shared_run(runs[1]) != digest_shared_run(runs[2])
 
 
 def test_a_stacked_sweep_is_one_batch(cli, here, never_loaded):
@@ -408,7 +409,7 @@ def test_a_device_gives_the_numbers_of_the_host(monkeypatch, copied):
     with fake_cuda.present(float64=False):
         sim = simulation("device=gpu")
         end = final(sim).server.anchor.cpu()
-        assert identity_of(sim).data == identity_of(host).data
+        assert identify_run(sim).data == identify_run(host).data
         assert copied or sim.objective.x._table.loaded is sim.objective.y._table.loaded is None
     torch.testing.assert_close(end, final(host).server.anchor)
 

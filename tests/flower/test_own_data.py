@@ -22,10 +22,11 @@ from fedlocal.data.tables.machines.joining import join
 from fedlocal.flower import FedLocal
 from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
+from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.report.runs import read_rows
-from fedlocal.runs.checkpoints.fingerprint import run_digest, shared_digest
+from fedlocal.runs.record.description import digest_settings
 from tests.support.choices import sample
 from tests.support.flower.site_files import (
     COMMON,
@@ -384,7 +385,8 @@ def test_a_machine_with_other_data_of_the_same_name_is_known(tmp_path):
     sim = build(compose(overrides).cfg).simulation
     np.savez(path, x_train=x, y_train=2 - y)
     other = build(compose(overrides).cfg).simulation
-    assert run_digest(sim) == run_digest(other) and shared_digest(sim) != shared_digest(other)
+    assert digest_settings(sim) == digest_settings(other)
+    assert digest_shared_run(sim) != digest_shared_run(other)
 
 
 @pytest.mark.parametrize("more", ["", "checkpoint.best=test_loss", "evaluate.clients=true"])

@@ -10,6 +10,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_state
+from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.objective.options import ModelOptions
 from fedlocal.rounds.clock import Clock
@@ -22,7 +23,7 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import Identity, run_digest
+from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.run_result import result_of
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
@@ -330,7 +331,7 @@ def digest_of(change, options: ModelOptions, dtype: torch.dtype | None = None) -
         Environment(Loop(), "cpu", dtype),
         Observation(),
     )
-    return run_digest(sim)
+    return digest_shared_run(sim)
 
 
 @pytest.mark.parametrize(
@@ -361,6 +362,6 @@ def test_machines_with_other_phases_are_told_apart():
 def test_a_finished_run_has_the_digest_that_it_had():
     # The model that it leaves shares its tensors with the objective.
     sim = simulation("all", local_sgd(0.1, 3), rounds=1)
-    before = run_digest(sim)
+    before = digest_shared_run(sim)
     result_of(sim, run(sim, initial_progress(sim)))
-    assert run_digest(sim) == before
+    assert digest_shared_run(sim) == before

@@ -19,7 +19,6 @@ from fedlocal.jobs import provenance
 from fedlocal.report.runs import read_rows, with_present_settings
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
-from fedlocal.slots.inner import SGD
 from fedlocal.utils import source_code
 from strategies import fedavg
 from tests.released.stored import (
@@ -207,15 +206,15 @@ def test_a_call_says_whether_its_settings_were_compared(here, clone, capsys, mon
 
     simulate(0.1, 1)
     clone.edit()
-    with pytest.raises(ValueError, match="the method or its settings differs"):
+    with pytest.raises(ValueError, match=r"strategy\.inner\.lr: 0\.1 -> 0\.2"):
         simulate(0.2, 2)
     clone.pull()
     assert "its data are the same, and so are its method and settings" in simulate(0.1, 2)
     clone.pull()
     with pytest.raises(ValueError, match=r"another run: strategy\.inner\.lr: 0\.1 -> 0\.2; use"):
         simulate(0.2, 3)
-    # As if the commit had added a field to a component.
-    monkeypatch.setattr(SGD, "__repr__", lambda self: "SGD(with a new field)")
+    # As if the commit had moved a component.
+    monkeypatch.setattr(type(fedavg(0.1, 1).inner), "__module__", "fedlocal.slots.inner.sgd")
     assert "but not all of its settings can be compared" in simulate(0.1, 3)
 
 

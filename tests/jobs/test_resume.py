@@ -251,12 +251,13 @@ def test_another_run_is_refused_with_what_differs(cli, here):
         assert results(here / "run") == before
 
 
-def test_other_code_is_refused_unless_it_is_welcome(cli, here, dying):
+def test_without_a_record_the_origin_compares_the_code(cli, here, dying):
     dying(5)
     with pytest.raises(Killed):
         cli(*QUICK, "hydra.run.dir=run")
     dying(-1)
     origin = load_origin(here / "run")
+    (here / "run/record.json").unlink()
     old = origin.code | {"mine.py": "0"}
     save_origin(here / "run", origin._replace(code=old, versions=origin.versions | {"torch": "1"}))
     outcome = cli("resume=run")
@@ -377,7 +378,7 @@ def test_another_frozen_backbone_is_another_run(cli, here, dying, capsys):
     dying(-1)
     capsys.readouterr()
     torch.save({name: tensor + 1 for name, tensor in body.state_dict().items()}, "body.pt")
-    assert "the method or its settings differ" in cli("resume=run").refused
+    assert "(initial model: " in cli("resume=run").refused
     torch.save(body.state_dict(), "body.pt")
     assert cli("resume=run").code == 0
     assert len(read_rows(here / "run")) == 8

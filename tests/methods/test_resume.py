@@ -123,8 +123,8 @@ def test_a_killed_run_resumes_to_the_same_bits(case, rounds, tmp_path):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"method": Stateful(period=2, noise=0.02)}, "its settings differs"),
-        ({"method": Method(period=2)}, "its settings differs"),
+        ({"method": Stateful(period=2, noise=0.02)}, r"strategy\.noise: .* -> 0\.02"),
+        ({"method": Method(period=2)}, "strategy: .*Stateful -> Method"),
         ({"clients": draw_clients()[::-1]}, "data"),
         ({"public": torch.zeros(2, 5)}, "data"),
     ],

@@ -22,7 +22,7 @@ from fedlocal.objective.precision import products_in
 from fedlocal.rounds.evaluations.scoring import Examples, score
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import initial_state
-from fedlocal.runs.checkpoints.fingerprint import run_digest
+from fedlocal.runs.record.description import digest_settings
 from fedlocal.runtime import Loop, Vmapped
 from partitions import dirichlet
 from partitions.statistics import credit
@@ -246,9 +246,9 @@ OPTIONS = [
 
 def test_runs_with_other_options_have_other_digests():
     sims = [simulation(local_sgd(0.1, 2), dtype=torch.float32, **given) for given in [{}, *OPTIONS]]
-    digests = [run_digest(sim) for sim in sims]
+    digests = [digest_settings(sim) for sim in sims]
     assert len(set(digests)) == len(sims)
-    assert digests[0] == run_digest(simulation(local_sgd(0.1, 2), dtype=torch.float32))
+    assert digests[0] == digest_settings(simulation(local_sgd(0.1, 2), dtype=torch.float32))
 
 
 def changed(model, name):
@@ -261,7 +261,7 @@ def changed(model, name):
 
 def digest(model, **options):
     sim = ragged.simulation(local_sgd(0.1, 2), model=model, options=ModelOptions(**options))
-    return run_digest(sim)
+    return digest_settings(sim)
 
 
 @pytest.mark.parametrize(

@@ -169,6 +169,7 @@ def test_all_jobs_of_a_sweep_read_alike(here, cli):
     assert cli("-m", *settings, "seed=0,1", "hydra.sweep.dir=sweep").code == 0
     # As if a released version had been interrupted after the first job.
     shutil.rmtree(here / "sweep/1")
+    (here / "sweep/0/record.json").unlink()
     origin = load_origin(here / "sweep/0")
     save_origin(here / "sweep/0", origin._replace(versions={"fedlocal": "0.2.0"}))
     summary = json.loads((here / "sweep/0/summary.json").read_text())

@@ -13,7 +13,7 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Vmapped
 from fedlocal.slots import Correction
@@ -93,7 +93,7 @@ def test_its_state_is_in_checkpoints_and_on_the_server_of_nodes(tmp_path):
     _, whole, ledger = in_process(sim)
     half = replace(sim, rounds=3)
     progress = run(half, initial_progress(half))
-    save_checkpoint(tmp_path, Checkpoint(identity_of(sim), progress))
+    save_checkpoint(tmp_path, Checkpoint(identify_run(sim), progress))
     loaded = load_checkpoint(tmp_path, torch.device("cpu"))
     again = run(sim, loaded.progress).state
     _, remote, on_nodes = Rig(sim, 2).run()

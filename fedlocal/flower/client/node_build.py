@@ -44,12 +44,12 @@ from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import Node, clients_of
 from fedlocal.flower.records import read_run_spec
 from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, kept_at_site
+from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.site_scoring import describe_decision
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
-from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 from fedlocal.utils.escaping import visible
 
 

@@ -10,7 +10,7 @@ from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.run_parts import describe_parts
+from fedlocal.flower.run_parts import describe_parts, digest_shared_run
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.server.node_overrides import with_preparation
@@ -26,7 +26,6 @@ from fedlocal.rounds.metrics import check_measured, empty_columns
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
-from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 from fedlocal.utils.run_layout import CHECKPOINT, SUMMARY
 
 log = logging.getLogger(__name__)

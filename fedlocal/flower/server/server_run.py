@@ -49,8 +49,9 @@ from fedlocal.flower.site_scoring import adopt_site_scoring, check_site_scoring
 from fedlocal.flower.sites import Stopped
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import keep_settings
-from fedlocal.jobs.provenance import Origin, check_same, load_origin, origin_of, other_settings
+from fedlocal.jobs.provenance import Origin, load_origin, origin_of, other_settings
 from fedlocal.jobs.run import remove_checkpoint, run_job
+from fedlocal.jobs.stored_run import check_command, create_job_record
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.show import show_exchanged_bytes
 from fedlocal.rounds.exchanged_bytes import EXCHANGED_BYTES
@@ -268,7 +269,8 @@ class _ServerRun:
         # Otherwise the warning about changed code would come twice.
         if has_begun and self.job.checkpoint.strict:
             now, unread = self._create_origin(self.composed.cfg)
-            check_same(folder, load_origin(folder), now, True, unread)
+            record = create_job_record(self.job, now, reads_all=False)
+            check_command(folder, now, record, True, unread)
 
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
         """Return the origin of the run, and the settings that it does not read."""

@@ -30,7 +30,7 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
 from fedlocal.utils.reading import parsing
-from fedlocal.utils.run_layout import CALL_SETTINGS, ORIGIN, STATE
+from fedlocal.utils.run_layout import CALL_SETTINGS, ORIGIN, RECORD, STATE
 from fedlocal.utils.secret_files import inherit_mode
 from fedlocal.utils.systems import is_windows
 from fedlocal.vectors.shared_rows import SharedRows
@@ -120,7 +120,7 @@ def save_checkpoint(
         ):
             torch.save(plain, to)
 
-    mode = inherit_mode(folder.parent / ORIGIN, folder / CALL_SETTINGS)
+    mode = inherit_mode(folder.parent / ORIGIN, folder / RECORD, folder / CALL_SETTINGS)
     write_atomically(folder / STATE, write, mode)
 
 

@@ -11,7 +11,8 @@ from torch import Tensor
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
-from fedlocal.runs.checkpoints.fingerprint import Identity, describe_loss
+from fedlocal.runs.checkpoints.fingerprint import Identity
+from fedlocal.runs.checkpoints.legacy_digests import describe_value
 from fedlocal.utils.formats import parse_release
 
 _CORRECTED_IN = (0, 7)
@@ -66,6 +67,6 @@ def _describe_values(value: Any) -> Iterator[str]:
             yield from _describe_values(part)
     else:
         is_dense = isinstance(value, Tensor) and value.layout == torch.strided
-        yield describe_loss(
+        yield describe_value(
             value if is_dense or isinstance(value, int | float | str) else type(value)
         )

@@ -13,7 +13,7 @@ from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import (
     restore_legacy_behavior,
 )
@@ -78,7 +78,7 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
     progress = progress._replace(
         state=state._replace(extensions=extensions), history=progress.history[:-1] + last
     )
-    save_checkpoint(folder, Checkpoint(identity_of(sim), progress))
+    save_checkpoint(folder, Checkpoint(identify_run(sim), progress))
     log.warning("%s: %s", folder.parent, _describe_restart(resumed, restarts[-1], sim.rounds))
     return progress
 

@@ -18,6 +18,7 @@ from fedlocal.rounds.reset_buffers import all_with_buffers
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.model_files import export_pretrained, save_models
 from fedlocal.runs.results.model_privacy import get_guarantee
 from fedlocal.runs.results.own_models import (
@@ -294,6 +295,8 @@ class Result:
         folder = Path(folder)
         clear_run_folder(folder, _get_module(self))
         self.save_files(folder)
+        if record := vars(self).get("record"):
+            save_record(folder, RunRecord(**record))
         summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
         summary |= vars(self).get("workload", {})
         save_metrics(self.history, summary, settings, folder)

@@ -26,6 +26,7 @@ from fedlocal.utils.run_layout import (
     MODEL,
     ORIGIN,
     PERSONAL,
+    RECORD,
     SUMMARY,
     insert_suffix,
 )
@@ -35,6 +36,7 @@ log = logging.getLogger(__name__)
 
 # Files that some results have and others lack.
 OPTIONAL = (
+    RECORD,
     CLIENT_SCORES,
     insert_suffix(MODEL, ".best"),
     PERSONAL,

@@ -14,7 +14,7 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import FileRefused
 
 # A change of anything stored gets the next number, and a step from this one.
-FORMAT = 6
+FORMAT = 7
 # Key of the loader version, for files that releases of fedlocal read differently; docs/upgrading.md
 # lists the differences.
 READING = "dataset.reading"

@@ -22,10 +22,10 @@ from fedlocal.flower.node import Delivery
 from fedlocal.flower.node_models import closing_records, write_global_model
 from fedlocal.flower.records import RunSpec, TrainRequest, write_train_request
 from fedlocal.flower.refusals import read_refusal
+from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.rounds.messages.payload import pack_broadcast
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import initial_state
-from fedlocal.runs.checkpoints.method_identity import digest_shared_run
 
 ROUNDS = 3
 

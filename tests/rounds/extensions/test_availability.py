@@ -15,7 +15,7 @@ from fedlocal.rounds.extensions.availability_trace import read_trace
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.sampling import Oort, PowerOfChoice, RoundRobin, Sampling, UniformSampling
@@ -140,7 +140,7 @@ def test_the_same_in_every_runtime_on_nodes_and_after_a_resume(availability, tmp
     loop = run(simulation(Loop()), initial_progress(sim)).state
     assert largest_difference(loop, whole.state) < 1e-12
     half = replace(sim, rounds=4)
-    save_checkpoint(tmp_path, Checkpoint(identity_of(sim), run(half, initial_progress(half))))
+    save_checkpoint(tmp_path, Checkpoint(identify_run(sim), run(half, initial_progress(half))))
     again = run(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress)
     assert largest_difference(again.state, whole.state) == 0
     _, remote, _ = Rig(simulation(), 2).run()

@@ -214,7 +214,7 @@ def test_only_one_run_at_a_time_uses_a_folder(tmp_path):
 def test_a_resumed_run_has_the_same_settings_around_it(tmp_path):
     simulated(least_squares(), local_sgd(0.1, 5), 2, resume=tmp_path)
     for other in ({"guard": Guard("skip")}, {"participation": 0.5}, {"faults": DropOut(0.1)}):
-        with pytest.raises(ValueError, match="the method or its settings differs"):
+        with pytest.raises(ValueError, match=f"another run: {next(iter(other))}"):
             simulated(least_squares(), local_sgd(0.1, 5), 4, resume=tmp_path, **other)
 
 

@@ -151,7 +151,7 @@ def test_an_interrupted_run_returns_what_there_is_and_goes_on(strategy, tmp_path
     assert torch.equal(second.best.params, whole.best.params)
     for row, other in zip(second.history, whole.history, strict=True):
         assert row | {"wall_seconds": 0} == other | {"wall_seconds": 0}
-    with pytest.raises(ValueError, match=r"another run: .*the method or its settings"):
+    with pytest.raises(ValueError, match=r"another run: .*strategy\.inner\.lr: .* -> 0\.3"):
         simulate(fedavg(0.3, 3), resume=tmp_path / "run")
 
 

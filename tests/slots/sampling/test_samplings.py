@@ -15,7 +15,7 @@ from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import initial_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
-from fedlocal.runs.checkpoints.fingerprint import identity_of
+from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Median
@@ -265,7 +265,7 @@ def test_in_every_runtime_and_after_a_resume(sampling, tmp_path):
     assert loop.downlink_bytes == whole.downlink_bytes
     sim = ragged.simulation(method, Vmapped(), 6, **options)
     half = replace(sim, rounds=3)
-    save_checkpoint(tmp_path, Checkpoint(identity_of(sim), run(half, initial_progress(half))))
+    save_checkpoint(tmp_path, Checkpoint(identify_run(sim), run(half, initial_progress(half))))
     again = run(sim, load_checkpoint(tmp_path, torch.device("cpu")).progress).state
     assert largest_difference(again, whole) == 0
 

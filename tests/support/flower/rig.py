@@ -18,9 +18,11 @@ from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation, initial_state
 from fedlocal.rounds.single_round import advance
-from fedlocal.runs.checkpoints.fingerprint import run_digest
 
 Carry = Callable[[Message], Iterable[Message]]
+
+# The server and the nodes share one simulation.
+DIGEST = "5" * 64
 
 
 @dataclass
@@ -56,7 +58,7 @@ class Rig:
             node_request = NodeRequest(
                 kind, message.content, context.state, partition, self.num_nodes, state=folder
             )
-            digest = self.digest(partition, run_digest(self.sim))
+            digest = self.digest(partition, DIGEST)
             content, kept = answer_as(node, digest, node_request, OwnSite(str(partition)))
             context.state = RecordDict(dict(kept))
             return Message(self.tamper(partition, kind, content), reply_to=message)
@@ -67,7 +69,7 @@ class Rig:
         return app
 
     def over_nodes(self) -> Simulation:
-        run_spec = RunSpec("", run_digest(self.sim))
+        run_spec = RunSpec("", DIGEST)
         registry = SiteRegistry(
             self.grid, run_spec, self.timeout_seconds, self.patience_seconds, "run"
         )

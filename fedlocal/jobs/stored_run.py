@@ -1,0 +1,57 @@
+"""Compare a job with the run that its folder holds."""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from fedlocal.config.build import Job
+from fedlocal.config.errors import ConfigError
+from fedlocal.jobs.provenance import (
+    TARGET,
+    Origin,
+    check_same,
+    list_targets,
+    load_origin,
+    omit_user_code,
+    refuse_other_code,
+)
+from fedlocal.runs.record.comparison import compare_code, explain_refusal
+from fedlocal.runs.record.description import create_record
+from fedlocal.runs.record.record import RunRecord, load_record
+from fedlocal.utils.run_layout import RECORD
+from fedlocal.utils.user_code import get_package
+
+
+def create_job_record(job: Job, origin: Origin, reads_all: bool = True) -> RunRecord:
+    """Return the record of a job; see `create_record`."""
+    strategy = origin.config.get("strategy", {}).get(TARGET, "")
+    targets = list_targets(origin.config)
+    return create_record(job.simulation, job.network, targets, strategy, reads_all)
+
+
+def load_origins(folder: Path, now: Origin) -> tuple[Origin, Origin]:
+    """Return the stored and the present origin, without what a stored record compares."""
+    before = load_origin(folder)
+    return omit_user_code(before, now) if (folder / RECORD).is_file() else (before, now)
+
+
+def check_command(
+    folder: Path, origin: Origin, record: RunRecord, strict: bool, unread: Collection[str]
+) -> None:
+    """Refuse another configuration, and edits to the packages that it names; see `check_same`.
+
+    Raises:
+        ConfigError: The folder holds another run.
+    """
+    stored, present = load_origins(folder, origin)
+    check_same(folder, stored, present, strict, unread)
+    if strict and (before := load_record(folder)) is not None:
+        named = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
+        files = [name for name in compare_code(before, record) if name.endswith(".py")]
+        if edited := [name for name in files if get_package(name.replace("/", ".")) in named]:
+            refuse_other_code(folder, [f"code of {name}" for name in edited])
+
+
+def check_record(folder: Path, stored: RunRecord, record: RunRecord, computes: bool = True) -> None:
+    """Raise ConfigError with the reason of `explain_refusal`, if it has one."""
+    if reason := explain_refusal(stored, record, computes):
+        raise ConfigError(f"{folder} {reason}")

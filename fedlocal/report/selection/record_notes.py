@@ -1,0 +1,117 @@
+"""Notes on runs that a table pools or compares although their records differ."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.runs.record.comparison import (
+    compare_code,
+    compare_layers,
+    compare_settings,
+    join_differences,
+)
+from fedlocal.runs.record.record import ARRAY, INITIAL_MODEL, VARIABLE, RunRecord, load_record
+from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_layout import ORIGIN
+
+_Records = Mapping[Path, RunRecord]
+# Number of runs that a note names on each side.
+_SHOWN = 12
+# Endings of the entries that may follow the seed, as arrays may.
+_SEEDED = "seed", "attack.clients", INITIAL_MODEL
+
+
+def list_record_notes(groups: list[Group]) -> list[str]:
+    """Return notes that name the runs and the entries in which they differ."""
+    runs = [run for group in groups for run in group.runs]
+    records = {run.folder: record for run in runs if (record := load_record(run.folder))}
+    recorded = [run for run in runs if run.folder in records]
+    pooled = _find_pooled(groups, records)
+    notes = [
+        f"means pool {_name_runs(firsts)} with {_name_runs(others)}, which differ in"
+        f" {_name_entries(entries, [*firsts, *others], records)}"
+        for entries, (firsts, others) in pooled.items()
+    ]
+    notes += _note_compared_files(recorded, records, {name for one in pooled for name in one})
+    notes += _note_resumed(recorded, records)
+    return notes + _note_unrecorded(groups, records)
+
+
+def _find_pooled(
+    groups: list[Group], records: _Records
+) -> dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]:
+    """Return by differing entries the runs that equal the first of their group, and the others."""
+    pooled = dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]()
+    for group in groups:
+        runs = [run for run in group.runs if run.folder in records]
+        variants = dict[tuple[str, ...], list[FinishedRun]]()
+        for run in runs:
+            variants.setdefault(_list_differences(runs[0], run, records), []).append(run)
+        for entries in filter(None, variants):
+            firsts, others = pooled.setdefault(entries, ([], []))
+            firsts += variants[()]
+            others += variants[entries]
+    return pooled
+
+
+def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records) -> tuple[str, ...]:
+    before = records[first.folder]
+    now = records[other.folder]
+    entries = compare_code(before, now)
+    entries += ["the code of fedlocal"] * (before.version != now.version)
+    layers = compare_layers(before, now)
+    if (first.folder / ORIGIN).exists():
+        # Under one configuration, sizes and other values follow the seed or the fold.
+        entries += [path for path in layers if path in before.layers or path in now.layers]
+        return tuple(name for name in entries if not name.startswith(VARIABLE))
+    changes = layers | compare_settings(before, now)
+    entries += [key for key, change in changes.items() if not change.startswith(ARRAY)]
+    return tuple(name for name in entries if not name.lower().rstrip("']").endswith(_SEEDED))
+
+
+def _note_compared_files(
+    runs: list[FinishedRun], records: _Records, named: set[str]
+) -> Iterator[str]:
+    """Yield a note for each other file of which the rows of a table used several versions."""
+    users = dict[str, dict[str, list[FinishedRun]]]()
+    for run in runs:
+        for name, digest in records[run.folder].code.items():
+            if name.endswith(".py") and name not in named:
+                users.setdefault(name, {}).setdefault(digest, []).append(run)
+    for name, versions in users.items():
+        firsts, *later = versions.values()
+        if others := [run for some in later for run in some]:
+            entry = _name_entries([name], [*firsts, *others], records)
+            yield f"{_name_runs(firsts)} and {_name_runs(others)} differ in {entry}"
+
+
+def _note_resumed(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
+    resumed = dict[tuple[str, ...], list[FinishedRun]]()
+    for run in runs:
+        resumed.setdefault(tuple(records[run.folder].edits), []).append(run)
+    for entries in filter(None, resumed):
+        changed = _name_entries(entries, resumed[entries], records)
+        yield f"{_name_runs(resumed[entries])} resumed after a change of {changed}"
+
+
+def _note_unrecorded(groups: list[Group], records: _Records) -> list[str]:
+    """Name the groups with different digests of all code, which is all that old runs store."""
+    mixed = [
+        group.label
+        for group in groups
+        if any(run.folder not in records for run in group.runs)
+        and len({run.summary.get("code_sha256") for run in group.runs}) > 1
+    ]
+    return [f"these are means over runs of different code: {'; '.join(mixed)}"] if mixed else []
+
+
+def _name_entries(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
+    if any(records[run.folder].is_private for run in runs):
+        return f"{count_of(len([*entries]), 'item')} of a private record"
+    return join_differences([*entries])
+
+
+def _name_runs(runs: list[FinishedRun]) -> str:
+    labels = ", ".join(run.label for run in runs[:_SHOWN])
+    more = f" and {len(runs) - _SHOWN} more" * (len(runs) > _SHOWN)
+    return f"{'run' if len(runs) == 1 else 'runs'} {labels}{more}"

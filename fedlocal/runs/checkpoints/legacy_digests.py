@@ -1,0 +1,251 @@
+"""Compare a run with a checkpoint of format 6 or earlier, which has no record.
+
+Stored digests depend on every text in this file, so new settings do not belong here.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import fields, is_dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedlocal._compat.import_hooks import present_name
+from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.data.lazy.sources import DataOrigin
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.objective.checks.default_loss import compute_squared_error
+from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
+from fedlocal.objective.network.forward import Task
+from fedlocal.objective.network.upcasting import UpcastingForward
+from fedlocal.rounds.extensions.diagnostics import Diagnostics
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.run_layout import CALL_SETTINGS
+from fedlocal.utils.stable_repr import get_stored_name
+
+# Names of the tensors in `_list_run_parts`.
+_INITIAL = "the initial weights"
+_FROZEN = "the frozen tensor "
+_OWN = "the personal parameters", "the buffers"
+
+
+def digest_legacy_settings(sim: AnySimulation, version: str) -> str:
+    """Return `Identity.run`, which matches another `version` only if all reprs are unchanged."""
+    if isinstance(sim, MethodSimulation):
+        return _sha256(_describe_method_settings(sim))
+    # The default repr contains the address of the object, which differs between processes.
+    plain = [
+        describe_value(e) if type(e).__repr__ is object.__repr__ else e for e in sim.extensions
+    ]
+    around = (
+        sim.participation,
+        sim.clock,
+        [each for each in plain if not isinstance(each, Diagnostics)],
+    )
+    return hashlib.sha256(f"{_digest_run(sim, version)} {around!r}".encode()).hexdigest()
+
+
+def _digest_run(sim: Simulation, version: str) -> str:
+    agreed = (version, *(_describe_part(*each) for each in _list_run_parts(sim).items()))
+    return hashlib.sha256(repr(agreed).encode()).hexdigest()
+
+
+def _list_run_parts(sim: Simulation) -> dict[str, Any]:
+    """Return the settings and tensors of `_digest_run` in its order."""
+    objective = sim.objective
+    optional = {
+        "privacy": objective.private,
+        "accumulate": objective.accumulate > 1 and f"accumulate={objective.accumulate}",
+        "model.frozen_dtype": bool(UpcastingForward.find_all(objective.model)) and "frozen_dtype",
+        **_describe_forward(objective.task),
+    }
+    return {
+        "the method": sim.strategy,
+        "the model's layers": objective.layout,
+        "model.buffers": sim.buffers,
+        "model.personal_steps": sim.personal_steps,
+        "model.l2": objective.l2,
+        "the loss": _describe_shared_loss(objective.loss, sim.origin),
+        _INITIAL: sim.start,
+        "dtype": str(sim.start.dtype),
+        "K": len(sim.clients),
+        "batch_size": sim.batch_size,
+        "seed": sim.seed,
+        "the scaling of images": sim.clients.pixels,
+        "augment": objective.augment,
+        "precision": objective.precision,
+        "clip_norm": objective.clip_norm,
+        **{_FROZEN + name: tensor for name, tensor in objective.constants.items()},
+        **{name: one for name, one in zip(_OWN, sim.own, strict=True) if isinstance(one, Tensor)},
+        **{name: value for name, value in optional.items() if value},
+    }
+
+
+def _describe_part(name: str, part: Any) -> Any:
+    """Return a part of a run in the form that stored digests have."""
+    if name == _INITIAL:
+        return params_sha256(part)
+    if name.startswith(_FROZEN):
+        return f"{name.removeprefix(_FROZEN)} {describe_value(part)}"
+    return describe_value(part) if name in _OWN else part
+
+
+def _describe_method_settings(sim: MethodSimulation) -> dict[str, str]:
+    """Return a text for each setting that the numbers of the run depend on."""
+    tensors, frozen = _read_model(sim)
+    return _describe_method(sim, _sha256((describe_value(tensors), frozen))[:12])
+
+
+def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
+    """Return the initial model's state, and the names of its frozen parameters."""
+    model = sim.create_model(0) if sim.model is None else sim.model
+    frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
+    frozen += ["frozen_dtype"] * bool(UpcastingForward.find_all(model))
+    return model.state_dict(keep_vars=True), frozen
+
+
+def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
+    method, data = sim.method, sim.data
+    loaders = sim.clients.options if isinstance(sim.clients, LoaderClients) else ()
+    # A site's loader has the run's batch size, and the server does not know of it.
+    loaders = loaders if sim.clients.here is None else ()
+    settings = {
+        "clients": len(sim.clients),
+        "dtype": sim.like.dtype,
+        "keeps_models": sim.keeps_models,
+        "pixels": sim.clients.pixels,
+        "batch_size": data.batch_size,
+        "loader_sizes": {k: one.batch_size for k, one in enumerate(loaders) if one},
+        "augment": data.augment,
+        **{name: getattr(sim, name) for name in ("participation", "seed", "clock", "faults")},
+        "guard": sim.guard.mode,
+        **sim.protocol.list_changes(),
+    }
+    return {
+        "strategy": describe_value(type(method)),
+        **{f"strategy.{name}": describe_value(value) for name, value in vars(method).items()},
+        "initial model": model,
+        "loss": _describe_shared_loss(sim.loss, sim.origin),
+        **_describe_forward(data.task),
+        **{name: repr(value) for name, value in settings.items()},
+    }
+
+
+def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
+    """Return a line for each setting that differs from the stored one; none if none are stored.
+
+    Raises:
+        ValueError: The file is damaged.
+    """
+    if not (place / CALL_SETTINGS).is_file():
+        return []
+    with parsing(place / CALL_SETTINGS, "the settings of a run", "remove the file"):
+        stored = {
+            key: str(text) for key, text in read_json(place / CALL_SETTINGS)["settings"].items()
+        }
+    return [
+        f"{key}: {stored[key]} -> {text}"
+        for key, text in _describe_settings(sim).items()
+        if key in stored and text not in (stored[key], present_name(stored[key]))
+    ]
+
+
+def _describe_settings(sim: AnySimulation) -> dict[str, str]:
+    if isinstance(sim, MethodSimulation):
+        return _describe_method_settings(sim)
+    objective = sim.objective
+    extensions = (one for one in sim.extensions if not isinstance(one, Diagnostics))
+    parts = {
+        "strategy": sim.strategy,
+        "initial model": params_sha256(sim.start)[:12],
+        "loss": describe_value(objective.loss),
+        **_describe_forward(objective.task),
+        "batch_size": str(sim.batch_size),
+        **{name: getattr(sim, name) for name in ("participation", "seed", "clock")},
+        **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
+        **{get_stored_name(one): one for one in extensions},
+    }
+    return dict(pair for key, value in parts.items() for pair in _flatten(key, value))
+
+
+def _flatten(key: str, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield the classes and plain values in a value and its fields, by their dotted keys."""
+    if value is None or isinstance(value, int | float | str):
+        yield key, str(value)
+    elif is_dataclass(value):
+        yield key, f"{type(value).__module__}.{type(value).__qualname__}"
+        for field in (field for field in fields(value) if field.repr):
+            yield from _flatten(f"{key}.{field.name}", getattr(value, field.name))
+    elif isinstance(value, list | tuple):
+        for place, item in enumerate(value):
+            yield from _flatten(f"{key}[{place}]", item)
+
+
+def _describe_shared_loss(loss: Any, origin: DataOrigin) -> str:
+    """Return `describe_value`, or "" if only the sites know the loss."""
+    return "" if origin.is_structured else describe_value(loss)
+
+
+def _describe_forward(task: Task | None) -> dict[str, str]:
+    """Return the setting `forward` if it is given, and otherwise no setting."""
+    return {"forward": describe_value(task.forward)} if task and task.forward else {}
+
+
+def describe_value(value: Any) -> str:
+    """Describe a loss or a setting by a string that is the same in every process.
+
+    A function is its module and name with bound keywords; a module its class, settings and tensors;
+    a plain value its repr; anything else its class.
+
+    >>> from fedlocal.objective.losses import cross_entropy
+    >>> describe_value(partial(cross_entropy, margin=2))
+    'fedlocal.objective.losses.cross_entropy(margin=2)'
+    """
+    if isinstance(value, partial):
+        words = [describe_value(each) for each in value.args]
+        words += [f"{key}={describe_value(each)}" for key, each in sorted(value.keywords.items())]
+        return f"{describe_value(value.func)}({', '.join(words)})"
+    if isinstance(value, Tensor):
+        return f"{value.dtype}{list(value.shape)} {params_sha256(value)}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(describe_value, value))}]"
+    if isinstance(value, dict):
+        return (
+            "{" + ", ".join(f"{key}: {describe_value(each)}" for key, each in value.items()) + "}"
+        )
+    if value is None or isinstance(
+        value, bool | int | float | str | range | torch.dtype | np.dtype
+    ):
+        return repr(value)
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return f"{value.dtype}{list(value.shape)} {hashlib.sha256(value.tobytes()).hexdigest()}"
+    if isinstance(value, np.generic):
+        return repr(value.item())
+    if isinstance(value, set | frozenset):
+        return f"{{{', '.join(sorted(map(describe_value, value)))}}}"
+    return _describe_object(value)
+
+
+def _describe_object(value: Any) -> str:
+    if value is compute_squared_error:
+        # Stored digests have this name.
+        return "fedlocal.api.method_preparation.compute_squared_error"
+    if hasattr(value, "__qualname__"):
+        return f"{value.__module__}.{value.__qualname__}"
+    kind = f"{type(value).__module__}.{type(value).__qualname__}"
+    if not isinstance(value, nn.Module):
+        return f"{kind} {describe_value(vars(value))}" if hasattr(value, "__dict__") else kind
+    attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
+    plain = {key: each for key, each in attributes.items() if not key.startswith("_")}
+    parts = {key: describe_value(each) for key, each in value.named_children()}
+    return f"{kind} {describe_value(plain)} {describe_value(value.state_dict())} {parts}"
+
+
+def _sha256(value: Any) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()

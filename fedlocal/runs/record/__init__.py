@@ -1,0 +1,1 @@
+"""The record of a run: its settings, data, layers and code, by name."""

@@ -1,0 +1,185 @@
+"""Find and digest the user's code behind the classes and functions of a run.
+
+A module counts as a whole. A script or notebook also holds the call with its number of rounds, so
+only its definitions count, with the variables that they read.
+"""
+
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cached_property, partial
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+
+from fedlocal.runs.record.modules import digest_modules
+from fedlocal.runs.record.names import get_home
+from fedlocal.runs.record.record import VARIABLE, digest_text
+from fedlocal.runs.record.syntax import (
+    UNKNOWN,
+    digest_trees,
+    find_function,
+    list_changed,
+    list_imports,
+    list_mentions,
+    list_outer_names,
+)
+from fedlocal.runs.record.variables import format_setting, walk_variable
+from fedlocal.utils.user_code import SCRIPT_NAMES, is_user_module
+
+
+def digest_code(
+    definitions: Iterable[Any], paths: Iterable[str], packages: Collection[str]
+) -> dict[str, str]:
+    """Return a digest for each of the user's files, and for each definition of a script.
+
+    Args:
+        definitions: Classes and functions that the run uses.
+        paths: Dotted paths that its configuration names.
+        packages: See `is_user_file`.
+    """
+    reader = _CodeReader(packages)
+    for definition in definitions:
+        reader.follow(definition)
+        if isinstance(definition, partial | MethodType):
+            function = definition.func if isinstance(definition, partial) else definition
+            reader.variables.append((getattr(function, "__name__", "partial"), definition))
+    reader.read_variables()
+    digests = digest_modules({*paths, *reader.modules}, packages)
+    for name, texts in reader.texts.items():
+        digests[name] = UNKNOWN if texts == {UNKNOWN} else digest_text(repr(sorted(texts)))
+    return dict(sorted(digests.items()))
+
+
+class _CodeReader:
+    """Collects modules, and the texts of entries; several lambdas have one name."""
+
+    def __init__(self, packages: Collection[str]) -> None:
+        self.modules = set[str]()
+        self.texts = dict[str, set[str]]()
+        self.variables = list[tuple[str, Any]]()
+        self._mentioned = set[str]()
+        self._changed = set[str]()
+        self._packages = packages
+        self._visited = dict[int, Any]()
+
+    def follow(self, value: Any) -> None:
+        """Add the code of a class, function or module, or that of an object's class."""
+        if id(value) in self._visited:
+            return
+        self._visited[id(value)] = value
+        if isinstance(value, type):
+            self._read_class(value)
+        elif isinstance(value, FunctionType):
+            self._read_function(value)
+        elif isinstance(value, ModuleType):
+            self.modules.add(value.__name__)
+        else:
+            self.follow(type(value))
+        for inner in _list_wrapped(value):
+            self.follow(inner)
+
+    def read_variables(self) -> None:
+        """Follow the code in the variables, and add the values that no such code changes."""
+        found = list[tuple[str, Any]]()
+        count = -1
+        # Further code may mention further members.
+        while count < len(self.variables) + len(self._mentioned):
+            count = len(self.variables) + len(self._mentioned)
+            found = [
+                one for pair in self.variables for one in walk_variable(*pair, self._mentioned)
+            ]
+            for name, value in found:
+                # The contents of a cache depend on earlier calls.
+                if "." not in name or callable(value) or not self._is_changed(name):
+                    self.follow(value)
+        for name, value in found:
+            if isinstance(value, ModuleType) and is_user_module(value.__name__, self._packages):
+                self.modules.update(
+                    f"{value.__name__}.{one}" for one in self._mentioned if one.isidentifier()
+                )
+            elif not self._is_changed(name) and (text := format_setting(name, value)) is not None:
+                self._add_text(f"{VARIABLE} {name}", text)
+
+    def _is_changed(self, name: str) -> bool:
+        names = f"{name}.", f"self.{name.partition('.')[2]}."
+        return any(one.startswith(f"{changed}.") for one in names for changed in self._changed)
+
+    def _read_class(self, kind: type) -> None:
+        for base in kind.__bases__:
+            self.follow(base)
+        home = get_home(kind)
+        if not is_user_module(home, self._packages):
+            return
+        if not _is_script(home):
+            self.modules.add(home)
+            # A class that a function returns may read that function's arguments.
+            if "<locals>" not in kind.__qualname__:
+                return
+        for name, member in vars(kind).items():
+            if name == "__call__" or not (name.startswith("_") and name.endswith("_")):
+                self.variables.append((f"{kind.__name__}.{name}", member))
+            # Each version of Python generates other special methods, which have no source.
+            elif any(map(find_function, list_functions(member)[-1:])):
+                self.follow(member)
+
+    def _read_function(self, function: FunctionType) -> None:
+        home = str(function.__globals__.get("__name__"))
+        if not is_user_module(home, self._packages):
+            return
+        trees = find_function(function)
+        self._mentioned.update(list_mentions(trees))
+        if function.__name__ not in ("__init__", "__post_init__"):
+            self._changed |= {*list_changed(trees)} - {"self"}
+        variables = dict(_list_captured(function))
+        if _is_script(home):
+            digest = digest_trees(trees) if trees else UNKNOWN
+            self._add_text(f"{function.__qualname__} in the script", digest)
+            self.modules.update(list_imports(trees))
+            variables = function.__globals__ | variables
+        else:
+            self.modules.add(home)
+        names = list_outer_names(trees) & variables.keys()
+        self.variables += [(name, variables[name]) for name in names if not name.startswith("__")]
+        if _is_script(home) or "<locals>" in function.__qualname__:
+            self.variables += _list_defaults(function)
+
+    def _add_text(self, name: str, text: str) -> None:
+        self.texts.setdefault(name, set()).add(text)
+
+
+def list_functions(member: Any) -> list[FunctionType]:
+    """Return the functions behind a member of a class, the innermost one last."""
+    own = [member] if isinstance(member, FunctionType) else []
+    return own + [one for inner in _list_wrapped(member) for one in list_functions(inner)]
+
+
+def _list_wrapped(value: Any) -> list[Any]:
+    if isinstance(value, MethodType):
+        return [type(value.__self__), value.__func__]
+    if isinstance(value, staticmethod | classmethod):
+        return [value.__func__]
+    if isinstance(value, partial | cached_property):
+        return [value.func]
+    if isinstance(value, property):
+        return [value.fget]
+    is_wrapper = callable(value) and "__wrapped__" in getattr(value, "__dict__", ())
+    return [vars(value)["__wrapped__"]] if is_wrapper else []
+
+
+def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:
+    # `inspect.signature` may fail on annotations that only a type checker can evaluate.
+    names = function.__code__.co_varnames[: function.__code__.co_argcount]
+    positional = zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
+    return [*positional, *(function.__kwdefaults__ or {}).items()]
+
+
+def _list_captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # A cell may be empty.
+        with suppress(ValueError):
+            yield name, cell.cell_contents
+
+
+def _is_script(module: str) -> bool:
+    """Return whether code was not imported from a file."""
+    return module in SCRIPT_NAMES or getattr(sys.modules.get(module), "__spec__", None) is None

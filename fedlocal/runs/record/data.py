@@ -1,0 +1,102 @@
+"""Digest the examples of a run and their partition."""
+
+import hashlib
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from torch import Tensor
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.extensions.server_training import ServerTrains
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.checkpoints.data_corrections import digest_first_examples, is_before_corrections
+from fedlocal.runs.checkpoints.fingerprint import (
+    SCANNED,
+    Identity,
+    digest_with_partition,
+    examples_digest,
+)
+
+_digests = WeakKeyDictionary[AnySimulation, str]()
+
+
+def digest_run_data(sim: AnySimulation) -> str:
+    """Return the digest. It reads all examples once, except token files and streamed inputs."""
+    if sim not in _digests:
+        is_method = isinstance(sim, MethodSimulation)
+        _digests[sim] = _digest_method_data(sim, {}) if is_method else _digest_slot_data(sim, True)
+    return _digests[sim]
+
+
+def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
+    """Return the digest in the form that a checkpoint of any version has."""
+    data = digest_run_data(sim)
+    if saved is None or saved.data == data:
+        return data
+    if not isinstance(sim, MethodSimulation):
+        # Version 0.4 digested all windows of token files.
+        has_windows = data.startswith(SCANNED) and not saved.data.startswith(SCANNED)
+        return _digest_slot_data(sim, by_scans=False) if has_windows else data
+    if not is_before_corrections(saved):
+        return data
+    former = {role: digest_first_examples(one) for role, one in sim.origin.lazy.items()}
+    return saved.data if _digest_method_data(sim, former) == saved.data else data
+
+
+def _digest_slot_data(sim: Simulation, by_scans: bool) -> str:
+    """Return `Identity.data`; see `digest_with_partition` for `by_scans`."""
+    clients = sim.clients
+    server = sim.find(ServerTrains)
+    sets = [sim.test, sim.validation, None if server is None else server.root]
+    # Examples on other machines are placeholders; only their number is known here.
+    arrays = [] if clients.here is not None else [clients.x, clients.y]
+    arrays += [tensor for examples in sets if examples is not None for tensor in examples]
+    if sim.client_test is not None and clients.here is None:
+        x, y, rows = sim.client_test
+        arrays += [x, y, *rows]
+    sizes = [len(examples.y) for examples in sets if examples is not None]
+    return digest_with_partition(arrays, clients, by_scans) + _digest_split(clients, sizes)
+
+
+def _digest_method_data(sim: MethodSimulation, known: dict[str, str]) -> str:
+    """Return `Identity.data`, with the `known` digests of some sets, by their roles."""
+    sets = {name: one for name in ("test", "validation") if (one := getattr(sim, name))}
+    sources = {name: one.source for name, one in sets.items()}
+    rows = ()
+    if sim.client_test is not None and sim.clients.here is None:
+        role = "clients" if sim.client_test_source is sim.data.source else "client_test"
+        sources[role] = sim.client_test_source
+        rows = sim.client_test.rows
+    data = (
+        _digest_training_data(sim, known.get("clients")),
+        [known.get(role) or examples_digest(one.x, one.y) for role, one in sources.items()],
+        examples_digest(*rows),
+        examples_digest(sim.public) if isinstance(sim.public, Tensor) else None,
+    )
+    sizes = [len(one.rows) for one in sets.values()]
+    return hashlib.sha256(repr(data).encode()).hexdigest() + (
+        "" if "clients" in known else _digest_split(sim.clients, sizes)
+    )
+
+
+def _digest_training_data(sim: MethodSimulation, known: str | None = None) -> str:
+    # Examples on other machines are placeholders; only their number is known here.
+    is_here = sim.clients.here is None
+    source = sim.data.source
+    examples = known or (examples_digest(source.x, source.y) if is_here else "")
+    return f"{examples} {digest_with_partition([], sim.clients, by_scans=False)}"
+
+
+def _digest_split(clients: Clients, set_sizes: Sequence[int]) -> str:
+    """Return a last word for the digest of streamed data, which a repaired file leaves unchanged.
+
+    Args:
+        clients: The clients; the result is "" unless their inputs are streamed.
+        set_sizes: Number of examples in each other set.
+    """
+    if not isinstance(clients.x, StreamedInputs):
+        return ""
+    return f" {digest_with_partition([clients.y, np.array(set_sizes)], clients, by_scans=False)}"

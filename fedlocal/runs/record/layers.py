@@ -1,0 +1,103 @@
+"""Describe a model's layers and their settings."""
+
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from fedlocal.methods.module_structure import list_hooks
+from fedlocal.runs.record.code import list_functions
+from fedlocal.runs.record.names import (
+    get_home,
+    get_stable_name,
+    is_definition,
+)
+from fedlocal.runs.record.record import CLASS
+from fedlocal.runs.record.syntax import find_function, list_mentions
+from fedlocal.runs.record.variables import IGNORED, format_setting, walk_variable
+from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.user_code import get_package, is_our_module, is_user_module
+
+
+@dataclass(frozen=True)
+class Network:
+    """A model before its first call.
+
+    Attributes:
+        layers: The class and plain settings of each layer, by the layer's path.
+        private: The user's private attributes and small arrays, which may be settings or caches.
+        definitions: The classes, hooks and functions of the layers.
+    """
+
+    layers: dict[str, dict[str, str]] = field(default_factory=dict)
+    private: dict[str, str] = field(default_factory=dict)
+    definitions: list[Any] = field(default_factory=list)
+
+    def read_versions(self) -> dict[str, str]:
+        """Return the version of each library that defines a layer."""
+        kinds = {one for one in self.definitions if isinstance(one, type)}
+        homes = {get_home(base) for kind in kinds for base in kind.__mro__}
+        packages = {get_package(home) for home in homes if not is_user_module(home, ())}
+        return {name: _read_version(name) for name in sorted(packages - sys.stdlib_module_names)}
+
+
+def describe_network(model: Any) -> Network:
+    """Describe a model; anything else, which a later check refuses, has no layers."""
+    network = Network()
+    configurations = set[int]()
+    for path, layer in model.named_modules(prefix="model") if isinstance(model, nn.Module) else ():
+        settings = network.layers[path] = {CLASS: _name_briefly(type(layer))}
+        network.definitions.extend([type(layer), *list_hooks(layer)])
+        for name, value in _list_attributes(layer, configurations):
+            if callable(value):
+                network.definitions.append(value)
+            text = _name_briefly(value) if is_definition(value) else format_setting(name, value)
+            may_be_cache = name.startswith("_") or isinstance(value, Tensor | np.ndarray)
+            if text is not None and may_be_cache:
+                network.private[f"{path}.{name}"] = text
+            elif text is not None:
+                settings[name] = text
+    return network
+
+
+def _list_attributes(layer: nn.Module, configurations: set[int]) -> Iterator[tuple[str, Any]]:
+    """Yield a layer's attributes, and the settings in those that hold several."""
+    is_users = is_user_module(get_home(type(layer)), ())
+    for name, value in vars(layer).items():
+        if name in IGNORED:
+            continue
+        if is_users:
+            yield from walk_variable(name, value, _find_mentioned_names(type(layer)))
+        elif not name.startswith("_") and not isinstance(value, Tensor | np.ndarray):
+            # Many layers of a library's model share one configuration.
+            is_new = name == "config" and id(value) not in configurations
+            configurations.add(id(value))
+            is_read = is_new or isinstance(value, dict | partial)
+            yield from walk_variable(name, value, {f"**{name}"}, depth=int(is_read))
+
+
+@lru_cache(maxsize=256)
+def _find_mentioned_names(kind: type) -> frozenset[str]:
+    """Return the attributes and strings in the source of a user's class."""
+    bases = [base for base in kind.__mro__ if is_user_module(get_home(base), ())]
+    members = [member for base in bases for member in vars(base).values()]
+    trees = [
+        tree for one in members for each in list_functions(one) for tree in find_function(each)
+    ]
+    return frozenset(list_mentions(trees))
+
+
+def _name_briefly(definition: Any) -> str:
+    is_ours = is_our_module(get_home(definition))
+    return get_stable_name(definition) if is_ours else definition.__name__
+
+
+def _read_version(package: str) -> str:
+    if package == "fedlocal":
+        return identify_code()
+    version = str(getattr(sys.modules.get(package), "__version__", ""))
+    return ".".join(version.split(".")[:2])

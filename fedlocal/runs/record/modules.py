@@ -1,0 +1,135 @@
+"""Digest the user's modules and those that they import, without running any of them."""
+
+import logging
+import os
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec, resolve_name
+from pathlib import Path
+
+from fedlocal.runs.record.record import digest_text
+from fedlocal.runs.record.syntax import (
+    COMPUTED,
+    UNKNOWN,
+    digest_trees,
+    list_imports,
+    parse_source,
+    select_imported_statements,
+)
+from fedlocal.utils.user_code import SCRIPT_NAMES, is_core_library, is_user_file
+
+log = logging.getLogger(__name__)
+
+# The first digest of each loaded file, with the spec that an import or a reload replaces.
+_loaded = dict[Path, tuple[object, str]]()
+
+
+def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str, str]:
+    """Return the digest of each of the user's files that importing these dotted paths may run.
+
+    Args:
+        paths: Modules, or names in modules.
+        packages: See `is_user_file`.
+    """
+    digests = dict[str, str]()
+    pending = {*paths}
+    seen = set[str]()
+    while pending:
+        path = pending.pop()
+        seen.add(path)
+        if path.endswith(COMPUTED):
+            pending |= {*_list_package(path.removesuffix(COMPUTED), packages)} - seen
+        for module, file in _locate_modules(path, packages):
+            is_package = file.stem == "__init__"
+            name = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
+            if name in digests:
+                continue
+            digest, imports = _read_file(file)
+            digests[name] = _mark_stale(module, file, digest)
+            parent = module if is_package else module.rpartition(".")[0]
+            for imported in imports:
+                with suppress(ImportError):
+                    pending |= {resolve_name(imported, parent)} - seen
+    return digests
+
+
+def _list_package(package: str, packages: Collection[str]) -> Iterator[str]:
+    """Yield all modules in one of the user's packages."""
+    top, *inner = package.split(".")
+    spec = _find_package(top)
+    for root in (spec.submodule_search_locations if spec else None) or ():
+        folder = Path(root, *inner)
+        for file in folder.rglob("*.py") if is_user_file(folder / "__init__.py", packages) else ():
+            parts = file.relative_to(folder).with_suffix("").parts
+            yield ".".join([package, *parts]).removesuffix(".__init__")
+
+
+def _find_package(name: str) -> ModuleSpec | None:
+    """Return the location of a top-level module that may be the user's."""
+    if is_core_library(name) or name in SCRIPT_NAMES:
+        return None
+    try:
+        return find_spec(name)
+    except (ImportError, ValueError):
+        return None
+
+
+def _locate_modules(path: str, packages: Collection[str]) -> Iterator[tuple[str, Path]]:
+    """Yield the user's packages and the module along a dotted path, with their files."""
+    module, *inner = path.split(".")
+    spec = _find_package(module)
+    if spec is None:
+        return
+    if spec.has_location and spec.origin:
+        if not is_user_file(spec.origin, packages):
+            return
+        yield module, Path(spec.origin)
+    folders = [*(spec.submodule_search_locations or ())]
+    for name in inner:
+        module += f".{name}"
+        folders = [os.path.join(folder, name) for folder in folders]
+        files = (one for at in folders for one in (os.path.join(at, "__init__.py"), f"{at}.py"))
+        file = next(filter(_is_file, files), None)
+        if file is not None and is_user_file(file, packages):
+            yield module, Path(file)
+
+
+def _is_file(path: str) -> bool:
+    folder, name = os.path.split(path)
+    # A file system may ignore the case that distinguishes a class from its module.
+    return os.path.isfile(path) and (name.islower() or name in os.listdir(folder))
+
+
+def _read_file(file: Path) -> tuple[str, tuple[str, ...]]:
+    """Return the digest and the imports of a file."""
+    with suppress(OSError):
+        if file.suffix == ".py":
+            return _read_source(file.read_bytes())
+    return UNKNOWN, ()
+
+
+@lru_cache(maxsize=4096)
+def _read_source(source: bytes) -> tuple[str, tuple[str, ...]]:
+    if (module := parse_source(source)) is None:
+        return UNKNOWN, ()
+    statements = select_imported_statements(module)
+    return digest_trees(statements), tuple(list_imports(statements))
+
+
+def _mark_stale(module: str, file: Path, digest: str) -> str:
+    """Return a file's digest, or a third one if the process holds an earlier version of it.
+
+    The run may then execute either version: workers import the file again.
+    """
+    spec = getattr(sys.modules.get(module), "__spec__", None)
+    known, first = _loaded.get(file, (None, digest))
+    if spec is None or spec is not known:
+        first = digest
+    _loaded[file] = spec, first
+    if first == digest:
+        return digest
+    log.warning("%s was edited after its import; restart Python to use the new code", file.name)
+    return digest_text(first + digest)

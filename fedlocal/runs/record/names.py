@@ -1,0 +1,100 @@
+"""Name classes and functions, and format plain values, for the entries of a record."""
+
+import sys
+from enum import Enum
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from fedlocal.runs.record.record import digest_text
+from fedlocal.utils.user_code import SCRIPT_NAMES, get_package, is_our_module
+
+_SCALARS = type(None), int, float, complex, str, bytes, range, np.dtype, torch.dtype
+_LIBRARIES = {*sys.stdlib_module_names, "numpy", "torch"}
+# Stored digests and `_target_`s fix the names in this module, although no package exports them.
+_LOSSES = "fedlocal.objective.losses"
+# Characters from which a text is replaced by its beginning and a digest.
+_LONG = 100
+
+
+def format_plain(value: Any) -> str | None:
+    """Return the text of a number, a string or a collection of them; None for any other value.
+
+    >>> format_plain((np.float32(0.5), {"b", "a"})), format_plain([object()])
+    ("[0.5, ['a', 'b']]", None)
+    """
+    if isinstance(value, Enum):
+        return value.name
+    if isinstance(value, np.generic):
+        return repr(value.item())
+    if isinstance(value, _SCALARS):
+        return shorten_text(repr(value))
+    if not isinstance(value, list | tuple | set | frozenset):
+        return None
+    items = list[str]()
+    for item in value:
+        if (text := format_plain(item)) is None:
+            return None
+        items.append(text)
+    ordered = items if isinstance(value, list | tuple) else sorted(items)
+    return shorten_text(f"[{', '.join(ordered)}]")
+
+
+def unwrap_config(value: Any) -> Any:
+    """Return a container of OmegaConf as a dict or list, and any other value unchanged."""
+    if not get_home(type(value)).startswith("omegaconf."):
+        return value
+    from omegaconf import OmegaConf
+    from omegaconf.errors import OmegaConfBaseException
+
+    try:
+        return OmegaConf.to_container(value, resolve=True)
+    except OmegaConfBaseException:
+        return OmegaConf.to_container(value)
+
+
+def shorten_text(text: str) -> str:
+    """Return a short text unchanged, and otherwise its beginning with a digest."""
+    return text if len(text) < _LONG else f"{text[:30]}... {digest_text(text)}"
+
+
+def is_definition(value: Any) -> bool:
+    """Return whether a value is a class or a function."""
+    return callable(value) and not isinstance(value, nn.Module) and hasattr(value, "__name__")
+
+
+def get_home(definition: Any) -> str:
+    """Return the name of the module that defines a class or function."""
+    module = str(getattr(definition, "__module__", None) or "builtins")
+    return "__main__" if module in SCRIPT_NAMES else module
+
+
+def get_full_name(definition: Any) -> str:
+    """Return the dotted path of a class or function, without the inner modules of a library."""
+    # Our `strategies` has a longer name if a user's module hides it.
+    home = get_home(definition).replace("fedlocal.strategies.", "strategies.")
+    if get_package(home) in _LIBRARIES:
+        home = get_package(home)
+    return f"{home}.{getattr(definition, '__qualname__', definition.__name__)}"
+
+
+def get_stable_name(definition: Any) -> str:
+    """Return a name that stays the same when fedlocal renames or moves its internal code.
+
+    >>> from strategies import vrl_sgd
+    >>> [get_stable_name(type(part)) for part in (vrl_sgd().inner, vrl_sgd().correction)]
+    ['SGD', 'part of vrl_sgd']
+    """
+    home = get_home(definition)
+    if not is_our_module(home):
+        return get_full_name(definition)
+    if home == _LOSSES:
+        return definition.__name__
+    parts = home.split(".")
+    for length in range(1, len(parts)):
+        if definition.__name__ in vars(sys.modules[".".join(parts[:length])]).get("__all__", ()):
+            return definition.__name__
+    # The file of a method has the method's public name.
+    return f"part of {parts[-1]}" if "strategies" in parts[:2] else "built-in"

@@ -1,0 +1,82 @@
+"""The record of a run, and its file. Reports import this module, so it needs no torch."""
+
+import json
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+from fedlocal.utils.atomic import write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_layout import RECORD
+from fedlocal.utils.secret_files import SECRET
+
+# Key of a layer's class among its settings.
+CLASS = "class"
+# Key of the initial tensors' digest among the run's settings.
+INITIAL_MODEL = "initial model"
+# Beginning of the text of a setting that is an array.
+ARRAY = "array"
+# Beginning of an entry of the code that holds a variable.
+VARIABLE = "the value of"
+_CHECKSUM = "checksum"
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """The description of a run, which resumes, sweeps and reports compare.
+
+    Attributes:
+        version: The version of fedlocal, with the digest of its code.
+        is_private: Whether the run has a privacy guarantee.
+        settings: The text of each setting, by its dotted key.
+        data: The digest of the examples and their partition; "" for a call without a folder.
+        layers: The class and settings of each layer, by its path.
+        libraries: The versions of the libraries that define the layers.
+        code: A digest of each of the user's files, and of each definition in a script.
+        edits: The entries of `code` that changed at a resume, with the first round after it.
+    """
+
+    version: str
+    is_private: bool
+    settings: dict[str, str]
+    data: str
+    layers: dict[str, dict[str, str]]
+    libraries: dict[str, str]
+    code: dict[str, str]
+    edits: dict[str, int] = field(default_factory=dict)
+
+
+def save_record(folder: Path, record: RunRecord) -> None:
+    """Write the record into a folder; only the owner can read that of a private run."""
+    content = {"format": FORMAT} | vars(record)
+    text = json.dumps(content | {_CHECKSUM: _digest_content(content)}, indent=1)
+    write_atomically(folder / RECORD, text + "\n", SECRET if record.is_private else None)
+
+
+def load_record(folder: Path) -> RunRecord | None:
+    """Return the record in a folder; None for a run of a version up to 0.7.
+
+    Raises:
+        FileRefused: The file is damaged, or a later version has written it.
+    """
+    path = folder / RECORD
+    if not path.is_file():
+        return None
+    with parsing(path, "the record of a run", "restore it, or remove it to skip its comparison"):
+        content = json.loads(path.read_bytes())
+        check_format(path, content["format"])
+        if content.pop(_CHECKSUM) != _digest_content(content):
+            raise ValueError("its checksum is wrong")
+        del content["format"]
+        return RunRecord(**content)
+
+
+def digest_text(text: str) -> str:
+    """Return a short digest."""
+    return sha256(text.encode(errors="backslashreplace")).hexdigest()[:16]
+
+
+def _digest_content(content: dict[str, Any]) -> str:
+    return digest_text(json.dumps(content, sort_keys=True))

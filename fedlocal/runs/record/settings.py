@@ -1,0 +1,107 @@
+"""List the settings and tensors on which a run's numbers depend, for both kinds of method."""
+
+from dataclasses import fields
+from typing import Any
+
+from torch import Tensor
+
+from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.objective.network.upcasting import UpcastingForward
+from fedlocal.rounds.extensions.attack import ByzantineAttack
+from fedlocal.rounds.extensions.availability import AvailabilityFilter
+from fedlocal.rounds.extensions.deadline import WithinDeadline
+from fedlocal.rounds.extensions.faults import Failures
+from fedlocal.rounds.extensions.guard import Guarded
+from fedlocal.rounds.extensions.order import of_users
+from fedlocal.rounds.simulation import Simulation
+
+_EXTENSIONS = {
+    "faults": Failures,
+    "deadline": WithinDeadline,
+    "guard": Guarded,
+    "availability": AvailabilityFilter,
+}
+
+
+def list_settings(sim: AnySimulation) -> dict[str, Any]:
+    """Return the settings that a resumed run must keep, by name."""
+    settings = list_client_settings(sim) | {"participation": sim.participation, "clock": sim.clock}
+    if isinstance(sim, MethodSimulation):
+        return settings | {"faults": sim.faults, "guard.mode": sim.guard.mode}
+    for name, kind in _EXTENSIONS.items():
+        settings[name] = getattr(sim.find(kind), "options", None)
+    settings["attack"] = getattr(sim.find(ByzantineAttack), "attack", None)
+    return settings | {"extensions": of_users(sim)}
+
+
+def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
+    """Return the settings of a client's round, on which a server and its nodes must agree."""
+    is_method = isinstance(sim, MethodSimulation)
+    settings = _list_method_settings(sim) if is_method else _list_slot_settings(sim)
+    task = sim.data.task if is_method else sim.objective.task
+    loss = sim.loss if is_method else sim.objective.loss
+    return settings | {
+        # Only the sites have the structured examples that determine the loss.
+        "loss": None if sim.origin.is_structured else loss,
+        "forward": task.forward if task else None,
+        "K": len(sim.clients),
+        "seed": sim.seed,
+        "image_scaling": sim.clients.pixels,
+    }
+
+
+def list_model_state(sim: AnySimulation) -> dict[str, Any]:
+    """Return the initial model's tensors, and which of them are trained, by name."""
+    if isinstance(sim, MethodSimulation):
+        model = sim.create_model(0) if sim.model is None else sim.model
+        tensors = model.state_dict(keep_vars=True)
+        state = {f"the tensor {name}": one for name, one in tensors.items()}
+        frozen = [name for name, one in model.named_parameters() if not one.requires_grad]
+        state["model.frozen"] = frozen
+    else:
+        model = sim.objective.model
+        own = zip(("the personal parameters", "the buffers"), sim.own, strict=True)
+        state = {
+            "the initial weights": sim.start,
+            **{f"the frozen tensor {name}": one for name, one in sim.objective.constants.items()},
+            **{name: one for name, one in own if isinstance(one, Tensor)},
+            "the model's layers": [(one.names, one.shapes) for one in sim.objective.layout],
+        }
+    return state | {"model.frozen_dtype": bool(UpcastingForward.find_all(model))}
+
+
+def _list_slot_settings(sim: Simulation) -> dict[str, Any]:
+    objective = sim.objective
+    return {
+        "strategy": sim.strategy,
+        "dtype": sim.start.dtype,
+        "batch_size": sim.batch_size,
+        "augment": objective.augment,
+        "model.buffers": sim.buffers,
+        "model.personal_steps": sim.personal_steps,
+        "model.l2": objective.l2,
+        "precision": objective.precision,
+        "clip_norm": objective.clip_norm,
+        "accumulate": objective.accumulate,
+        "privacy": objective.private,
+    }
+
+
+def _list_method_settings(sim: MethodSimulation) -> dict[str, Any]:
+    clients = sim.clients
+    sizes = list[tuple[int, Any]]()
+    # A site's loader has the run's batch size, and the server does not know of it.
+    if isinstance(clients, LoaderClients) and clients.here is None:
+        sizes = [(client, one.batch_size) for client, one in enumerate(clients.options) if one]
+    return {
+        "strategy": sim.method,
+        "dtype": sim.like.dtype,
+        "batch_size": sim.data.batch_size,
+        "augment": sim.data.augment,
+        "keeps_models": sim.keeps_models,
+        "loader_batch_sizes": sizes,
+        **{
+            one.name: getattr(sim.protocol, one.name) for one in fields(sim.protocol) if one.compare
+        },
+    }

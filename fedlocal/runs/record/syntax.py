@@ -1,0 +1,179 @@
+"""Parse source code, and digest it regardless of comments, formatting and Python's version."""
+
+import ast
+import inspect
+import linecache
+import warnings
+from collections.abc import Iterator
+from functools import lru_cache
+from types import FunctionType
+from typing import Any
+
+from fedlocal.runs.record.record import digest_text
+
+# The digest of source that cannot be read.
+UNKNOWN = "unknown"
+# Ending of an import that may be any module of a package, since its name is computed.
+COMPUTED = ".**"
+_FALSE_AT_IMPORT = "__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING"
+_Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+# The source of a function is read once, since its file may be edited while the program runs.
+_found = dict[int, tuple[object, list[ast.AST]]]()
+
+
+@lru_cache(maxsize=32)
+def parse_source(source: str | bytes) -> ast.Module | None:
+    """Return the syntax tree of a file; None if it is no valid Python."""
+    try:
+        # The import has already warned of invalid escape sequences.
+        with warnings.catch_warnings(action="ignore"):
+            return ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError):
+        return None
+
+
+def select_imported_statements(module: ast.Module) -> list[ast.AST]:
+    """Return a module's statements, without the blocks that an import skips."""
+    statements = list[ast.AST]()
+    for one in module.body:
+        if isinstance(one, ast.If) and ast.unparse(one.test) in _FALSE_AT_IMPORT:
+            statements += one.orelse
+        else:
+            statements.append(one)
+    return statements
+
+
+def find_function(function: FunctionType) -> list[ast.AST]:
+    """Return a function's syntax: several trees if lambdas share a line, and none if unknown."""
+    code = function.__code__
+    if id(code) not in _found:
+        file = inspect.getfile(function)
+        linecache.checkcache(file)
+        place = code.co_name, code.co_firstlineno
+        trees = _index_functions("".join(linecache.getlines(file))).get(place, [])
+        _found[id(code)] = code, trees
+    return _found[id(code)][1]
+
+
+@lru_cache(maxsize=32)
+def _index_functions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
+    """Return the functions of a file by their names and first lines."""
+    module = parse_source(source)
+    functions = dict[tuple[str, int], list[ast.AST]]()
+    for node in walk_trees([module] if module else []):
+        if isinstance(node, _Function):
+            line = min(one.lineno for one in (node, *getattr(node, "decorator_list", ())))
+            functions.setdefault((getattr(node, "name", "<lambda>"), line), []).append(node)
+    return functions
+
+
+def walk_trees(trees: list[ast.AST]) -> Iterator[ast.AST]:
+    """Yield all nodes of several trees."""
+    return (node for tree in trees for node in ast.walk(tree))
+
+
+def digest_trees(trees: list[ast.AST]) -> str:
+    """Return the digest of statements, without their docstrings.
+
+    `ast.dump` differs between versions of Python, which add optional fields. These are omitted
+    while they are empty.
+    """
+    words = list[str]()
+    pending: list[Any] = [trees]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.Constant):
+            words.append(ascii(node.value))
+        elif isinstance(node, ast.AST):
+            members = {key: one for key, one in ast.iter_fields(node) if one not in (None, [])}
+            if isinstance(node, ast.JoinedStr):
+                # Some versions add empty strings to the parts of an f-string.
+                members["values"] = [one for one in node.values if getattr(one, "value", 0) != ""]
+            words.append(f"{type(node).__name__}{[*members]}")
+            pending += members.values()
+        elif isinstance(node, list):
+            items = [one for one in node if not _has_no_effect(one)]
+            words.append(f"[{len(items)}]")
+            pending += items
+        else:
+            words.append(ascii(node))
+    return digest_text(" ".join(words))
+
+
+def _has_no_effect(node: Any) -> bool:
+    is_text = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    return is_text or isinstance(node, ast.Pass)
+
+
+def list_imports(trees: list[ast.AST]) -> Iterator[str]:
+    """Yield the dotted paths that statements import, with the dots of relative imports.
+
+    >>> [*list_imports([ast.parse("import a.b; from ..c import d; import_module('e')")])]
+    ['a.b', '..c.d', 'e']
+    """
+    for node in walk_trees(trees):
+        match node:
+            case ast.Import():
+                yield from (alias.name for alias in node.names)
+            case ast.ImportFrom():
+                prefix = "." * node.level + (f"{node.module}." if node.module else "")
+                yield from (prefix + alias.name for alias in node.names)
+            case ast.Call(
+                func=ast.Name("import_module" | "__import__") | ast.Attribute(attr="import_module"),
+                args=[name, *_],
+            ):
+                yield _read_module_name(name)
+
+
+def _read_module_name(name: ast.expr) -> str:
+    match name:
+        case ast.Constant(str(text)):
+            return text
+        case ast.JoinedStr([ast.Constant(str(text)), *_]) | ast.BinOp(ast.Constant(str(text))):
+            return text.rpartition(".")[0] + COMPUTED
+    return COMPUTED
+
+
+def list_outer_names(trees: list[ast.AST]) -> set[str]:
+    """Return the variables that a function reads and never assigns."""
+    reads = set[str]()
+    writes = set[str]()
+    for node in walk_trees(trees):
+        match node:
+            case ast.Name(name, ast.Load()):
+                reads.add(name)
+            case ast.Name(name) | ast.arg(name):
+                writes.add(name)
+    return reads - writes
+
+
+def list_mentions(trees: list[ast.AST]) -> Iterator[str]:
+    """Yield the attributes and strings in some code, and the names that it unpacks.
+
+    >>> sorted(list_mentions([ast.parse("f(args.mu, cfg['p'], **options)")]))
+    ['**options', 'mu', 'p']
+    """
+    for node in walk_trees(trees):
+        match node:
+            case ast.Attribute(attr=name) | ast.Constant(str(name)):
+                yield name
+            case ast.keyword(None, ast.Name(name) | ast.Attribute(attr=name)):
+                yield f"**{name}"
+
+
+def list_changed(trees: list[ast.AST]) -> Iterator[str]:
+    """Yield the outer variables and the attributes that some code changes.
+
+    >>> sorted(list_changed([ast.parse("seen['h'] = 1; self.log.append(2); stats.n += 3")]))
+    ['seen', 'self.log', 'stats.n']
+    """
+    for node in walk_trees(trees):
+        match node:
+            case ast.Global(names) | ast.Nonlocal(names):
+                yield from names
+            case ast.Attribute(ctx=ast.Store()):
+                yield ast.unparse(node)
+            case ast.Subscript(owner, ctx=ast.Store()) | ast.Attribute(
+                owner, "append" | "extend" | "add" | "add_" | "pop" | "update"
+            ):
+                yield ast.unparse(owner).partition("[")[0]

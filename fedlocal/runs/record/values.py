@@ -1,0 +1,164 @@
+"""Describe nested settings by dotted keys and texts that are equal in every process."""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, fields, is_dataclass
+from functools import partial
+from hashlib import sha256
+from types import MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from fedlocal.methods.method import Method
+from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.runs.record.names import (
+    format_plain,
+    get_home,
+    get_stable_name,
+    is_definition,
+    shorten_text,
+    unwrap_config,
+)
+from fedlocal.runs.record.record import ARRAY, digest_text
+from fedlocal.slots.correction import Chain
+from fedlocal.utils.stable_repr import stable_repr
+from fedlocal.utils.user_code import is_our_module, is_user_module
+
+Entries = Iterator[tuple[str, str]]
+# Items above which a container gets a single entry.
+_MOST_ITEMS = 32
+
+
+@dataclass
+class ValueReader:
+    """Reads the settings of one run.
+
+    A component is described by the fields that its repr shows, so that it can hide caches. A
+    `Method` and a loss are described by all their attributes.
+
+    Attributes:
+        name: Returns the name of a class or function.
+        reads_all: False omits arrays, large containers and the contents of libraries' objects.
+        definitions: The classes and functions that the reader has met.
+    """
+
+    name: Callable[[Any], str] = get_stable_name
+    reads_all: bool = True
+    definitions: list[Any] = field(default_factory=list)
+    _visited: dict[int, Any] = field(default_factory=dict)
+
+    def read(self, settings: Mapping[str, Any]) -> dict[str, str]:
+        """Return the entries of named values.
+
+        >>> from fedlocal.slots.compress import TopK
+        >>> ValueReader().read({"uplink": TopK(0.1)})
+        {'uplink': 'TopK', 'uplink.ratio': '0.1'}
+        """
+        return dict(entry for pair in settings.items() for entry in self._read(*pair, False))
+
+    def _read(self, key: str, value: Any, uses_repr: bool) -> Entries:
+        value = unwrap_config(value)
+        if isinstance(value, Tensor | np.ndarray):
+            if self.reads_all:
+                yield key, _describe_array(value)
+        elif isinstance(value, dict | list | tuple | set | frozenset):
+            yield from self._read_container(key, value, uses_repr)
+        elif (text := format_plain(value)) is not None:
+            yield key, text
+        elif isinstance(value, partial):
+            yield from self._read(key, value.func, uses_repr)
+            yield from self._read(f"{key}.args", value.args, uses_repr)
+            yield from self._read(f"{key}.keywords", value.keywords, uses_repr)
+        elif is_definition(value):
+            self.definitions.append(value)
+            yield key, self.name(value)
+            if uses_repr and isinstance(value, MethodType):
+                yield from self._read(f"{key}.self", value.__self__, uses_repr)
+        elif isinstance(value, ModuleType):
+            yield key, value.__name__
+        else:
+            yield from self._read_object(key, value, uses_repr or _is_component(value))
+
+    def _read_container(self, key: str, container: Any, uses_repr: bool) -> Entries:
+        is_large = len(container) > _MOST_ITEMS
+        if (is_large and not self.reads_all) or id(container) in self._visited:
+            return
+        if (text := format_plain(container)) is not None:
+            yield key, text
+            return
+        self._visited[id(container)] = container
+        entries = [
+            entry
+            for label, item in _label_items(container)
+            for entry in self._read(f"{key}[{label}]", item, uses_repr)
+        ]
+        del self._visited[id(container)]
+        if is_large or isinstance(container, set | frozenset):
+            yield key, f"[{len(container)} items] {digest_text(repr(sorted(entries)))}"
+        else:
+            yield key, f"[{len(container)} items]"
+            yield from entries
+
+    def _read_object(self, key: str, value: Any, uses_repr: bool) -> Entries:
+        kind = type(value)
+        self.definitions.append(kind)
+        yield key, self.name(kind)
+        if id(value) in self._visited or isinstance(value, logging.Logger):
+            return
+        is_known = is_user_module(get_home(kind)) or is_our_module(get_home(kind))
+        if not (self.reads_all or is_known or isinstance(value, nn.Module)):
+            return
+        self._visited[id(value)] = value
+        uses_repr = uses_repr and not isinstance(value, nn.Module)
+        for name, member in _list_members(value, uses_repr).items():
+            yield from self._read(f"{key}.{name}", member, uses_repr)
+        # A shared component equals two copies. Other objects may form large graphs.
+        if uses_repr or isinstance(value, nn.Module):
+            del self._visited[id(value)]
+
+
+def _label_items(container: Any) -> Iterator[tuple[str, Any]]:
+    for index, item in enumerate(container):
+        if isinstance(container, dict):
+            yield format_plain(item) or str(index), container[item]
+        else:
+            yield str(index) if isinstance(container, list | tuple) else "", item
+
+
+def _is_component(value: Any) -> bool:
+    bases = map(get_home, type(value).__mro__)
+    return not isinstance(value, Method) and any(map(is_our_module, bases))
+
+
+def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:
+    if isinstance(value, nn.Module):
+        attributes = vars(value).get(INITIAL_ATTRIBUTES, vars(value))
+        public = {name: one for name, one in attributes.items() if not name.startswith("_")}
+        state = {name: one for name, one in value.state_dict().items() if "." not in name}
+        return public | state | dict(value.named_children())
+    shows = type(value).__repr__
+    if not uses_repr or shows is object.__repr__:
+        names = [one.name for one in fields(value)] if is_dataclass(value) else []
+        return {name: getattr(value, name, None) for name in names} | _get_attributes(value)
+    # The repr that `dataclass` generates is a wrapper.
+    is_generated = hasattr(shows, "__wrapped__") or shows in (stable_repr, Chain.__repr__)
+    if is_dataclass(value) and is_generated:
+        return {one.name: getattr(value, one.name, None) for one in fields(value) if one.repr}
+    return {"repr": shorten_text(repr(value))}
+
+
+def _get_attributes(value: Any) -> dict[str, Any]:
+    return dict(getattr(value, "__dict__", {}))
+
+
+def _describe_array(array: Any) -> str:
+    if isinstance(array, Tensor):
+        digest = params_sha256(array)[:16]
+    elif array.dtype.hasobject:
+        digest = format_plain(array.tolist())
+    else:
+        digest = sha256(array.tobytes()).hexdigest()[:16]
+    return f"{ARRAY} {list(array.shape)} {array.dtype} {digest}"

@@ -1,0 +1,92 @@
+"""Find the plain settings inside a variable or an attribute that the user's code reads."""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from math import prod
+from types import MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from fedlocal.runs.record.names import format_plain, is_definition, unwrap_config
+
+# Attributes of layers that have no effect on the trained weights.
+IGNORED = {
+    *vars(nn.Module()),
+    "inplace",
+    "gradient_checkpointing",
+    "use_cache",
+    "transformers_version",
+}
+_PLACE = re.compile(r"[/\\]|^(cpu|cuda|mps|xpu)(:\d+)?$")
+_PATH_NAME = re.compile(r"(path|dir|directory|file|filename|folder|root)s?$", re.IGNORECASE)
+_DEVICE_NAME = re.compile(r"device|\bgpu", re.IGNORECASE)
+# Values up to which an array counts as a setting, as class weights do.
+_MOST_VALUES = 4096
+# Items up to which a container is searched for functions.
+_MOST_ITEMS = 32
+
+
+def walk_variable(
+    name: str, value: Any, mentioned: Collection[str], depth: int = 4
+) -> Iterator[tuple[str, Any]]:
+    """Yield a value and its members by dotted names.
+
+    A configuration also holds the number of rounds, so only its `mentioned` members count.
+
+    >>> [*walk_variable("cfg", {"rounds": 9, "loss": {"mu": 1}}, {"loss", "mu"})][1:]
+    [('cfg.loss', {'mu': 1}), ('cfg.loss.mu', 1)]
+    """
+    value = unwrap_config(value)
+    yield name, value
+    is_unpacked = f"**{name.rpartition('.')[2]}" in mentioned
+    for key, member in _list_members(value, mentioned, is_unpacked).items() if depth else ():
+        if key not in IGNORED and not str(key).startswith("_"):
+            yield from walk_variable(f"{name}.{key}", member, mentioned, depth - 1)
+
+
+def _list_members(value: Any, mentioned: Collection[str], is_unpacked: bool) -> Mapping[Any, Any]:
+    if isinstance(value, partial):
+        return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
+    if isinstance(value, MethodType):
+        return _list_members(value.__self__, mentioned, is_unpacked=False)
+    if isinstance(value, Tensor | ModuleType) or is_definition(value):
+        return {}
+    if isinstance(value, nn.Module):
+        # A module without parameters is a loss or a transform.
+        has_parameters = next(value.parameters(), None) is not None
+        return {} if has_parameters else vars(value) | dict(value.named_buffers())
+    if isinstance(value, list | tuple):
+        members = dict(zip(getattr(value, "_fields", range(_MOST_ITEMS)), value, strict=False))
+    else:
+        members = value if isinstance(value, dict) else getattr(value, "__dict__", {})
+    if len(members) > _MOST_VALUES:
+        return {}
+    is_small = len(members) <= _MOST_ITEMS
+    return {
+        key: one
+        for key, one in members.items()
+        if isinstance(key, str | int)
+        and (is_unpacked or key in mentioned or (is_small and is_definition(one)))
+    }
+
+
+def format_setting(name: str, value: Any) -> str | None:
+    """Return the text of a plain value or a small array; None for a path, a device or an object.
+
+    >>> format_setting("mode", "sum"), format_setting("cache_dir", "a"), format_setting("x", "a/b")
+    ("'sum'", None, None)
+    """
+    if type(value) in (Tensor, np.ndarray) and not getattr(value, "requires_grad", False):
+        # Sparse and meta tensors, and those that a transform has left behind, have no values.
+        with suppress(RuntimeError):
+            return format_plain(value.tolist()) if prod(value.shape) <= _MOST_VALUES else None
+    items = value if isinstance(value, list | tuple) else [value]
+    if len(items) > _MOST_VALUES or _DEVICE_NAME.search(name):
+        return None
+    texts = [item for item in items if isinstance(item, str)]
+    is_place = any(map(_PLACE.search, texts)) or (texts and _PATH_NAME.search(name))
+    return None if is_place else format_plain(value)
