@@ -3,10 +3,12 @@
 import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from fedlocal.runs.callbacks import Callback, Snapshot
+from fedlocal.runs.callbacks.base import SharedResource
 from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
+from fedlocal.tracking.wandb import WandbTracker, close_run, send_results
 from fedlocal.utils.secret_files import hide_seed, is_private
 
 
@@ -34,7 +36,17 @@ class TrackerGroup(Tracker):
         self._each(lambda one: one.log(row))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
-        self._each(lambda one: one.finish(summary))
+        self._send_results(summary)
+        self._close_shared(summary)
+
+    def _send_results(self, summary: dict[str, Any] | None) -> None:
+        """Finish the services, but leave open the W&B run, to which the user's code may log."""
+        self._each(
+            lambda one: send_results(one, summary) if _is_shared(one) else one.finish(summary)
+        )
+
+    def _close_shared(self, summary: dict[str, Any] | None) -> None:
+        self._each(lambda one: close_run(one, summary) if _is_shared(one) else None)
 
     def _each(self, action: Callable[[Service], None]) -> None:
         for service in list(self._services):
@@ -46,6 +58,11 @@ class TrackerGroup(Tracker):
                 warnings.warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
 
 
+def _is_shared(service: Service) -> TypeGuard[WandbTracker]:
+    # A subclass's own `finish` must be called whole.
+    return isinstance(service, WandbTracker) and type(service).finish is WandbTracker.finish
+
+
 def _reason(error: Exception) -> str:
     """Return the first line of an error; for pydantic, whose first is a count, the next two."""
     first, *others = str(error).strip().split("\n")
@@ -54,7 +71,7 @@ def _reason(error: Exception) -> str:
     return first or type(error).__name__
 
 
-class Tracking(Callback):
+class Tracking(Callback, SharedResource):
     """Callback that sends the metrics and the summary of a run to its trackers.
 
     Attributes:
@@ -91,7 +108,12 @@ class Tracking(Callback):
         self._trackers.log(run.row)
 
     def on_end(self, run: Snapshot) -> None:
-        self._trackers.finish(self.summary)
+        # The results go first, because the user's `on_end` may call `wandb.finish`.
+        self._trackers._send_results(self.summary)
+        self._hide_files()
+
+    def close(self) -> None:
+        self._trackers._close_shared(self.summary)
         self._hide_files()
 
     def _hide_files(self) -> None:

@@ -121,11 +121,8 @@ class WandbTracker:
 
     def finish(self, summary: dict[str, Any] | None) -> None:
         """Send the summary and files, then close the run (as failed if `summary` is None)."""
-        if summary is not None:
-            self._run.summary.update({k: v for k, v in summary.items() if k != "config"})
-            if self.artifacts:
-                self._send_files()
-        self._history.close(exit_code=0 if summary is not None else 1)
+        send_results(self, summary)
+        close_run(self, summary)
 
     def _send_files(self) -> None:
         import wandb
@@ -138,6 +135,19 @@ class WandbTracker:
                 path, add = path.with_name(ADAPTER), artifact.add_dir
             add(str(path), policy="immutable", skip_cache=True)
             self._run.log_artifact(artifact)
+
+
+def send_results(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
+    """Send the summary and files of a finished run, and leave its W&B run open."""
+    if summary is not None:
+        tracker._run.summary.update({k: v for k, v in summary.items() if k != "config"})
+        if tracker.artifacts:
+            tracker._send_files()
+
+
+def close_run(tracker: WandbTracker, summary: dict[str, Any] | None) -> None:
+    """Close the W&B run, as failed if there is no summary."""
+    tracker._history.close(exit_code=0 if summary is not None else 1)
 
 
 def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:

@@ -313,6 +313,13 @@ import wandb
 class Copy(fedlocal.Callback):
     def on_round(self, run):
         wandb.log({"copy": run.row["local_steps"]})
+
+    def on_end(self, run):
+        wandb.log({"final": run.row["local_steps"]})
+
+class Finish(fedlocal.Callback):
+    def on_end(self, run):
+        wandb.finish()
 """
 
 
@@ -334,7 +341,20 @@ def test_each_job_of_an_agents_command_has_its_own_run(cli, here, home, monkeypa
         for key in ("local_steps", "copy"):
             logged = [int(row[key]) for row in history_in(written) if key in row]
             assert logged == [job + 1, 2 * (job + 1)]
+        final = [int(row["final"]) for row in history_in(written) if "final" in row]
+        assert final == [2 * (job + 1)]
     assert ids[0] == "given123" and len({*ids}) == 3
+
+
+@pytest.mark.slow
+def test_a_callback_that_finishes_the_run_loses_no_results(cli, here, home):
+    (here / "copying.py").write_text(CALLBACK)
+    given = "tracking.mode=offline", "+callbacks.a._target_=copying.Finish", "hydra.run.dir=run"
+    outcome = cli(*QUICK, *given)
+    assert (outcome.code, outcome.err) == (0, "")
+    (written,) = written_in(here / "run")
+    kinds = {one.artifact.type for one in written if one.HasField("artifact")}
+    assert kinds == {"partition", "model"}
 
 
 def test_offline_by_the_switch_of_wandb(cli, here, home, monkeypatch):

@@ -1,5 +1,6 @@
 """The base class of callbacks, and the snapshot of the run that they receive."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cached_property
@@ -106,6 +107,14 @@ class Callback:
         """Called after the last round, or on an interruption (`run.is_finished` is then False)."""
 
 
+class SharedResource(ABC):
+    """A callback that holds something which other callbacks may still use in their `on_end`."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Called after the `on_end` of all callbacks."""
+
+
 class OnRound(Callback):
     """Calls a function with the row of metrics of each round."""
 
@@ -134,6 +143,9 @@ class Callbacks:
         snapshot = Snapshot(self._trainer, self._progress)
         with ExitStack() as stack:
             # An exit stack calls every callback even if one fails, in reverse order of entry.
+            for each in self._callbacks:
+                if isinstance(each, SharedResource):
+                    stack.callback(each.close)
             for each in reversed(self._callbacks):
                 stack.callback(_get_method(each, "on_end"), snapshot)
 
