@@ -11,6 +11,7 @@ from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import LEDGER
 
 UNKNOWN = "unknown"
+UNGROUPED = "all alike"
 EXAMPLES = "examples per step"
 # Most parameter groups that a note lists for a method.
 _LISTED = 3
@@ -102,7 +103,7 @@ def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
         # Earlier versions did not record groups, and an unknown optimizer is named anyway.
         return UNKNOWN if groups is None and "optimizer" in protocol else ""
     more = [f"{len(groups) - _LISTED} more"] * (len(groups) > _LISTED)
-    return " and ".join([*map(str, groups[:_LISTED]), *more]) or "all alike"
+    return " and ".join([*map(str, groups[:_LISTED]), *more]) or UNGROUPED
 
 
 def _read_examples_per_step(run: FinishedRun) -> str:

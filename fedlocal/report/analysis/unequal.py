@@ -7,7 +7,13 @@ from fedlocal.report.analysis.comparison_keys import (
     is_crossed,
     is_fixed_condition,
 )
-from fedlocal.report.analysis.protocols import EXAMPLES, UNKNOWN, list_columns, read_protocol
+from fedlocal.report.analysis.protocols import (
+    EXAMPLES,
+    UNGROUPED,
+    UNKNOWN,
+    list_columns,
+    read_protocol,
+)
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 from fedlocal.utils.escaping import is_number
@@ -63,8 +69,8 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
 
 def _differ(values: set[str]) -> bool:
     known = values - {"", UNKNOWN}
-    # An unknown optimizer is named anyway, so its decay and clipping count only if others have any.
-    return len(known) > 1 or (UNKNOWN in values and bool(known - {"none"}))
+    # An unknown decay, clipping or grouping of parameters counts only if other methods have any.
+    return len(known) > 1 or (UNKNOWN in values and bool(known - {"none", UNGROUPED}))
 
 
 def _merge_protocols(group: Group) -> dict[str, str]:

@@ -205,6 +205,19 @@ def test_the_note_names_parameter_groups(tmp_path):
     ) in build_tables(tmp_path).results.notes
 
 
+@pytest.mark.parametrize(("other", "is_noted"), [(fedlocal.Method, False), (Grouped, True)])
+def test_unknown_groups_are_named_only_beside_known_groups(tmp_path, other, is_noted):
+    # The second call of "b" resumes after the last round, and so sees no step.
+    for name, kind in [("a", other), ("b", Own), ("b", Own)]:
+        given = ragged.small_model(), ragged.ragged_clients(), kind(0.1, 2), 1
+        result = fedlocal.simulate(*given, clip_norm=2, progress=False, resume=tmp_path / name)
+        result.save(tmp_path / "runs" / name, strategy=name)
+    assert read_protocol(*read_runs([tmp_path / "runs/b"]))["parameter groups"] == UNKNOWN
+    notes = str(build_tables(tmp_path / "runs").results.notes)
+    assert ("parameter groups" in notes) == is_noted
+    assert "also differ" not in notes
+
+
 def test_the_note_names_the_examples_per_step(cli):
     outcome = cli("-m", "strategy=local_sgd,ri_sgd", "partition=iid", "rounds=1", "H=1", "K=4")
     # With mu = 1 / K, a client holds two chunks and takes a batch of each.
