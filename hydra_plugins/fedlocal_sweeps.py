@@ -130,7 +130,7 @@ class GridSweeper(BasicSweeper):
 
     def split_arguments(self, overrides: Any, max_batch_size: int | None) -> Any:  # pyright: ignore
         """See Hydra; with baselines, without copies, and each job with its folder."""
-        from fedlocal.cli.sweep_jobs import placed
+        from fedlocal.cli.sweep_jobs import list_kept_overrides, placed
         from fedlocal.cli.sweep_keys import KeyRouter
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
@@ -144,7 +144,8 @@ class GridSweeper(BasicSweeper):
         sweep: Any = OmegaConf.to_container(self.config.hydra.sweep, resolve=False)
         folder = Path(self.config.hydra.sweep.dir)
         is_numbered = sweep["subdir"] == "${hydra.job.num}"
-        jobs = targets_of_own(round_ranges(jobs, overrides, folder, is_numbered))
+        kept = list_kept_overrides(folder, is_numbered)
+        jobs = targets_of_own(round_ranges(jobs, overrides, kept))
         router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides))
         jobs, skipped = router.route(jobs)
         notes = list[str]()

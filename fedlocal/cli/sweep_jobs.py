@@ -7,6 +7,7 @@ sweep, each job reuses the folder of the run with its settings, and a new job ge
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from itertools import combinations, count
@@ -86,6 +87,25 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
     return Placed(numbers, lines)
 
 
+def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
+    """Yield the stored overrides that a range must not round, because their runs would be lost.
+
+    `placed` finds a run by its rounded values, but only in a numbered folder.
+    """
+    for path in sweep.rglob(ORIGIN):
+        # A job reports its own damaged file.
+        with suppress(ValueError):
+            stored = load_origin(path.parent).overrides
+            yield from (one for one in stored if not is_numbered or round_override(one) == one)
+
+
+def _list_spellings(stored: Job) -> set[tuple[str, ...]]:
+    """Return a run's overrides as they are stored, and rounded, with a zero as 0.0 and as 0."""
+    rounded = (*map(round_override, stored),)
+    short = tuple(one if one in stored else one.removesuffix(".0") for one in rounded)
+    return {(*stored,), rounded, short}
+
+
 def _keep_stored_values(job: Job, run: Origin) -> Job:
     """Return a job with its run's unrounded values, such as 0.30000000000000004 for 0.3."""
     for stored in (one for one in run.overrides if round_override(one) != one):
@@ -137,17 +157,14 @@ def _matched(
         at: at
         for at, job in enumerate(jobs)
         if at in earlier
-        and (
-            [*job] in (texts[at], [*map(round_override, texts[at])])
-            or _is_filled_in(job, earlier[at], compose)
-        )
+        and ((*job,) in _list_spellings(texts[at]) or _is_filled_in(job, earlier[at], compose))
     }
     for bound in (False, True):
         used = {*places.values()}
         waiting = [at for at in range(len(jobs)) if at not in places]
         folders: dict[str, list[int]] = {}
         for number in (number for number in earlier if waiting and number not in used):
-            for text in {(*texts[number],), (*map(round_override, texts[number]),)}:
+            for text in _list_spellings(texts[number]):
                 if (cfg := composed(text, bound)) is not None:
                     for key in map(_resolved, _as_decided(cfg, earlier[number].config)):
                         folders.setdefault(key, []).append(number)

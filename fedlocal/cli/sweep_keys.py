@@ -14,10 +14,10 @@ from fedlocal.cli.sweep_jobs import Job
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS, ConfigError
 from fedlocal.config.missing_keys import (
-    OF_EXPERIMENT,
     Load,
     compose_known,
     get_dropped_keys,
+    get_group,
     sets_nested_key,
 )
 from fedlocal.config.per_strategy import for_strategy, is_users_variable, method_setting
@@ -142,7 +142,7 @@ class KeyRouter:
         for job in self._planned:
             if key in map(override_key, job) and self._inspect(job).has(key):
                 differences = [one for options in lacking for one in options if one not in job]
-                own = [one for one in differences if key.startswith(f"{override_key(one)}.")]
+                own = [one for one in differences if override_key(one) == get_group(key)]
                 names = ", ".join(dict.fromkeys(own or differences))
                 return f"the experiment's {key} is dropped, because it is no key of {names}"
         return ""
@@ -162,10 +162,11 @@ class KeyRouter:
         cfg, missing = compose_known(self._load, job, job)
         written: Any = OmegaConf.to_container(cfg, resolve=False)
         settings = flatten(written)
+        dropped = [key for key, is_checked in get_dropped_keys(cfg.hydra).items() if is_checked]
         keys = _Keys(
             known={key for key in settings if not key.startswith("hydra.")},
             given={own.key if (own := method_setting(one)) else override_key(one) for one in job},
-            missing={*map(override_key, missing), *get_dropped_keys(cfg.hydra, OF_EXPERIMENT)},
+            missing={*map(override_key, missing), *dropped},
         )
         plain = {override_key(one) for one in job if sets_nested_key(one)}
         plain = {key for key in plain | keys.missing if not key.endswith("_")}

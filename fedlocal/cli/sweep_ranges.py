@@ -1,35 +1,28 @@
 """Compute the values of a sweep's `range(...)` in decimal arithmetic."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
-from pathlib import Path
 
 from hydra.core.override_parser.types import Override, RangeSweep
 
-from fedlocal.config.rounding import round_override, round_setting
-from fedlocal.jobs.provenance import load_origin
-from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.config.rounding import round_setting
 
 
 def round_ranges(
-    jobs: list[list[str]], overrides: Sequence[Override], sweep: Path, is_numbered: bool
+    jobs: list[list[str]], overrides: Sequence[Override], kept: Iterable[str]
 ) -> list[list[str]]:
     """Return Hydra's jobs with 0.3 in place of a range's 0.30000000000000004.
 
     Args:
         jobs: Overrides of each job.
         overrides: Overrides of the sweep.
-        sweep: Its folder, which may hold runs.
-        is_numbered: Whether `placed` will match the jobs with these runs.
+        kept: Overrides that stay as they are; read only if a range is inexact.
     """
     effective = {one.get_key_element(): one for one in overrides}
     rounded = dict(pair for one in effective.values() for pair in _list_corrections(one))
     if not rounded:
         return jobs
-    # A stored value stays if its run would not be found: 2.8e-17 is not recognizable as 0.
-    unmatched = {old for old in rounded if not is_numbered or round_override(old) != rounded[old]}
-    for old in unmatched.intersection(_read_stored_overrides(sweep)) if unmatched else ():
+    for old in rounded.keys() & kept:
         del rounded[old]
     return [[rounded.get(one, one) for one in job] for job in jobs]
 
@@ -46,10 +39,3 @@ def _list_corrections(override: Override) -> Iterator[tuple[str, str]]:
     for index, value in enumerate(values.range()):
         if (exact := float(start + index * step)) != value:
             yield f"{key}={value}", f"{key}={exact}"
-
-
-def _read_stored_overrides(sweep: Path) -> Iterator[str]:
-    for path in sweep.rglob(ORIGIN):
-        # A job reports its own damaged file.
-        with suppress(ValueError):
-            yield from load_origin(path.parent).overrides

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -52,7 +53,7 @@ def compose(line: str) -> Composed:
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(one_line(error)) from error
     choices = group_choices(cfg.hydra.runtime.choices)
-    warn_of_dropped_keys(cfg.hydra)
+    warn_of_dropped_keys(cfg.hydra, sys.stderr)
     # Composing may add one.
     own = overrides_of(cfg)
     with open_dict(cfg):

@@ -7,7 +7,7 @@ the run's published results.
 
 import logging
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
@@ -22,22 +22,22 @@ from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import Aliases, resolve_composition
 from fedlocal.config.dotted_strategy import allow_strategy_keys
+from fedlocal.config.experiment_keys import drop_experiment_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
-from fedlocal.config.missing_keys import compose_sweep
+from fedlocal.config.missing_keys import compose_sweep, record_dropped_keys
 from fedlocal.config.named_clients import mark_open_settings
+from fedlocal.config.nested_choices import ChoiceRepository, name_choice
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.own_clients import overrides_of, with_own_clients
 from fedlocal.config.protocol import record_published
 from fedlocal.config.replaced_options import (
     ConfigFile,
-    drop_experiment_settings,
-    drop_foreign_settings,
+    drop_added_keys,
     drop_overridden_method_settings,
-    drop_unexpected_settings,
 )
 from fedlocal.config.stored_conf import USE_STORED, StoredConf
-from fedlocal.config.users_names import CONF, OWN, UsersFirst, namespace_user_keys, users_variables
+from fedlocal.config.users_names import CONF, OWN, namespace_user_keys, users_variables
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
@@ -51,7 +51,7 @@ class Loader(ConfigLoaderImpl):
 
     def __init__(self, config_search_path: Any) -> None:
         super().__init__(config_search_path)
-        self.repository = UsersFirst(config_search_path)
+        self.repository = self._files = ChoiceRepository(config_search_path)
         self._protocols: dict[tuple[str, ...], DictConfig] = {}
 
     def load_configuration(
@@ -82,10 +82,11 @@ class Loader(ConfigLoaderImpl):
             return repo.get_group_options("strategy")
 
         def protocol(given: tuple[str, ...]) -> DictConfig:
-            given = (*given, *(x for x in overrides if "hydra.searchpath=" in x or USE_STORED in x))
+            given = (*given, *_select_sources(overrides))
             if given not in self._protocols:
                 self._protocols[given] = with_method_settings(load, given, strategies)
-                drop_foreign_settings(self._protocols[given], protocol)
+                # A protocol replaces no target, so its files need not be read.
+                drop_experiment_keys(self._protocols[given], given, lambda: [], protocol)
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:
@@ -110,12 +111,29 @@ class Loader(ConfigLoaderImpl):
             )
         # With the settings of the strategy.
         applied = loaded[-1]
-        drop_foreign_settings(cfg, protocol)
         read_applied = cache(partial(self._read_files, config_name, applied))
-        drop_unexpected_settings(cfg, applied, read_applied)
-        drop_experiment_settings(cfg, read_applied)
+        drop_experiment_keys(cfg, applied, read_applied, protocol)
+        drop_added_keys(cfg, applied, read_applied)
         record_published(cfg, protocol)
         return cfg
+
+    def compute_defaults_list(
+        self, config_name: str | None, overrides: list[str], run_mode: RunMode
+    ) -> Any:
+        """See Hydra; without an experiment's nested choices for a replaced option."""
+        compute = partial(super().compute_defaults_list, config_name, overrides, run_mode)
+        return self._drop_unused_choices(compute, config_name, overrides)
+
+    def _drop_unused_choices(
+        self, compose: Callable[[], Any], config_name: str | None, overrides: list[str]
+    ) -> Any:
+        compute = super().compute_defaults_list
+
+        def check(experiment: str) -> None:
+            alone = [f"experiment={experiment}", *_select_sources(overrides)]
+            compute(config_name, alone, RunMode.MULTIRUN)
+
+        return self._files.drop_unused_choices(compose, check)
 
     def _with_clients(
         self,
@@ -128,9 +146,14 @@ class Loader(ConfigLoaderImpl):
         """Compose a configuration; data that name their clients decide the partition and `K`."""
         load = super().load_configuration
 
+        def load_with(*added: str) -> DictConfig:
+            cfg = load(config_name, [*overrides, *added], run_mode, *more, **named)
+            record_dropped_keys(cfg, self._files.dropped_choices)
+            return cfg
+
         def composed(*added: str) -> DictConfig:
             try:
-                return load(config_name, [*overrides, *added], run_mode, *more, **named)
+                return self._drop_unused_choices(partial(load_with, *added), config_name, overrides)
             except RecursionError:
                 raise ValueError(
                     "the configuration is nested too deeply: check the dots of its keys, its"
@@ -172,10 +195,7 @@ class Loader(ConfigLoaderImpl):
             if path.startswith("hydra/") or (file := repo.load_config(path)) is None:
                 continue
             written: Any = OmegaConf.to_container(file.config, resolve=False)
-            choices = {
-                str(getattr(one, "group", "")).lstrip("/"): getattr(one, "value", None)
-                for one in file.defaults_list
-            }
+            choices = {name_choice(one): getattr(one, "value", None) for one in file.defaults_list}
             placed = {entry.package: written} if entry.package else written
             files.append(ConfigFile(path, flatten(placed), choices))
         return files
@@ -210,6 +230,11 @@ class Loader(ConfigLoaderImpl):
                 one.input_line = re.sub(rf"^(\++){OWN}\.", r"\1", line)
         repo.delegate.overrides = parsed
         return parsed, repo
+
+
+def _select_sources(overrides: list[str]) -> list[str]:
+    """Return the overrides that decide where configuration files are found."""
+    return [one for one in overrides if "hydra.searchpath=" in one or USE_STORED in one]
 
 
 def _open_stored_conf(overrides: list[str]) -> StoredConf | None:

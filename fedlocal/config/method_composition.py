@@ -9,7 +9,6 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.missing_keys import (
-    OF_EXPERIMENT,
     Load,
     compose_known,
     record_dropped_keys,
@@ -68,7 +67,7 @@ def with_method_settings(
         optional = [one for one in of_recipe if one.partition(".")[0] in replaced]
         applied = [*ordinary(given), *(one.applied for one in own)]
         cfg, missing = compose_known(load, applied, optional)
-        record_dropped_keys(cfg, OF_EXPERIMENT, map(override_key, missing))
+        record_dropped_keys(cfg, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
     return _with_overrides(cfg, given, of_recipe)

@@ -1,9 +1,8 @@
 """Compose a configuration without the keys that its options lack, and record the dropped keys."""
 
-import logging
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any, Literal
+from typing import Any, TextIO
 
 from hydra.errors import ConfigCompositionException
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -12,21 +11,28 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError
 from fedlocal.config.baselines import override_key
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.own_clients import overrides_of
+from fedlocal.utils.escaping import visible
+from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.spelling import respell
-
-log = logging.getLogger(__name__)
 
 # Composes a configuration from overrides.
 Load = Callable[[list[str]], DictConfig]
-# Entries of `hydra.runtime`. A recipe's keys are apart, since released sweeps run without them.
-Record = Literal["dropped_recipe_keys", "dropped_experiment_keys"]
-OF_RECIPE: Record = "dropped_recipe_keys"
-OF_EXPERIMENT: Record = "dropped_experiment_keys"
+# The entry of `hydra.runtime`.
+_DROPPED = "dropped_keys"
 
 
 def sets_nested_key(override: str) -> bool:
-    """Return whether an override sets a key inside a group, without `+`, `++` or `~`."""
-    return re.match(r"(?!hydra\.|per_strategy\.)\w+(\.\w+)+=", override) is not None
+    """Return whether an override sets a key or choice inside a group, without `+`, `++` or `~`."""
+    return re.match(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=", override) is not None
+
+
+def get_group(key: str) -> str:
+    """Return the top-level group of a key or of a nested choice.
+
+    >>> get_group("model.hidden"), get_group("partition@partition.base")
+    ('model', 'partition')
+    """
+    return key.rpartition("@")[2].partition(".")[0]
 
 
 def compose_known(
@@ -46,10 +52,12 @@ def compose_known(
 
 
 def _is_cause(override: str, error: Exception) -> bool:
+    if not sets_nested_key(override):
+        return False
+    if "@" in override_key(override):
+        return str(error).startswith(f"Could not override '{override_key(override)}'")
     cause = error.__cause__
-    if not sets_nested_key(override) or not isinstance(
-        cause, ConfigAttributeError | ConfigKeyError
-    ):
+    if not isinstance(cause, ConfigAttributeError | ConfigKeyError):
         return False
     return respell(f"{override_key(override)}.").startswith(respell(f"{cause.full_key}."))
 
@@ -81,29 +89,31 @@ def restore_overrides(
     return cfg
 
 
-def record_dropped_keys(cfg: DictConfig, record: Record, keys: Iterable[str]) -> None:
-    """Record keys of an experiment that the chosen options do not have."""
-    if listed := [*get_dropped_keys(cfg.hydra, record), *keys]:
+def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], is_checked: bool = True) -> None:
+    """Record keys of an experiment that the chosen options do not have.
+
+    Args:
+        cfg: The configuration of a run; changed in place.
+        keys: The keys.
+        is_checked: Whether a sweep refuses an option that has such a key under another name.
+    """
+    if added := dict.fromkeys(keys, is_checked):
         with open_dict(cfg.hydra.runtime):
-            cfg.hydra.runtime[record] = listed
+            cfg.hydra.runtime[_DROPPED] = added | get_dropped_keys(cfg.hydra)
 
 
-def get_dropped_keys(hydra: Any, record: Record) -> list[str]:
-    """Return the keys of `record_dropped_keys` from Hydra's part of a configuration."""
-    return [*hydra.runtime[record]] if record in hydra.runtime.keys() else []
+def get_dropped_keys(hydra: Any) -> dict[str, bool]:
+    """Return the recorded keys, each with its `is_checked`, from Hydra's configuration."""
+    return dict(hydra.runtime[_DROPPED]) if _DROPPED in hydra.runtime.keys() else {}
 
 
-def warn_of_dropped_keys(hydra: Any) -> None:
-    """Log a line for each option that did not get all of the experiment's keys."""
+def warn_of_dropped_keys(hydra: Any, file: TextIO | None = None) -> None:
+    """Print a line, once in a sweep, for each option that lacks keys of the experiment."""
     by_group: dict[str, list[str]] = {}
-    for key in sorted(
-        {*get_dropped_keys(hydra, OF_RECIPE), *get_dropped_keys(hydra, OF_EXPERIMENT)}
-    ):
-        by_group.setdefault(key.partition(".")[0], []).append(key)
+    for key in sorted(get_dropped_keys(hydra)):
+        by_group.setdefault(get_group(key), []).append(key)
     for group, keys in by_group.items():
-        log.warning(
-            "%s=%s runs without the experiment's %s, which it does not have",
-            group,
-            OmegaConf.select(hydra.runtime.choices, group),
-            ", ".join(keys),
-        )
+        option = f"{group}={OmegaConf.select(hydra.runtime.choices, group)}"
+        line = f"{option} runs without the experiment's {', '.join(keys)}, which it does not have"
+        if NOTICES.is_new(line):
+            print(visible(line), file=file)

@@ -1,4 +1,4 @@
-"""Keep the settings of an option or experiment from reaching what the user chose in its place.
+"""Keep the settings of an option or recipe from reaching what the user chose in its place.
 
 Only settings that the user did not give are removed.
 """
@@ -11,7 +11,6 @@ from inspect import CO_VARKEYWORDS, Parameter, signature
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
-from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys, is_added
 from fedlocal._compat.recipes_v4 import as_legacy_file
@@ -19,7 +18,6 @@ from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
 from fedlocal.config.arguments import override_text
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS
-from fedlocal.config.missing_keys import OF_EXPERIMENT, OF_RECIPE, record_dropped_keys
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate
@@ -28,15 +26,7 @@ from fedlocal.utils.published import PUBLISHED
 
 log = logging.getLogger(__name__)
 
-_GROUPS = ("dataset", "model", "partition", "augment", "period", "rate")
 _TARGET = "_target_"
-# Groups whose default option the option of another group may select.
-_SELECTED_BY = {
-    "partition": ("dataset",),
-    "model": ("dataset",),
-    "uplink": ("strategy",),
-    "downlink": ("strategy",),
-}
 
 
 class ConfigFile(NamedTuple):
@@ -45,7 +35,7 @@ class ConfigFile(NamedTuple):
     Attributes:
         path: Its name, such as "model/cnn".
         settings: The values that it sets, by their dotted keys in the whole configuration.
-        choices: The options that its defaults list selects, by group.
+        choices: The options that its defaults list selects, by `name_choice`.
     """
 
     path: str
@@ -58,58 +48,21 @@ class ConfigFile(NamedTuple):
         return f"{PUBLISHED}.recipe" in self.settings or as_legacy_file(self.path) != self.path
 
 
-def drop_foreign_settings(
-    cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]
-) -> None:
-    """Remove the recipe's settings that a typed option lacks, such as `norm` for `model=cnn`.
-
-    Args:
-        cfg: The configuration of a run; changed in place if it has a block `published`.
-        compose: Returns the configuration of some overrides.
-    """
-    block = cfg.get(PUBLISHED)
-    if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
-        return
-    typed = {*map(override_key, overrides_of(cfg))}
-    for group in _GROUPS:
-        if group not in typed or not (option := cfg.hydra.runtime.choices.get(group)):
-            continue
-        stated = compose((f"experiment={block.recipe}",)).get(group) or {}
-        offered = compose((f"{group}={option}",))[group].keys()
-        with open_dict(cfg):
-            for key in ({*stated} & {*cfg[group]}) - {*offered}:
-                if f"{group}.{key}" not in typed:
-                    del cfg[group][key]
-                    record_dropped_keys(cfg, OF_RECIPE, [f"{group}.{key}"])
-
-
-def drop_unexpected_settings(
+def drop_added_keys(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
-    """Remove the settings that were written for another `_target_` than the one that runs.
-
-    These are a recipe's settings of a part that the user replaced, and the keys that an option
-    gained after users could replace its `_target_`.
+    """Remove the keys that an option gained after users could replace its `_target_`.
 
     Args:
         cfg: The configuration of a run; changed in place.
         overrides: The overrides that it was composed from.
         read_files: Returns its files, in the order in which they were merged.
     """
-    written: Any = OmegaConf.to_container(cfg, resolve=False)
-    settings = flatten({key: value for key, value in written.items() if key != "hydra"})
-    if not _may_replace(settings, overrides, cfg.hydra.runtime.choices):
+    if not may_replace(cfg, overrides):
         return
-    files, text = read_files(), str(settings)
-    # The last file that sets a key decides its value.
-    setters = {key: file for file in files for key in file.settings}
-    of_recipe = [
-        key for key in _of_replaced_parts(cfg, files, setters) if not _is_accepted(cfg, key)
-    ]
-    unexpected = [
-        *of_recipe,
-        *(key for file in files for key in _of_later_releases(cfg, file, setters)),
-    ]
+    files = read_files()
+    setters = find_setters(files)
+    unexpected = [key for file in files for key in _of_later_releases(cfg, file, setters)]
     for key, former in _find_changed_settings(cfg, files, setters):
         if is_added(key):
             # A recipe's `per_strategy` value is among the overrides.
@@ -117,72 +70,9 @@ def drop_unexpected_settings(
             unexpected += [] if _is_required(cfg, key) else [key]
         else:
             OmegaConf.update(cfg, key, former)
-    for key in dict.fromkeys(unexpected):
-        if not _is_typed(key, overrides) and f"${{{key}}}" not in text:
-            group, _, name = key.rpartition(".")
-            _warn_of_own_default(cfg, key, settings.get(key))
-            with open_dict(node := OmegaConf.select(cfg, group)):
-                del node[name]
-            record_dropped_keys(cfg, OF_RECIPE, [key] * (key in of_recipe))
-
-
-def drop_experiment_settings(cfg: DictConfig, read_files: Callable[[], list[ConfigFile]]) -> None:
-    """Remove an experiment's keys of replaced options, if the run would refuse these keys.
-
-    A key that the user types too stays. It is still recorded, for a sweep over the options.
-
-    Args:
-        cfg: The configuration of a run; changed in place.
-        read_files: Returns its files, in the order in which they were merged.
-    """
-    if not cfg.hydra.runtime.choices.get("experiment"):
-        return
-    overrides = overrides_of(cfg)
-    keys = _list_foreign_keys(cfg, read_files())
-    refused = {key: part for key in keys if (part := _find_refused_part(cfg, key))}
-    record_dropped_keys(cfg, OF_EXPERIMENT, refused)
-    for part in {*refused.values()}:
-        if not _is_typed(part, overrides):
-            group, _, name = part.rpartition(".")
-            with open_dict(node := OmegaConf.select(cfg, group)):
-                del node[name]
-
-
-def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
-    """Yield the keys that only experiments set, in groups whose option was chosen afterwards."""
-    experiments = [file for file in files if file.path.startswith("experiment/")]
-    offered = {key for file in files if file not in experiments for key in file.settings}
-    choices = cfg.hydra.runtime.choices
-    typed = {override_key(one).partition("@")[0] for one in overrides_of(cfg)}
-    places = {key: place for place, file in enumerate(experiments) for key in file.settings}
-    for key, place in places.items():
-        group = key.partition(".")[0]
-        if key in offered or group not in choices.keys():
-            continue
-        later = {name for file in experiments[place + 1 :] for name in file.choices}
-        own = [file.choices[group] for file in experiments[: place + 1] if group in file.choices]
-        deciders = {group} if own else {group, *_SELECTED_BY.get(group, ())}
-        if deciders & (typed | later) and own[-1:] != [choices[group]]:
-            yield key
-
-
-def _find_refused_part(cfg: DictConfig, key: str) -> str | None:
-    """Return the key, or the mapping around it, that its target does not take; None if it does."""
-    # It imports torch, which help and completion do not need.
-    from fedlocal.config.type_checks import list_accepted_keys
-
-    group, *names = key.split(".")
-    for name in names:
-        if name.startswith("_") or not _has(cfg, f"{group}.{name}"):
-            return None
-        try:
-            if name not in list_accepted_keys(group, OmegaConf.select(cfg, group), [name]):
-                return f"{group}.{name}"
-        except (ValueError, OmegaConfBaseException):
-            # Building the run reports a target that is missing or cannot be imported.
-            return None
-        group = f"{group}.{name}"
-    return None
+    for key in select_unused(cfg, unexpected, overrides):
+        _warn_of_own_default(cfg, key, _read_settings(cfg).get(key))
+        delete_key(cfg, key)
 
 
 def drop_overridden_method_settings(
@@ -198,7 +88,7 @@ def drop_overridden_method_settings(
         overrides: The overrides as they were given.
         read_files: Returns its files, in the order in which they were merged.
     """
-    if not _has(cfg, f"{PUBLISHED}.recipe") or not _has(cfg, PER_STRATEGY):
+    if not has_key(cfg, f"{PUBLISHED}.recipe") or not has_key(cfg, PER_STRATEGY):
         return
     if cfg.hydra.runtime.choices.get("experiment") == cfg[PUBLISHED].recipe:
         return
@@ -218,8 +108,8 @@ def drop_overridden_method_settings(
             cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
         for key in sorted(overridden) if strategy == cfg.hydra.runtime.choices.strategy else ():
             file, own = files[places[key]], f"{PER_STRATEGY}.{strategy}.{key}"
-            is_typed = _is_typed(key, overrides) or _is_typed(own, overrides)
-            if not is_typed and file.settings[key] != flat[key]:
+            is_given = is_typed(key, overrides) or is_typed(own, overrides)
+            if not is_given and file.settings[key] != flat[key]:
                 _warn_once(
                     f"in a new run, {key}={override_text(file.settings[key])} of {file.path}.yaml"
                     f" also applies to strategy={strategy}; for the recipe's value, which fedlocal"
@@ -227,37 +117,39 @@ def drop_overridden_method_settings(
                 )
 
 
-def _may_replace(
-    settings: Mapping[str, Any], overrides: Sequence[str], choices: Mapping[str, Any]
-) -> bool:
+def find_setters(files: Sequence[ConfigFile]) -> dict[str, ConfigFile]:
+    """Return the last file that sets each key, which decides its value."""
+    return {key: file for file in files for key in file.settings}
+
+
+def select_unused(cfg: DictConfig, keys: Sequence[str], overrides: Sequence[str]) -> list[str]:
+    """Return the distinct keys that no override sets and no setting refers to."""
+    untyped = (key for key in dict.fromkeys(keys) if not is_typed(key, overrides))
+    return [key for key in untyped if f"${{{key}}}" not in str(_read_settings(cfg))]
+
+
+def delete_key(cfg: DictConfig, key: str) -> None:
+    """Remove a dotted key from a configuration."""
+    group, _, name = key.rpartition(".")
+    with open_dict(node := OmegaConf.select(cfg, group)):
+        del node[name]
+
+
+def _read_settings(cfg: DictConfig) -> dict[str, Any]:
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    return flatten({key: value for key, value in written.items() if key != "hydra"})
+
+
+def may_replace(cfg: DictConfig, overrides: Sequence[str]) -> bool:
     """Return False for the usual command, whose files need not be read again."""
+    settings = _read_settings(cfg)
     targets = (str(value) for key, value in settings.items() if key.endswith(_TARGET))
     return (
-        bool(choices.get("experiment"))
+        bool(cfg.hydra.runtime.choices.get("experiment"))
         or f"{PUBLISHED}.recipe" in settings
         or any(_TARGET in one or "hydra.searchpath" in one for one in overrides)
         or not all(target.startswith(OURS) for target in targets)
     )
-
-
-def _of_replaced_parts(
-    cfg: DictConfig, files: Sequence[ConfigFile], setters: Mapping[str, ConfigFile]
-) -> Iterator[str]:
-    """Yield the keys that a recipe sets or selects for a part that has since been replaced."""
-    recipes = [file for file in files if file.is_recipe]
-    for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
-        if not (option := recipe.choices.get(group)) or not _has(cfg, f"{group}.{_TARGET}"):
-            continue
-        own = [recipe]
-        if cfg.hydra.runtime.choices.get(group) == option:
-            own += [file for file in files if file.path.startswith(f"{group}/")]
-            if not _has_other_target(cfg, group, *own):
-                continue
-        for name in map(str, cfg[group].keys()):
-            # A reference, such as ${batch_size}, may stand for a value that the user gave.
-            is_plain = not name.startswith("_") and not OmegaConf.is_interpolation(cfg[group], name)
-            if is_plain and setters.get(f"{group}.{name}") in own:
-                yield f"{group}.{name}"
 
 
 def _of_later_releases(
@@ -265,12 +157,12 @@ def _of_later_releases(
 ) -> Iterator[str]:
     """Yield the keys that the option in a file has gained, and that its new target does not get."""
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
-        is_passed = _is_accepted if table is PASSED_IF_ACCEPTED else _is_required
+        is_passed = is_accepted if table is PASSED_IF_ACCEPTED else _is_required
         for key in added_keys(file.path, table):
             # The keys of a nested mapping are set one by one.
             inside = [one for name, one in setters.items() if f"{name}.".startswith(f"{key}.")]
-            is_default = {one.path for one in inside} == {file.path} and _has(cfg, key)
-            if is_default and _has_other_target(cfg, key.rpartition(".")[0], file):
+            is_default = {one.path for one in inside} == {file.path} and has_key(cfg, key)
+            if is_default and has_other_target(cfg, key.rpartition(".")[0], file):
                 yield from [] if is_passed(cfg, key) else [key]
 
 
@@ -281,20 +173,21 @@ def _find_changed_settings(
     for target, (key, former, present) in CHANGED_SETTINGS.items():
         group = key.partition(".")[0]
         own = [file for file in files if file.settings.get(f"{group}.{_TARGET}") == target][:1]
-        if not own or key not in setters or _is_typed(key, overrides_of(cfg)):
+        if not own or key not in setters or is_typed(key, overrides_of(cfg)):
             continue
-        is_ours = _has(cfg, key) and (setters[key] in own or setters[key].is_recipe)
-        if is_ours and _has_other_target(cfg, group, *own):
+        is_ours = has_key(cfg, key) and (setters[key] in own or setters[key].is_recipe)
+        if is_ours and has_other_target(cfg, group, *own):
             yield from [(key, former)] if OmegaConf.select(cfg, key) == present else []
 
 
-def _has(cfg: DictConfig, key: str) -> bool:
+def has_key(cfg: DictConfig, key: str) -> bool:
+    """Return whether a configuration has a dotted key."""
     group, _, name = key.rpartition(".")
     node = OmegaConf.select(cfg, group, throw_on_resolution_failure=False)
     return isinstance(node, DictConfig) and name in node.keys()
 
 
-def _has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
+def has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
     """Return whether a group has an importable `_target_` that none of the files set."""
     key = f"{group}.{_TARGET}"
     target = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
@@ -308,7 +201,7 @@ def _has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
         return False
 
 
-def _is_typed(key: str, overrides: Sequence[str]) -> bool:
+def is_typed(key: str, overrides: Sequence[str]) -> bool:
     """Return whether an override sets a key, a part of it, or a mapping that contains it."""
     entry = re.compile(rf"[{{,]\s*{re.escape(key.rpartition('.')[2])}\s*:")
     return any(
@@ -317,7 +210,8 @@ def _is_typed(key: str, overrides: Sequence[str]) -> bool:
     )
 
 
-def _is_accepted(cfg: DictConfig, key: str) -> bool:
+def is_accepted(cfg: DictConfig, key: str) -> bool:
+    """Return whether the target of a key's group takes the key."""
     # It imports torch, which help and completion do not need.
     from fedlocal.config.type_checks import accepts
 

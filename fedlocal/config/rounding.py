@@ -1,9 +1,18 @@
 """Recognize settings such as 0.30000000000000004, which ranges gave in earlier versions."""
 
-from math import isclose
+from decimal import Decimal
+from functools import cache
+from itertools import product
+from math import frexp, isclose, ldexp
 from typing import Any
 
 from fedlocal.utils.escaping import is_number
+
+# A range's residue of zero is below this bound, and has at most this many significant bits.
+_LARGEST_RESIDUE = 1e-12
+_RESIDUE_BITS = 8
+# Sums of 28 digits err by less than this share of the step.
+_DECIMAL_ERROR = 1e-24
 
 
 def round_setting(value: Any) -> Any:
@@ -12,10 +21,44 @@ def round_setting(value: Any) -> Any:
     >>> [round_setting(value) for value in (0.1 + 0.2, 1 / 3, 1 - 1e-14, "a")]
     [0.3, 0.3333333333333333, 0.99999999999999, 'a']
     """
-    if not isinstance(value, float) or value.is_integer() or float(f"{value:.14g}") == value:
+    if not isinstance(value, float) or value.is_integer():
+        return value
+    if abs(value) < _LARGEST_RESIDUE and (_is_binary_residue(value) or _is_decimal_residue(value)):
+        return 0.0
+    if float(f"{value:.14g}") == value:
         return value
     short = float(f"{value:.8g}")
     return short if isclose(short, value, rel_tol=1e-13) else value
+
+
+def _is_binary_residue(value: float) -> bool:
+    """Return whether a number is the rounding error that a range leaves in place of zero.
+
+    This error is a few units in the last place of the step, so it is a short binary fraction.
+    Hydra adds with 28 decimal digits, which alters the fraction's last digits. A typed number is
+    either far from such a fraction, as 1e-17 is, or has its digits, as the machine epsilon does.
+    """
+    mantissa, exponent = frexp(value)
+    fraction = ldexp(round(ldexp(mantissa, _RESIDUE_BITS)), exponent - _RESIDUE_BITS)
+    spellings = (float(f"{fraction:.{digits}e}") for digits in range(17))
+    return isclose(value, fraction, rel_tol=1e-8) and value not in spellings
+
+
+@cache
+def _is_decimal_residue(value: float) -> bool:
+    """Return whether a number is the residue of a range whose binary errors cancel.
+
+    Only the digits of the step beyond the 28th remain: `range(-0.2,0.1,0.1)` leaves 2.6e-29. The
+    last addition is therefore repeated for each step of up to three digits.
+    """
+    for digits, power in product(range(-999, 1000), range(1, 10)):
+        step = digits / 10**power
+        if abs(value) < _DECIMAL_ERROR * abs(step):
+            exact = Decimal(step)
+            # Unary plus rounds to 28 digits.
+            if +exact != exact and float(Decimal(value) - exact + exact) == value:
+                return True
+    return False
 
 
 def round_override(override: str) -> str:

@@ -70,6 +70,7 @@ HYDRA = (
     "fedlocal/config/loader.py",
     "fedlocal/config/missing_keys.py",
     "fedlocal/config/model.py",
+    "fedlocal/config/nested_choices.py",
     "fedlocal/config/own_clients.py",
     "fedlocal/config/partition.py",
     "fedlocal/config/protocol.py",

@@ -11,6 +11,7 @@ from hydra_plugins.fedlocal_sweeps import LocalLauncher
 
 QUICK = ("-m", "rounds=1", "H=1", "K=2", "model=logistic", "hydra.sweep.dir=s")
 RATIO = "uplink.compressor.ratio"
+BASE = "partition@partition.base"
 METHODS = """
 import dataclasses, fedlocal
 
@@ -29,6 +30,8 @@ EXPERIMENTS = {
     "grid": "hydra: {sweeper: {params: {partition.alpha: '1,2'}}}",
     "typo": "hydra: {sweeper: {params: {partition.alpah: '1,2'}}}",
     "methods": "hydra: {sweeper: {params: {strategy: 'fedavg,fedprox'}}}",
+    "nested": "defaults: [{override /partition: redundant}]\n"
+    "hydra: {sweeper: {params: {partition@partition.base: 'iid,shards'}}}",
     "body": "defaults: [{override /uplink: topk}]\nuplink: {compressor: {ratio: 0.5}}",
 }
 
@@ -71,6 +74,13 @@ def plan(cli, here, monkeypatch):
         ("partition=iid,dirichlet ++partition.alpha=1",
          "partition=iid ++partition.alpha=1|partition=dirichlet ++partition.alpha=1", "2 jobs"),
         ("+x=range(-0.3,0.15,0.1)", "+x=-0.3|+x=-0.2|+x=-0.1|+x=0.0|+x=0.1", "5 jobs"),
+        ("experiment=nested partition=iid", "partition=iid", f"{BASE} is dropped"),
+        slow(f"partition=iid,redundant {BASE}=iid,shards",
+             f"partition=iid|partition=redundant {BASE}=iid|partition=redundant {BASE}=shards",
+             "and not to partition=iid\n"),
+        slow("experiment=fl_simulator_cifar10 model=resnet18,mlp strategy=fedavg partition=iid",
+             "strategy=fedavg model=resnet18 partition=iid|strategy=fedavg model=mlp partition=iid",
+             "2 jobs"),
         slow("strategy=fedavg,own strategy._target_=mine.Pulled strategy.mu=1",
              "strategy=fedavg|strategy=own strategy._target_=mine.Pulled ++strategy.mu=1",
              "to strategy=fedavg"),
@@ -105,6 +115,7 @@ def test_the_jobs_of_a_sweep(plan, line, expected, message):
         slow("strategy=fedprox,mine.Renamed strategy.mu=1", "there is strategy.prox_mu"),
         slow("partition=iid,shards partition.alpha=1", "there is no key partition.alpha"),
         slow("partition=iid,dirchlet partition.alpha=1", "there is no partition=dirchlet"),
+        slow(f"partition=iid,shards {BASE}=iid", BASE),
         slow("experiment=typo partition=iid", "there is no key partition.alpah"),
         slow("experiment=grid partition=iid partition.alpha=3", "there is no key partition.alpha"),
     ],
@@ -115,10 +126,14 @@ def test_an_unknown_key_or_an_unequal_comparison_is_refused(plan, line, message)
     assert not jobs
 
 
-@pytest.mark.parametrize("launcher", ["local", slow("stacked"), slow("basic")])
-def test_iid_runs_once_beside_dirichlet(cli, here, launcher):
+@pytest.mark.parametrize(
+    "launcher",
+    ["local", *map(slow, ["stacked", "basic", "joblib hydra.launcher.n_jobs=2", "submitit_local"])],
+)
+def test_iid_runs_once_beside_dirichlet(cli, shell, here, launcher):
     grid = "partition=iid,dirichlet", "partition.alpha=0.1,1"
-    outcome = cli(*QUICK, *grid, f"hydra/launcher={launcher}")
+    run = shell if launcher.startswith(("joblib", "submitit")) else cli
+    outcome = run(*QUICK, *grid, *f"hydra/launcher={launcher}".split())
     assert outcome.code == 0 and outcome.out.startswith("3 jobs")
     runs = read_runs([here / "s"])
     assert [run.summary["config"]["partition"].get("alpha") for run in runs] == [None, 0.1, 1]
@@ -146,3 +161,25 @@ def test_a_stored_job_keeps_its_value_and_matches_the_rounded_one(cli, here, mon
     for wanted in ("lr=0.3", f"lr={0.1 + 0.2}"):
         (group,) = groups_of(select(read_runs([here / "s"]), [wanted]))
         assert (group.settings["lr"], group.size) == ("0.3", 2)
+
+
+@pytest.mark.parametrize("again", ["0", slow("0.0"), slow("range(0.9,-0.1,-0.3)")])
+def test_a_stored_residue_matches_zero(cli, here, monkeypatch, again):
+    key = "strategy.weight_decay"
+    with monkeypatch.context() as patch:
+        patch.setattr(sweep_ranges, "round_ranges", lambda jobs, *_: jobs[-1:])
+        assert cli(*QUICK, f"{key}=range(0.9,-0.1,-0.3)").code == 0
+    assert cli(*QUICK, f"{key}={again}", "seed=0,1").code == 0
+    runs = select(read_runs([here / "s"]), [f"{key}=0"])
+    stored, new = (run.summary["config"]["strategy"]["weight_decay"] for run in runs)
+    assert new == 0 < stored < 1e-16
+    assert [group.size for group in groups_of(runs)] == [2]
+
+
+def test_a_key_that_all_jobs_drop_gets_one_plain_line(cli, here):
+    grid = "experiment=redundancy", "partition=iid", "faults=none", "seed=0,1", "steps=1"
+    outcome = cli(*QUICK, *grid)
+    assert (outcome.code, outcome.err) == (0, "")
+    line = f"partition=iid runs without the experiment's {BASE}, which it does not have"
+    assert [one for one in outcome.out.splitlines() if "runs without" in one] == [line]
+    assert len(read_runs([here / "s"])) == 2

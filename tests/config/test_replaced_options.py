@@ -4,6 +4,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from fedlocal.config.compose import compose
+from fedlocal.config.errors import ConfigError
 
 SMALL = "K=2 rounds=1 period.epochs=1 participation=1 model=mlp dataset=digits dataset.limit=60"
 
@@ -79,7 +80,38 @@ def test_a_key_of_the_extending_file_precedes_the_recipes_setting_for_a_method(h
         ),
     ],
 )
-def test_a_line_names_the_dropped_keys_of_any_experiment(caplog, experiment, option, key):
+def test_a_line_names_the_dropped_keys_of_any_experiment(caplog, capsys, experiment, option, key):
     assert OmegaConf.select(compose(f"experiment={experiment} {option}").cfg, key) is None
     line = f"{option} runs without the experiment's {key}, which it does not have"
-    assert caplog.messages == [line]
+    assert capsys.readouterr().err.splitlines() == [line]
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("choice", "alone"),
+    [
+        ("partition=label_blocks", "partition=label_blocks"),
+        ("partition=redundant", "partition=redundant partition@partition.base=label_blocks"),
+    ],
+)
+def test_a_nested_choice_goes_only_to_an_option_that_has_it(choice, alone):
+    partition = compose(f"experiment=byzantine_mnist {choice}").cfg.partition
+    assert partition == compose(alone).cfg.partition
+
+
+def test_a_file_replaces_an_option_with_a_nested_choice(here):
+    given = extend(here, "redundancy, override /partition: iid")
+    assert compose(given).cfg.partition == compose("partition=iid").cfg.partition
+
+
+def test_the_keys_of_a_replaced_nested_choice_are_dropped(here):
+    defaults = "override /partition: redundant, override /partition@partition.base: dirichlet"
+    given = extend(here, defaults, "partition: {base: {alpha: 3}}")
+    assert "alpha" not in compose(f"{given} partition@partition.base=iid").cfg.partition.base
+    assert "base" not in compose(f"{given} partition=iid").cfg.partition
+
+
+def test_a_misspelled_nested_choice_is_refused(here):
+    given = extend(here, "override /partition: redundant, override /partition@partition.bsae: iid")
+    with pytest.raises(ConfigError, match="bsae"):
+        compose(given)

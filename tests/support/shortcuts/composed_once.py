@@ -28,7 +28,8 @@ def _places(repo: IConfigRepository) -> tuple[str, ...]:
     is_legacy = getattr(getattr(repo, "delegate", None), "has_legacy_recipes", False)
     places = (f"{source.provider} {source.path}" for source in repo.get_sources())
     stored = (str(hash((*x.texts.items(),))) for x in repo.get_sources() if hasattr(x, "texts"))
-    return (*places, *stored, *["legacy"] * is_legacy)
+    dropped = getattr(getattr(repo, "delegate", None), "dropped_choices", ())
+    return (*places, *stored, *dropped, *["legacy"] * is_legacy)
 
 
 def compose_once() -> None:

@@ -1,0 +1,142 @@
+"""Drop an experiment's keys for the options and targets that the user replaced."""
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, product
+
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from fedlocal.config.baselines import override_key
+from fedlocal.config.missing_keys import record_dropped_keys
+from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.replaced_options import (
+    ConfigFile,
+    delete_key,
+    find_setters,
+    has_key,
+    has_other_target,
+    is_accepted,
+    is_typed,
+    may_replace,
+    select_unused,
+)
+from fedlocal.utils.published import PUBLISHED
+
+_GROUPS = ("dataset", "model", "partition", "augment", "period", "rate")
+# Groups whose default option the option of another group may select.
+_SELECTED_BY = {
+    "partition": ("dataset",),
+    "model": ("dataset",),
+    "uplink": ("strategy",),
+    "downlink": ("strategy",),
+}
+
+
+def drop_experiment_keys(
+    cfg: DictConfig,
+    overrides: Sequence[str],
+    read_files: Callable[[], list[ConfigFile]],
+    compose: Callable[[tuple[str, ...]], DictConfig],
+) -> None:
+    """Remove and record the experiment's keys that the chosen options do not have.
+
+    A key that the user types too stays. It is still recorded, for a sweep over the options.
+
+    Args:
+        cfg: The configuration of a run; changed in place.
+        overrides: The overrides that it was composed from.
+        read_files: Returns its files, in the order in which they were merged.
+        compose: Returns the configuration of some overrides.
+    """
+    files = read_files() if may_replace(cfg, overrides) else []
+    for key in chain(_list_unoffered_keys(cfg, compose), _list_refused_keys(cfg, overrides, files)):
+        delete_key(cfg, key)
+        # Released sweeps run without these keys of recipes, and must not be refused.
+        record_dropped_keys(cfg, [key], is_checked=False)
+    keys = _list_foreign_keys(cfg, files)
+    refused = {key: part for key in keys if (part := _find_refused_part(cfg, key))}
+    record_dropped_keys(cfg, refused)
+    for part in {*refused.values()}:
+        if not is_typed(part, overrides_of(cfg)):
+            delete_key(cfg, part)
+
+
+def _list_unoffered_keys(
+    cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]
+) -> Iterator[str]:
+    """Yield a recipe's keys that a typed option's file lacks, such as `norm` for `model=cnn`."""
+    block = cfg.get(PUBLISHED)
+    if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
+        return
+    typed = {*map(override_key, overrides_of(cfg))}
+    for group in _GROUPS:
+        if group not in typed or not (option := cfg.hydra.runtime.choices.get(group)):
+            continue
+        stated = compose((f"experiment={block.recipe}",)).get(group) or {}
+        offered = compose((f"{group}={option}",))[group].keys()
+        names = ({*stated} & {*cfg[group]}) - {*offered}
+        yield from sorted({f"{group}.{name}" for name in names} - typed)
+
+
+def _list_refused_keys(
+    cfg: DictConfig, overrides: Sequence[str], files: Sequence[ConfigFile]
+) -> Iterator[str]:
+    """Yield a recipe's keys that the target of a replaced part does not take."""
+    refused = [key for key in _list_replaced_keys(cfg, files) if not is_accepted(cfg, key)]
+    yield from select_unused(cfg, refused, overrides)
+
+
+def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
+    """Yield the keys that a recipe sets or selects for a part that has since been replaced."""
+    setters = find_setters(files)
+    recipes = [file for file in files if file.is_recipe]
+    for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
+        if not (option := recipe.choices.get(group)) or not has_key(cfg, f"{group}._target_"):
+            continue
+        own = [recipe]
+        if cfg.hydra.runtime.choices.get(group) == option:
+            own += [file for file in files if file.path.startswith(f"{group}/")]
+            if not has_other_target(cfg, group, *own):
+                continue
+        for name in map(str, cfg[group].keys()):
+            # A reference, such as ${batch_size}, may stand for a value that the user gave.
+            is_plain = not name.startswith("_") and not OmegaConf.is_interpolation(cfg[group], name)
+            if is_plain and setters.get(f"{group}.{name}") in own:
+                yield f"{group}.{name}"
+
+
+def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
+    """Yield the keys that only experiments set, in groups whose option was chosen afterwards."""
+    experiments = [file for file in files if file.path.startswith("experiment/")]
+    offered = {key for file in files if file not in experiments for key in file.settings}
+    choices = cfg.hydra.runtime.choices
+    typed = {*map(override_key, overrides_of(cfg))}
+    typed |= {key.partition("@")[0] for key in typed}
+    places = {key: place for place, file in enumerate(experiments) for key in file.settings}
+    for (key, place), group in product(places.items(), map(str, choices)):
+        if key in offered or not key.startswith(f"{group.rpartition('@')[2]}."):
+            continue
+        later = {name for file in experiments[place + 1 :] for name in file.choices}
+        own = [file.choices[group] for file in experiments[: place + 1] if group in file.choices]
+        deciders = {group} if own else {group, *_SELECTED_BY.get(group, ())}
+        if deciders & (typed | later) and own[-1:] != [choices[group]]:
+            yield key
+
+
+def _find_refused_part(cfg: DictConfig, key: str) -> str | None:
+    """Return the key, or the mapping around it, that its target does not take; None if it does."""
+    # It imports torch, which help and completion do not need.
+    from fedlocal.config.type_checks import list_accepted_keys
+
+    group, *names = key.split(".")
+    for name in names:
+        if name.startswith("_") or not has_key(cfg, f"{group}.{name}"):
+            return None
+        try:
+            if name not in list_accepted_keys(group, OmegaConf.select(cfg, group), [name]):
+                return f"{group}.{name}"
+        except (ValueError, OmegaConfBaseException):
+            # Building the run reports a target that is missing or cannot be imported.
+            return None
+        group = f"{group}.{name}"
+    return None

@@ -1,0 +1,59 @@
+"""Compose without an experiment's choices inside an option that the user replaced.
+
+For example, `partition=iid` has no place for `override /partition@partition.base: label_blocks`.
+"""
+
+import re
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from hydra.errors import ConfigCompositionException
+
+from fedlocal.config.users_names import UsersFirst
+
+T = TypeVar("T")
+# Hydra's message, with the experiment and the choice.
+_UNUSED = re.compile(r"In 'experiment/(.+)': Could not override '(\w+@\w+(?:\.\w+)+)'")
+
+
+class ChoiceRepository(UsersFirst):
+    """Configuration files, where experiments lack the nested choices in `dropped_choices`."""
+
+    dropped_choices: tuple[str, ...] = ()
+
+    def load_config(self, config_path: str) -> Any:
+        """See Hydra."""
+        loaded = super().load_config(config_path)
+        if loaded is not None and config_path.startswith("experiment/"):
+            loaded.defaults_list = [
+                one for one in loaded.defaults_list if name_choice(one) not in self.dropped_choices
+            ]
+        return loaded
+
+    def drop_unused_choices(self, compose: Callable[[], T], check: Callable[[str], object]) -> T:
+        """Return the result of `compose`, repeated without each choice that has no place.
+
+        Args:
+            compose: Composes from this repository.
+            check: Composes the named experiment alone, so that its own mistakes stay errors.
+        """
+        before = self.dropped_choices
+        try:
+            return compose()
+        except ConfigCompositionException as error:
+            unused = _UNUSED.match(str(error))
+            if unused is None or unused[2] in before:
+                raise
+        check(unused[1])
+        self.dropped_choices = (*before, unused[2])
+        try:
+            return self.drop_unused_choices(compose, check)
+        finally:
+            self.dropped_choices = before
+
+
+def name_choice(entry: Any) -> str:
+    """Return the group of an entry of a defaults list; GROUP@PACKAGE for a nested choice."""
+    group = str(getattr(entry, "group", "")).lstrip("/")
+    package = str(entry.package).removeprefix("_global_.")
+    return f"{group}@{package}" if "." in package else group
