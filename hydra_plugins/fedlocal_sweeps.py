@@ -146,7 +146,8 @@ class GridSweeper(BasicSweeper):
         is_numbered = sweep["subdir"] == "${hydra.job.num}"
         kept = list_kept_overrides(folder, is_numbered)
         jobs = targets_of_own(round_ranges(jobs, overrides, kept))
-        router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides))
+        typed = {one.get_key_element() for one in overrides[len(self.params) :]}
+        router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides), typed)
         jobs, skipped = router.route(jobs)
         notes = list[str]()
         if self.config.get("baselines") is True:

@@ -29,7 +29,7 @@ from fedlocal.config.arguments import (
 )
 from fedlocal.config.compose import Composed, describe_run, filled_in, group_choices
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.missing_keys import warn_of_dropped_keys
+from fedlocal.config.missing_keys import print_dropped_keys
 from fedlocal.config.named_clients import assume_count, refers_to_partition
 from fedlocal.config.stored_conf import USE_STORED
 from fedlocal.config.unused_settings import tell_unread
@@ -107,7 +107,7 @@ def prepare_job(
         check_ranks(job)
     # After the build, so that no warning precedes the single line of a refusal.
     tell_unread(*_read_composition(cfg))
-    warn_of_dropped_keys(HydraConfig.get())
+    print_dropped_keys(HydraConfig.get())
     description = describe_run(_read_composition(cfg))
     if cfg.name and _get_sweep_name() is not None:
         # Several jobs may have the same name.

@@ -1,6 +1,6 @@
 """Give each key of a grid sweep to the swept options that have it."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -62,7 +62,13 @@ def selects_option(override: str) -> bool:
 class KeyRouter:
     """Removes the keys that a job's options do not have, if other jobs of the sweep have them."""
 
-    def __init__(self, sweep: DictConfig, load: Load, planned: Sequence[Job] = ()) -> None:
+    def __init__(
+        self,
+        sweep: DictConfig,
+        load: Load,
+        planned: Sequence[Job] = (),
+        typed: Collection[str] = (),
+    ) -> None:
         """Create a router for one sweep.
 
         Args:
@@ -70,9 +76,11 @@ class KeyRouter:
             load: Composes the overrides of a job.
             planned: A job for each combination of options in the experiment's own grid, with the
                 keys of that grid that the user has not typed.
+            typed: The keys on the command line.
         """
         self._load = load
         self._planned = planned
+        self._typed = typed
         self._has_method_settings = not is_users_variable(OmegaConf.to_container(sweep))
         launcher = sweep.hydra.launcher
         self._forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
@@ -139,6 +147,8 @@ class KeyRouter:
 
     def _explain_replaced(self, key: str, lacking: Iterable[Options]) -> str:
         """Return the line for a key of the experiment's grid whose option the user has replaced."""
+        if key in self._typed:
+            return ""
         for job in self._planned:
             if key in map(override_key, job) and self._inspect(job).has(key):
                 differences = [one for options in lacking for one in options if one not in job]

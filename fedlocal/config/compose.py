@@ -16,7 +16,7 @@ from yaml import YAMLError
 from fedlocal.config.arguments import digits_as_text, with_limit
 from fedlocal.config.errors import ConfigError, one_line
 from fedlocal.config.hydra_state import borrow_hydra
-from fedlocal.config.missing_keys import warn_of_dropped_keys
+from fedlocal.config.missing_keys import print_dropped_keys
 from fedlocal.config.named_clients import OPEN, is_natural
 from fedlocal.config.own_clients import overrides_of
 from fedlocal.config.per_strategy import ordinary
@@ -53,7 +53,7 @@ def compose(line: str) -> Composed:
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(one_line(error)) from error
     choices = group_choices(cfg.hydra.runtime.choices)
-    warn_of_dropped_keys(cfg.hydra, sys.stderr)
+    print_dropped_keys(cfg.hydra, sys.stderr)
     # Composing may add one.
     own = overrides_of(cfg)
     with open_dict(cfg):

@@ -107,7 +107,7 @@ def get_dropped_keys(hydra: Any) -> dict[str, bool]:
     return dict(hydra.runtime[_DROPPED]) if _DROPPED in hydra.runtime.keys() else {}
 
 
-def warn_of_dropped_keys(hydra: Any, file: TextIO | None = None) -> None:
+def print_dropped_keys(hydra: Any, file: TextIO | None = None) -> None:
     """Print a line, once in a sweep, for each option that lacks keys of the experiment."""
     by_group: dict[str, list[str]] = {}
     for key in sorted(get_dropped_keys(hydra)):

@@ -183,3 +183,8 @@ def test_a_key_that_all_jobs_drop_gets_one_plain_line(cli, here):
     line = f"partition=iid runs without the experiment's {BASE}, which it does not have"
     assert [one for one in outcome.out.splitlines() if "runs without" in one] == [line]
     assert len(read_runs([here / "s"])) == 2
+
+
+def test_a_typed_nested_choice_that_no_option_has_is_an_error(plan):
+    outcome, _ = plan(f"experiment=nested partition=iid {BASE}=shards,dirichlet")
+    assert outcome.code == 2 and BASE in outcome.err
