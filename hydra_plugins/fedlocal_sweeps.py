@@ -135,8 +135,10 @@ class GridSweeper(BasicSweeper):
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
         from fedlocal.config.arguments import targets_of_own
+        from fedlocal.config.early_warnings import COMMAND_WARNINGS
         from fedlocal.config.per_strategy import is_users_variable, without_other_methods
         from fedlocal.utils.escaping import visible
+        from fedlocal.utils.run_warnings import LOGGED
 
         assert self.config is not None
         check_sweep_size(overrides)
@@ -159,6 +161,7 @@ class GridSweeper(BasicSweeper):
         lines, unused = list[str](), list[str]()
         if not is_users_variable(OmegaConf.to_container(self.config)):
             jobs, unused = without_other_methods(jobs)
+            COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOGGED))
         # Folders that the user names stay as they are named.
         if is_numbered:
             numbered, lines = placed(jobs, folder, self._composed)

@@ -16,7 +16,6 @@ As in the paper, there is no bias correction by default. `momentum` and `nestero
 clients, whose momentum buffers start every round at zero. The server's momentum is `beta1`.
 """
 
-import warnings
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -30,6 +29,7 @@ from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.spelling import accept_aliases
 from fedlocal.vectors.trees import Tree
 
@@ -180,7 +180,7 @@ def fedopt(
     accumulator = tau**2 if initial_accumulator is None else initial_accumulator
     is_corrected = bias_correction and optimiser not in ("sgd", "adagrad")
     if bias_correction and not is_corrected:
-        warnings.warn(f"bias_correction has no effect with optimizer={optimiser}", stacklevel=3)
+        warn(f"bias_correction has no effect with optimizer={optimiser}", stacklevel=3)
     adaptive = BiasCorrectedAdaptive if is_corrected else Adaptive
     outer = (
         OuterSGD(server_lr, beta1)

@@ -17,7 +17,6 @@ the models as they were before the gradient step. Neighbors whose parameters dif
 theta may decode each other's models incorrectly, and the run warns when that happens.
 """
 
-import warnings
 from dataclasses import dataclass
 from typing import Literal, get_args
 
@@ -32,6 +31,7 @@ from fedlocal.slots.mixing.on_graph import EncodedOnGraph, check_gossip_step, un
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import Tree
 
 Rounding = Literal["stochastic", "nearest"]
@@ -90,7 +90,7 @@ class ModuloGossip(EncodedOnGraph):
             read = _centred(sent[nodes[row]] - own, span)
             move[i] += self.step * (weights[row] @ (read - _centred(sent[i] - own, span)))
             if ((own + read - models[nodes[row]]).abs() > span / 2).any():
-                warnings.warn(
+                warn(
                     f"neighbors differ by more than theta={self.theta} and misread each other's"
                     " models; raise theta, or lower lr",
                     stacklevel=1,

@@ -5,7 +5,6 @@ offered. `fedlocal._compat.renames` lists them.
 """
 
 import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
 from importlib import import_module
@@ -19,6 +18,7 @@ from typing import Any
 
 from fedlocal._compat.member_clashes import defines
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS, MODULES, NAMES
+from fedlocal.utils.run_warnings import record_warning, warn
 
 PACKAGES = ("fedlocal", "partitions", "strategies")
 # Warnings that this process has given.
@@ -221,9 +221,11 @@ def _take_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
 def _warn(former: str, present: str | None, advice: str = "", stacklevel: int = 3) -> None:
     line = f"{former} is now {present}; {advice or 'use that'}"
     # Hydra looks up a name several times, at several places.
-    if line not in SAID:
+    if line in SAID:
+        record_warning(line, FutureWarning)
+    else:
         SAID.add(line)
-        warnings.warn(line, FutureWarning, stacklevel=stacklevel)
+        warn(line, FutureWarning, stacklevel=stacklevel)
 
 
 def forward_former_names() -> None:

@@ -1,6 +1,5 @@
 """Check a `fedlocal.Method`, and refuse the settings that cannot apply to its own training code."""
 
-import warnings
 from collections.abc import Iterator
 from inspect import signature
 
@@ -16,6 +15,7 @@ from fedlocal.runtime import Distributed, runtime_of
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.custom_checks import find_misnamed_hook
 from fedlocal.slots.sampling import Fixed, PoissonSampling, RoundRobin, UniformSampling
+from fedlocal.utils.run_warnings import warn
 
 _IN_TRAIN = "its train hook takes the local steps; write this there"
 _OF_PERSONAL = "its hooks choose what stays on a client; use keeps_models = True or client.state"
@@ -72,7 +72,7 @@ def check_method(method: Method) -> None:
     for kind in type(method).__mro__[: type(method).__mro__.index(Method)]:
         for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*_list_fields(kind)}:
             if vars(kind)[key] != getattr(method, key):
-                warnings.warn(
+                warn(
                     f"the class attribute {kind.__name__}.{key} has no effect, and the run uses"
                     f" {key}={getattr(method, key)}; pass it to the constructor, or as"
                     f" strategy.{key}",
@@ -81,7 +81,7 @@ def check_method(method: Method) -> None:
     for hook in HOOKS:
         _check_signature(method, hook)
     if misnamed := find_misnamed_hook(type(method), [*HOOKS, "keeps_models"]):
-        warnings.warn(f"{name} {misnamed}", stacklevel=5)
+        warn(f"{name} {misnamed}", stacklevel=5)
 
 
 def check_settings_apply(

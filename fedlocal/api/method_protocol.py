@@ -1,6 +1,5 @@
 """Give the optimizer, the uplink and the conditions of a run to either kind of method."""
 
-import warnings
 from copy import copy
 from dataclasses import replace
 from typing import Any, cast
@@ -27,6 +26,7 @@ from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy, check_links
 from fedlocal.utils.checks import check_types
+from fedlocal.utils.run_warnings import warn
 
 
 def apply_components(
@@ -135,9 +135,7 @@ def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strateg
         _warn_of_two_rates(own.lr, inner.lr)
         for name in ("momentum", "weight_decay"):
             if getattr(own, name, 0) not in (0, getattr(inner, name, 0)):
-                warnings.warn(
-                    f"inner replaces the method's {name}={getattr(own, name)}", stacklevel=4
-                )
+                warn(f"inner replaces the method's {name}={getattr(own, name)}", stacklevel=4)
         own = replace(inner, buffers=own.buffers)
     return replace(strategy, inner=own, uplink=uplink or strategy.uplink)
 
@@ -151,4 +149,4 @@ def _find_base_rate(lr: Any) -> float | None:
 
 def _warn_of_two_rates(own: Any, given: Any) -> None:
     if own not in (Method.lr, given, _find_base_rate(given)):
-        warnings.warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)
+        warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)

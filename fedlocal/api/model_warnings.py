@@ -1,6 +1,5 @@
 """Warn where a method trains a model differently than a plain PyTorch loop would."""
 
-import warnings
 from collections.abc import Callable
 
 from torch import nn
@@ -10,13 +9,14 @@ from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.correction.weight_decay import decay_of
 from fedlocal.slots.custom import walk_fields
+from fedlocal.utils.run_warnings import warn
 
 
 def warn_of_lost_writes(sim: Simulation) -> None:
     """Warn if the model writes to a parameter, and the run has steps that cannot store that."""
     names, strategy = get_writes(sim.objective.model).parameters, sim.strategy
     if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
-        warnings.warn(
+        warn(
             f"forward writes to the parameter {names[0]}, but such writes are lost with"
             " privacy=example, personalized models and methods that send gradients;"
             " compute a new tensor instead, for example with torch.nn.utils.parametrize",
@@ -32,7 +32,7 @@ def warn_of_unused_decay(sim: Simulation) -> None:
         return
     decays = (getattr(part, "weight_decay", 0) for part in walk_fields(sim.strategy.inner))
     if any(decays) or decay_of(sim.strategy.correction):
-        warnings.warn(
+        warn(
             f"the parameter {names[0]} got no gradient on a trial batch. Weight decay shrinks it"
             " in every step, whereas torch's optimizers skip such a parameter; freeze it if the"
             " model never uses it",
@@ -43,7 +43,7 @@ def warn_of_unused_decay(sim: Simulation) -> None:
 def warn_of_unused_l2(model: nn.Module) -> None:
     """Warn that a `fedlocal.Method` ignores an attribute that built-in methods read."""
     if isinstance(value := getattr(model, "l2", None), float) and value > 0:
-        warnings.warn(
+        warn(
             f"the model's attribute l2={value} adds a penalty only under built-in methods; a"
             " fedlocal.Method must add it in its train hook",
             stacklevel=2,
@@ -56,7 +56,7 @@ def warn_of_lost_modes(given: object, train: Callable[[], nn.Module]) -> None:
     still = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}
     trained = train().named_modules() if still else ()
     if name := next((name for name, one in trained if name in still and one.training), ""):
-        warnings.warn(
+        warn(
             f"the layer {name} is in eval mode, but local steps call model.train(). To keep its"
             " statistics, give buffers='frozen' or override train(); else call model.train() first",
             stacklevel=2,

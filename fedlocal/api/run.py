@@ -44,6 +44,7 @@ from fedlocal.runtime.changed_values import Changes
 from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.utils.run_warnings import collect_warnings
 
 
 def simulate(
@@ -225,19 +226,21 @@ def simulate(
     >>> result.history[-1]["local_steps"], result.params.shape, result.ledger.uplink_bytes
     (10, torch.Size([9]), 544)
     """
-    _check_callback(on_round)
-    users_callbacks = check_callbacks(callbacks) + ([] if on_round is None else [OnRound(on_round)])
-    options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
-    steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
-    network = describe_network(model)
-    saving = _apply_to_models(model, frozen, frozen_dtype, gradient_checkpointing)
-    algorithm = Algorithm(
-        *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
-        privacy=privacy,
-        companion=companion,
-        max_steps=max_steps,
-    )
-    with cudnn_mode(deterministic):
+    with collect_warnings(), cudnn_mode(deterministic):
+        _check_callback(on_round)
+        users_callbacks = check_callbacks(callbacks)
+        if on_round is not None:
+            users_callbacks = [*users_callbacks, OnRound(on_round)]
+        options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
+        steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
+        network = describe_network(model)
+        saving = _apply_to_models(model, frozen, frozen_dtype, gradient_checkpointing)
+        algorithm = Algorithm(
+            *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
+            privacy=privacy,
+            companion=companion,
+            max_steps=max_steps,
+        )
         sim = prepare_any(
             Problem(
                 *(saving, clients, loss, test, options, validation, client_test),

@@ -1,6 +1,5 @@
 """Open the sets of a run and assign their examples to clients, for both kinds of method."""
 
-import warnings
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -20,6 +19,7 @@ from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.methods.method import Method, overrides
 from fedlocal.rounds.evaluations.scoring import Evaluate, Examples
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import warn
 
 
 class RunData(NamedTuple):
@@ -89,7 +89,7 @@ def open_data(
         warn_of_identifiers(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
-        warnings.warn("workers has no effect without stream=True", stacklevel=2)
+        warn("workers has no effect without stream=True", stacklevel=2)
     if evaluate.clients is None:
         is_away = pool.here is not None
         evaluate = replace(evaluate, clients=algorithm.evaluates_clients(pool.sizes, is_away))

@@ -3,7 +3,6 @@
 Built-in methods on plain pairs make the same choice and checks inside of `objective_of`.
 """
 
-import warnings
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -44,6 +43,7 @@ from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.objective.widening import widen
 from fedlocal.rounds.model_metric import ModelMetric
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.global_rng import seed_globals
 
 
@@ -150,7 +150,7 @@ class _Trial:
                 advice = "; or choose a loss for such targets with loss=" * is_numeric
                 raise ValueError(f"{error}{advice}") from error.__cause__
             used = "; client.loss is the squared error" * is_numeric
-            warnings.warn(f"unless the method's hooks handle this: {error}{used}", stacklevel=2)
+            warn(f"unless the method's hooks handle this: {error}{used}", stacklevel=2)
             return compute_squared_error if is_numeric else loss
         return loss
 
@@ -219,7 +219,7 @@ def _choose_loss_for_bits(train: SetSample) -> Loss | None:
     fits = targets.is_floating_point() and train.first.shape == train.output.shape
     if not (fits and ((targets == 0) | (targets == 1)).all()):
         return None
-    warnings.warn(
+    warn(
         "the targets that were read are all 0.0 or 1.0, and the run trains on their squared error;"
         " state the loss with loss=, such as torch.nn.BCEWithLogitsLoss() for binary labels",
         stacklevel=2,

@@ -28,6 +28,7 @@ from fedlocal.config.arguments import (
     users_folders,
 )
 from fedlocal.config.compose import Composed, describe_run, filled_in, group_choices
+from fedlocal.config.early_warnings import COMMAND_WARNINGS, get_config_warnings
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.missing_keys import print_dropped_keys
 from fedlocal.config.named_clients import assume_count, refers_to_partition
@@ -36,7 +37,9 @@ from fedlocal.config.unused_settings import tell_unread
 from fedlocal.utils.interrupt import defer_signals
 from fedlocal.utils.launchers import count_ranks, find_tasks, get_rank, join_tasks
 from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import FAILED, ORIGIN, SUMMARY, SWEEP
+from fedlocal.utils.run_warnings import WarningLog, collect_warnings, print_warning
 from fedlocal.utils.secret_files import hide_seed, is_private
 
 if TYPE_CHECKING:
@@ -48,7 +51,11 @@ MANY = 200_000
 
 
 def attempt(
-    cfg: DictConfig, codes: list[int], held: list[int] | None = None, stacked: bool = False
+    cfg: DictConfig,
+    codes: list[int],
+    held: list[int] | None = None,
+    stacked: bool = False,
+    inherited: WarningLog = COMMAND_WARNINGS,
 ) -> Callable[[], float | None]:
     """Prepare a job; return a function that runs it and returns None if either step fails.
 
@@ -57,12 +64,15 @@ def attempt(
         codes: Gets the exit code of a job that fails.
         held: See `prepare_job`.
         stacked: See `prepare_job`.
+        inherited: The command's warnings, for a job in a process that is not forked.
     """
     conf = HydraConfig.get()
+    collected = WarningLog(inherited.messages | get_config_warnings(conf))
 
     def result_of(step: Callable[[], Any]) -> Any:
         try:
-            return step()
+            with collect_warnings(collected):
+                return step()
         except Exception as error:
             codes.append(end_job(conf, error))
             return None
@@ -113,7 +123,7 @@ def prepare_job(
         # Several jobs may have the same name.
         description["name"] += f" {folder.name}"
     if cfg.baselines is True and _get_sweep_name() is None and not (folder / ORIGIN).exists():
-        tell("baselines=true adds jobs to a sweep; give -m")
+        print_warning("baselines=true adds jobs to a sweep; give -m")
     if stacked:
         job = join_stack(job, description["config"], folder.name)
     if job.engine is not None:
@@ -186,13 +196,13 @@ def _run(
     from fedlocal.runs.results.result_files import last, read_divergence
 
     print_setup(job, description, sweep)
-    finished_at = _read_modification_time(folder / SUMMARY)
+    finished_at = read_modification_time(folder / SUMMARY)
     if job.engine is not None:
         history = job.engine.run_job(job, folder, description, sweep)
     else:
         with defer_signals() if held is None else nullcontext(held) as signals:
             history = run_job(job, folder, description, sweep, signals)
-    was_finished = finished_at == _read_modification_time(folder / SUMMARY)
+    was_finished = finished_at == read_modification_time(folder / SUMMARY)
     name = print_result(job, folder, description, sweep, history, was_finished)
     goal = job.simulation.goal
     if reason := read_divergence(folder):
@@ -203,11 +213,6 @@ def _run(
         # A hyperparameter search continues with other values.
         return -inf if larger_is_better(goal.column, goal.mode) else inf
     return last(history, goal.column)
-
-
-def _read_modification_time(path: Path) -> int:
-    """Return when a file was written, in nanoseconds; 0 if there is none."""
-    return path.stat().st_mtime_ns if path.exists() else 0
 
 
 def add_import_path(folder: str) -> None:

@@ -33,6 +33,7 @@ from fedlocal.config.arguments import (
     with_limit,
     with_sweep,
 )
+from fedlocal.config.early_warnings import COMMAND_WARNINGS
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.search import use_goal_direction
@@ -42,6 +43,7 @@ from fedlocal.utils.interrupt import Interrupted
 from fedlocal.utils.launchers import count_ranks, get_rank
 from fedlocal.utils.outputs import NOTICES, keep_outputs
 from fedlocal.utils.run_layout import FAILED
+from fedlocal.utils.run_warnings import collect_warnings
 
 # Errors before a job starts, which the user can fix.
 REFUSED = (HydraException, OmegaConfBaseException, YAMLError, ConfigError, ValueError, OSError)
@@ -61,13 +63,14 @@ def main() -> None:
     extend_hydra()
     codes, typed = [0], sys.argv[1:]
     SweepReport.folder = None
+    COMMAND_WARNINGS.clear()
     logging.getLogger(SEARCH).addFilter(is_unreported_failure)
 
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:
         if not get_rank():
             note_folder(typed, HydraConfig.get().runtime.output_dir)
-        return attempt(cfg, codes)()
+        return attempt(cfg, codes, inherited=COMMAND_WARNINGS)()
 
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"
@@ -76,14 +79,16 @@ def main() -> None:
         add_import_path(os.getcwd())
         check_spelling(sys.argv[1:])
         given = [digits_as_text(one) for one in ranks.enter_context(resume_on_ranks(typed))]
-        arguments = keys_of_each_job(with_limit(with_sweep(with_legacy_recipes(given))))
+        with collect_warnings(COMMAND_WARNINGS):
+            arguments = keys_of_each_job(with_limit(with_sweep(with_legacy_recipes(given))))
         use_goal_direction()
         if count_ranks() > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
         if get_rank():
             arguments += ["hydra.run.dir=.", "hydra.output_subdir=null"]
         else:
-            arguments = with_former_folder(typed, arguments)
+            with collect_warnings(COMMAND_WARNINGS):
+                arguments = with_former_folder(typed, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
         with NOTICES.once_each(), lazy_help_allowed(), shorten_warnings():

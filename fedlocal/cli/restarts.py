@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 
-from fedlocal.cli.failures import tell
 from fedlocal.config.arguments import quoted
+from fedlocal.utils.run_warnings import print_warning
 
 KEY = "hydra.run.dir="
 
@@ -25,7 +25,7 @@ def with_former_folder(typed: Sequence[str], arguments: list[str]) -> list[str]:
     if (note := _note(typed)) is not None and note.is_file():
         return [*others, KEY + quoted(os.fsdecode(note.read_bytes()))]
     if others == arguments:
-        tell(
+        print_warning(
             "torchrun has restarted the job, and the earlier run folder is unknown: the run"
             f" starts from scratch; set {KEY}DIR so that a restart resumes from the checkpoint"
         )

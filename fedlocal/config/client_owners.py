@@ -1,7 +1,6 @@
 """Decide on which named clients' test examples each client of a partition is scored."""
 
 import logging
-from functools import cache
 
 import numpy as np
 from omegaconf import DictConfig
@@ -11,6 +10,7 @@ from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
+from fedlocal.utils.run_warnings import log_once
 
 log = logging.getLogger(__name__)
 
@@ -24,9 +24,10 @@ def find_tested_owners(
         return None
     is_former = cfg.partition.get(FORMER_CLIENT_TESTS)
     if is_former and splits_by_client_id(cfg):
-        _warn_once(
+        log_once(
+            log,
             "this run or its sweep began before 0.8, so a client may be scored on other examples"
-            " than its own part of the test set; run again in a new folder to use that part"
+            " than its own part of the test set; run again in a new folder to use that part",
         )
     if str(cfg.partition._target_).endswith(".natural"):
         skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_former
@@ -39,16 +40,12 @@ def find_tested_owners(
     if owners is not None and np.isin(dataset.test_client_ids, np.concatenate(owners)).any():
         return owners
     reason = "splits a named client" if owners is None else "uses no client id of the test set"
-    _warn_once(
+    log_once(
+        log,
         f"the clients are scored on held-out training examples, because the partition {reason}; to"
-        " score them on the test set, give all examples of each client id to one client"
+        " score them on the test set, give all examples of each client id to one client",
     )
     return None
-
-
-@cache
-def _warn_once(line: str) -> None:
-    log.warning("%s", line)
 
 
 def _assign_owners(ids: IntArray, partition: Partition) -> list[IntArray] | None:

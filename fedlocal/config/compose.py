@@ -14,6 +14,7 @@ from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
 from fedlocal.config.arguments import digits_as_text, with_limit
+from fedlocal.config.early_warnings import get_config_warnings
 from fedlocal.config.errors import ConfigError, one_line
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.missing_keys import print_dropped_keys
@@ -26,6 +27,7 @@ from fedlocal.config.unused_settings import tell_unread, used
 from fedlocal.config.users_names import OWN
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.published import PUBLISHED
+from fedlocal.utils.run_warnings import record_warnings
 from fedlocal.utils.used_settings import used_settings, with_used
 
 
@@ -53,6 +55,7 @@ def compose(line: str) -> Composed:
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
         raise ConfigError(one_line(error)) from error
     choices = group_choices(cfg.hydra.runtime.choices)
+    record_warnings(get_config_warnings(cfg.hydra))
     print_dropped_keys(cfg.hydra, sys.stderr)
     # Composing may add one.
     own = overrides_of(cfg)

@@ -37,6 +37,7 @@ from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import collect_warnings, record_warnings
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +45,10 @@ VALIDATION, PUBLIC = "validation_fraction", "public_examples"
 # Arguments of loaders: the share that they test on, and examples in its place, by which those that
 # fit their inputs are loaded a second time.
 FRACTION, ROWS = "test_fraction", "test_rows"
+# Datasets by key, each with the warnings of loading it.
+_Cache = dict[str, tuple[Dataset, dict[str, str]]]
 # The last dataset and its configuration, for the next job; None where every job loads its own.
-_shared: ContextVar[dict[str, Dataset] | None] = ContextVar("shared", default=None)
+_shared: ContextVar[_Cache | None] = ContextVar("shared", default=None)
 
 
 @contextmanager
@@ -83,8 +86,17 @@ def dataset_of(
     key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
     if key not in shared:
         shared.clear()
-        shared[key] = _loaded(cfg)
-    return shared[key]
+    return _load_once(shared, key, partial(_loaded, cfg))
+
+
+def _load_once(shared: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
+    """Return a shared dataset, and record its warnings for the current job."""
+    if key not in shared:
+        with collect_warnings() as collected:
+            shared[key] = load(), collected.messages
+    dataset, messages = shared[key]
+    record_warnings(messages)
+    return dataset
 
 
 def load_and_decide(
@@ -273,9 +285,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     shared = _shared.get()
     if shared is None:
         return rows.prepared(clients.held)
-    if key not in shared:
-        shared[key] = rows.prepared(clients.held)
-    return shared[key]
+    return _load_once(shared, key, partial(rows.prepared, clients.held))
 
 
 def digest_of(dataset: Dataset) -> Callable[[], str]:

@@ -22,6 +22,7 @@ from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import Aliases, resolve_composition
 from fedlocal.config.dotted_strategy import allow_strategy_keys
+from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_experiment_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
 from fedlocal.config.method_composition import with_method_settings
@@ -41,6 +42,7 @@ from fedlocal.config.users_names import CONF, OWN, namespace_user_keys, users_va
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
+from fedlocal.utils.run_warnings import collect_warnings
 from fedlocal.utils.spelling import ALIAS
 
 log = logging.getLogger(__name__)
@@ -62,7 +64,22 @@ class Loader(ConfigLoaderImpl):
         *more: Any,
         **named: Any,
     ) -> DictConfig:
-        """See Hydra; a run gets the settings of its strategy, and its published results."""
+        """See Hydra; the configuration carries the warnings of its composition."""
+        with collect_warnings() as collected:
+            cfg = self._compose_run(config_name, overrides, run_mode, *more, **named)
+        if run_mode == RunMode.RUN:
+            attach_config_warnings(cfg, collected.messages)
+        return cfg
+
+    def _compose_run(
+        self,
+        config_name: str | None,
+        overrides: list[str],
+        run_mode: RunMode,
+        *more: Any,
+        **named: Any,
+    ) -> DictConfig:
+        """Compose a run or a sweep; a run gets its strategy's settings and published results."""
         loaded: list[list[str]] = []
         stored = _open_stored_conf(overrides)
         # In 0.5, a recipe's `per_strategy` settings took precedence over an extending file.
@@ -98,7 +115,7 @@ class Loader(ConfigLoaderImpl):
             aliases = Aliases.from_config(cfg)
             if (resolved := aliases.resolve_overrides(overrides)) != [*overrides]:
                 # The precedence of settings and the run's records depend on the overrides' text.
-                return self.load_configuration(config_name, resolved, run_mode, *more, **named)
+                return self._compose_run(config_name, resolved, run_mode, *more, **named)
             loaded.append(aliases.resolve_overrides(loaded[-1]))
         if LEGACY not in overrides and (layer := find_legacy_layer(cfg)):
             log.warning(
@@ -106,9 +123,7 @@ class Loader(ConfigLoaderImpl):
                 " network of that earlier recipe has the layer %s",
                 *(cfg[PUBLISHED].recipe, layer),
             )
-            return self.load_configuration(
-                config_name, [*overrides, LEGACY], run_mode, *more, **named
-            )
+            return self._compose_run(config_name, [*overrides, LEGACY], run_mode, *more, **named)
         # With the settings of the strategy.
         applied = loaded[-1]
         read_applied = cache(partial(self._read_files, config_name, applied))

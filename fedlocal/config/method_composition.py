@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Collection, Sequence
-from functools import cache
 from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
@@ -24,6 +23,7 @@ from fedlocal.config.per_strategy import (
     no_effect,
     ordinary,
 )
+from fedlocal.utils.run_warnings import log_once
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ def with_method_settings(
     strategy = cfg.hydra.runtime.choices.get("strategy")
     for setting in filter(None, map(method_setting, overrides)):
         if setting.strategy != strategy:
-            _warn_once(no_effect(setting))
+            log_once(log, no_effect(setting))
     own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
     given, typed = for_strategy(overrides, strategy), [*map(method_setting, overrides)]
     of_recipe = [one.applied for one in own if one not in typed]
@@ -79,8 +79,3 @@ def _with_overrides(
     """Record the typed `per_strategy` settings as overrides, and none of a recipe's settings."""
     recorded = [one for one in overrides_of(cfg) if one not in of_recipe]
     return restore_overrides(cfg, recorded, given, [*filter(method_setting, given)])
-
-
-@cache
-def _warn_once(line: str) -> None:
-    log.warning("%s", line)

@@ -1,7 +1,6 @@
 """Construct the `fedlocal.Method` of a configuration, and the protocol that it follows."""
 
 import re
-import warnings
 from copy import deepcopy
 from inspect import Parameter, signature
 from typing import Any
@@ -17,6 +16,7 @@ from fedlocal.methods.protocol import RunProtocol
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.inner import ConstantRate, Momentum, sgd
 from fedlocal.slots.period import ConstantPeriod, Epochs
+from fedlocal.utils.run_warnings import warn
 
 # Groups that change a strategy's slots, and have no argument of `simulate`.
 _OF_SLOTS = ("correction", "outer_rate", "companion")
@@ -57,7 +57,7 @@ def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
         ) from error
     _warn_of_defaults(method)
     if period is None and getattr(method, "epochs", None) and cfg.H != _DEFAULTS["period"][1]:
-        warnings.warn(
+        warn(
             f"H={cfg.H} does not set the length of a round: {type(method).__name__} has"
             f" epochs={method.epochs}; add strategy.epochs=null to take H steps",
             stacklevel=2,
@@ -124,7 +124,7 @@ def _warn_of_defaults(method: Method) -> None:
         own = getattr(signature(kind).parameters.get(name), "default", Parameter.empty)
         is_chosen = own not in (Parameter.empty, getattr(Method, name), of_command)
         if is_chosen and getattr(method, name, None) == of_command:
-            warnings.warn(
+            warn(
                 f"{kind.__name__} has the default {name}={own}, but the command passes"
                 f" {key}={of_command}; give {key}={own} to use the former",
                 stacklevel=2,

@@ -6,7 +6,6 @@ Only settings that the user did not give are removed.
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache
 from inspect import CO_VARKEYWORDS, Parameter, signature
 from typing import Any, NamedTuple
 
@@ -23,6 +22,7 @@ from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED
+from fedlocal.utils.run_warnings import log_once
 
 log = logging.getLogger(__name__)
 
@@ -110,10 +110,11 @@ def drop_overridden_method_settings(
             file, own = files[places[key]], f"{PER_STRATEGY}.{strategy}.{key}"
             is_given = is_typed(key, overrides) or is_typed(own, overrides)
             if not is_given and file.settings[key] != flat[key]:
-                _warn_once(
+                log_once(
+                    log,
                     f"in a new run, {key}={override_text(file.settings[key])} of {file.path}.yaml"
                     f" also applies to strategy={strategy}; for the recipe's value, which fedlocal"
-                    f" 0.5 used, give +{own}={override_text(flat[key])}"
+                    f" 0.5 used, give +{own}={override_text(flat[key])}",
                 )
 
 
@@ -254,12 +255,8 @@ def _warn_of_own_default(cfg: DictConfig, key: str, value: Any) -> None:
     """Warn if a target's own default differs from the value in the option."""
     if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
-        _warn_once(
+        log_once(
+            log,
             f"in a new run, {target} keeps its own default {parameter.name}={parameter.default!r};"
-            f" for the default of the option, give {key}={override_text(value)}"
+            f" for the default of the option, give {key}={override_text(value)}",
         )
-
-
-@cache
-def _warn_once(line: str) -> None:
-    log.warning("%s", line)

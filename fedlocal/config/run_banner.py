@@ -24,6 +24,7 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.opt_in import opted_in
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import record_warning
 from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.trees import leaves
 
@@ -31,6 +32,8 @@ PERSONAL = (
     "; test acc is the mean over the personalized models, each tested on the data of all"
     " clients; evaluate.clients=true tests each model on its own client's data"
 )
+# Beginnings of the lines in a table's description that are warnings.
+_TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 
 def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
@@ -47,6 +50,7 @@ def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
         *_describe_memory(job, choices),
         get_decision(job.simulation).describe(),
     )
+    _record_table_warnings(job)
     for line in (*_describe_table(job), headline(job, choices), *notes):
         print(visible(line), flush=True)
 
@@ -59,8 +63,15 @@ def print_sweep_lines(job: Job) -> None:
         describe_devices(job.simulation),
         get_decision(job.simulation).describe(),
     )
+    _record_table_warnings(job)
     for line in filter(NOTICES.is_new, lines):
         print(visible(line), flush=True)
+
+
+def _record_table_warnings(job: Job) -> None:
+    for line in () if job.preparation is None else job.preparation.lines():
+        if line.startswith(_TABLE_WARNINGS):
+            record_warning(line)
 
 
 def _advise_on_split(job: Job) -> list[str]:

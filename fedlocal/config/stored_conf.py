@@ -25,6 +25,7 @@ from fedlocal.utils.formats import (
     with_present_targets,
 )
 from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.run_warnings import log_once
 from fedlocal.utils.version import __version__
 
 log = logging.getLogger(__name__)
@@ -102,10 +103,9 @@ def _complete_primary(stored: Any, installed: Any) -> Any:
     return merged | {"defaults": defaults, "hydra": installed["hydra"]}
 
 
-@cache
 def _warn_of_change(name: str, file: Path) -> None:
-    log.warning(
-        "conf/%s has changed since the sweep in %s began; its jobs use the earlier file. For the"
-        " present file, run the sweep in a new folder",
-        *(name, file.parent),
+    log_once(
+        log,
+        f"conf/{name} has changed since the sweep in {file.parent} began; its jobs use the earlier"
+        " file. For the present file, run the sweep in a new folder",
     )

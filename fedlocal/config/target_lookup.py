@@ -6,6 +6,7 @@ from contextlib import contextmanager, nullcontext
 from importlib import import_module
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
+from itertools import accumulate
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -14,9 +15,12 @@ from fedlocal._compat.package_shadowing import PACKAGES, full_name, users_own
 from fedlocal.config.errors import instantiate_group, own_failure
 from fedlocal.config.user_modules import track_imports
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import collect_warnings, record_warnings
 
 # Largest number of names that a refusal lists.
 SHOWN = 8
+# The warnings of importing each module, which also concern later jobs that use the module.
+_IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
 
 
 def locate(place: str, path: str, key: str = "_target_") -> Any:
@@ -44,6 +48,8 @@ def locate(place: str, path: str, key: str = "_target_") -> Any:
         found = getattr(found, name)
     if not callable(found):
         raise ValueError(f"{given} is {found!r}, which cannot be called")
+    for prefix in accumulate([first, *names], "{}.{}".format):
+        record_warnings(_IMPORT_WARNINGS.get(prefix, {}))
     return found
 
 
@@ -82,7 +88,7 @@ def _imported(given: str, module: str) -> ModuleType:
     is_ours = package == "fedlocal" or (package in PACKAGES and users_own(package) is None)
     try:
         with nullcontext() if is_ours or module in sys.modules else track_imports(module):
-            return import_module(module)
+            return _import_with_warnings(module)
     except Exception as error:
         reason = own_failure(error) or str(error).partition("\n")[0]
         if isinstance(error, ModuleNotFoundError) and error.name == module:
@@ -95,6 +101,13 @@ def _imported(given: str, module: str) -> ModuleType:
             elif PathFinder.find_spec(module, [str(Path.cwd())]):
                 reason = f"Python does not search {Path.cwd()}; add this folder to PYTHONPATH"
         raise ValueError(f"{given} cannot be imported: {reason}") from error
+
+
+def _import_with_warnings(module: str) -> ModuleType:
+    with collect_warnings() as collected:
+        if module not in sys.modules:
+            _IMPORT_WARNINGS[module] = collected.messages
+        return import_module(module)
 
 
 def _without(found: Any, name: str) -> str:

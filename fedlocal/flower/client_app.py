@@ -3,11 +3,17 @@
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.client.node_request import node_request, own_site, worker_folder
+from fedlocal.flower.client.node_request import (
+    find_warnings_folder,
+    node_request,
+    own_site,
+    worker_folder,
+)
 from fedlocal.flower.client.worker import call, log_shown
 from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.limits.settings import read_limits
 from fedlocal.flower.refusals import BROKEN, Refused, with_sender, write_refusal
+from fedlocal.utils.run_warnings import collect_warnings
 
 app = ClientApp()
 
@@ -41,8 +47,12 @@ def _reply(kind: str, message: Message, context: Context) -> Message:
     except Refused as error:
         return Message(with_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
     # The worker reports on the node's data and on the models that it has written.
-    with log_shown(folder):
+    with log_shown(folder), collect_warnings() as collected:
         content, kept = call(folder, ANSWER, asked, site, read_limits(context.node_config))
+    if collected.messages and (outbox := find_warnings_folder(context)):
+        from fedlocal.utils.warnings_file import append_warnings
+
+        append_warnings(outbox, collected.messages, is_private=True)
     context.state = RecordDict(dict(kept))
     if is_inline:
         inline_payloads(content)

@@ -12,7 +12,11 @@ from typing import Any
 
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.run_layout import EVENTS
+from fedlocal.utils.run_warnings import WarningLog, collect_warnings
 from fedlocal.utils.secret_files import SECRET
+
+# The warnings that this process has logged in a site's current run, by the site's folder.
+_SITE_WARNINGS: dict[str, WarningLog] = {}
 
 
 def add_time(text: str) -> str:
@@ -46,6 +50,23 @@ def describe_error(error: BaseException) -> str:
 def append_error(folder: Path | str | None, error: BaseException) -> None:
     """Add an error to the log of a folder."""
     append_event(folder, f"error: {describe_error(error)}")
+
+
+@contextmanager
+def record_site_warnings(folder: str, is_new_run: bool) -> Iterator[None]:
+    """Copy the new warnings of a block to the log in a site's folder, if one is given."""
+    if not folder:
+        yield
+        return
+    if is_new_run or folder not in _SITE_WARNINGS:
+        _SITE_WARNINGS[folder] = WarningLog()
+    with collect_warnings(_SITE_WARNINGS[folder]) as collected:
+        known = len(collected.messages)
+        try:
+            yield
+        finally:
+            for message in [*collected.messages][known:]:
+                append_event(folder, f"warning: {message}")
 
 
 class _WarningHandler(logging.Handler):

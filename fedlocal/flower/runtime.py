@@ -2,6 +2,8 @@
 
 import re
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
@@ -29,8 +31,12 @@ from fedlocal.runtime import Vmapped
 from fedlocal.tracking.stdout import ROUND
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import gpu_count
+from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.run_layout import CHECKPOINT, NODE_STATES
+from fedlocal.utils.reading import read_modification_time
+from fedlocal.utils.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
+from fedlocal.utils.run_warnings import get_warning_log
+from fedlocal.utils.warnings_file import append_warnings, read_warnings
 
 # First line of an EngineError whose ServerApp has explained its failure.
 _ONE_LINE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
@@ -105,7 +111,13 @@ class FlowerEngine(Engine, PlansDevices):
         }
         # The first line of a single run has named these.
         named = describe_devices(job.simulation, self) if sweep is None else ""
-        with TemporaryDirectory() as place, TemporaryDirectory() as keys:
+        is_private = job.simulation.account is not None
+        with (
+            TemporaryDirectory() as place,
+            TemporaryDirectory() as keys,
+            _merge_warnings(folder, self.supernodes, is_private) as outboxes,
+        ):
+            config["warnings"] = outboxes
             if self.secure_aggregation:
                 write_throwaway_keys(Path(keys), self.supernodes)
                 config["keys"] = keys
@@ -122,6 +134,23 @@ class FlowerEngine(Engine, PlansDevices):
                     raise ConfigError(found[1]) from error
                 raise
         return read_rows(folder)
+
+
+@contextmanager
+def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]:
+    """Yield a folder for the nodes' warnings; then add them and this process's to the server's."""
+    before = read_modification_time(folder / METRICS_CSV)
+    with TemporaryDirectory() as parent:
+        outboxes = [Path(parent, str(node)) for node in range(nodes)]
+        for outbox in outboxes:
+            outbox.mkdir()
+        try:
+            yield parent
+        finally:
+            # The server leaves the folder unchanged if it holds a finished run, or another run.
+            if read_modification_time(folder / METRICS_CSV) != before and not is_in_use(folder):
+                for messages in (get_warning_log().messages, *map(read_warnings, outboxes)):
+                    append_warnings(folder, messages, is_private)
 
 
 def is_masked(job: Job) -> bool:

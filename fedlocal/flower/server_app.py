@@ -20,6 +20,7 @@ from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.jobs.legacy_recipes import with_legacy_recipes
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.run_warnings import collect_warnings, has_output
 
 app = ServerApp()
 
@@ -56,11 +57,12 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
         if len(lines) > 1:
             own, name = folder / str(index), f"{name}-{index}"
         own.mkdir(parents=True, exist_ok=True)
-        with suppress(ValueError):  # composing the line reports unbalanced quotes
+        # Composing the line reports unbalanced quotes.
+        with collect_warnings() as collected, suppress(ValueError):
             if (given := with_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
                 line = shlex.join(given)
         place = RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
-        with record_problems(None if place.is_simulated else own):
+        with collect_warnings(collected), record_problems(None if place.is_simulated else own):
             if not serve(grid, line, place):
                 break
 
@@ -68,7 +70,7 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
 def _show_warnings() -> None:
     """Print warnings with a level, as Flower does, in a process without handlers."""
     ours = logging.getLogger("fedlocal")
-    if not ours.hasHandlers():
+    if not has_output(ours):
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(levelname)s :   %(message)s"))
         ours.addHandler(handler)

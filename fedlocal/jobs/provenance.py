@@ -4,7 +4,6 @@ import hashlib
 import json
 import platform
 import re
-import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from importlib.metadata import version
@@ -30,6 +29,7 @@ from fedlocal.utils.formats import (
 )
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.utils.run_warnings import suppress_warnings, warn
 from fedlocal.utils.secret_files import SECRET, is_private
 from fedlocal.utils.source_code import (
     OWN_PACKAGES,
@@ -163,9 +163,7 @@ def check_same(
     if code and strict:
         refuse_other_code(folder, code)
     if code:
-        warnings.warn(
-            f"{folder} is resumed with changed code: {join_differences(code)}", stacklevel=2
-        )
+        warn(f"{folder} is resumed with changed code: {join_differences(code)}", stacklevel=2)
 
 
 def refuse_other_code(folder: Path, differences: list[str]) -> NoReturn:
@@ -296,7 +294,7 @@ def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[st
 
 def same_part(key: str, old: Any, new: Any) -> bool:
     """Return whether two paths lead to the same class or function, whose module was renamed."""
-    with warnings.catch_warnings(action="ignore"):  # the folder has the legacy name, not the user
+    with suppress_warnings():  # the folder has the legacy name, not the user
         try:
             return locate(key, old) is locate(key, new)
         except ValueError:

@@ -1,6 +1,5 @@
 """Call a method's hooks with seeded random numbers, and say where an error happened."""
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
@@ -12,6 +11,7 @@ from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.utils.torch_private import count_writes
 from fedlocal.vectors.global_rng import seed_globals
@@ -44,7 +44,7 @@ class HookRunner:
         """Warn about the method, unless this process has warned about the topic."""
         if topic not in self._warned:
             self._warned.add(topic)
-            warnings.warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
+            warn(f"{type(self._method).__name__}: {message}", stacklevel=2)
 
     def run(self, call: HookCall, *arguments: Any) -> Any:
         """Return the result of a hook; call this inside `locate`."""

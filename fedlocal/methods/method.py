@@ -1,6 +1,5 @@
 """The base class of methods in plain PyTorch. Its default hooks together are FedAvg."""
 
-import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -14,6 +13,7 @@ from fedlocal.methods.participants import Client, Server, find_client_schedule
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.widening import call_widened
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import register_method
 
 
@@ -105,7 +105,7 @@ class Method:
         if message is not None:
             model.load_state_dict(message)
         if (schedule := find_client_schedule(client)) is None:
-            warnings.warn(
+            warn(
                 "the default train got a substitute for a client outside of a client's hook, so it"
                 " uses plain SGD at self.lr, without the run's optimizer settings and forward",
                 stacklevel=2,
@@ -131,7 +131,7 @@ class Method:
         """
         count = average_replies(server, replies)
         if not count and server.model is not None and not self.keeps_models:
-            warnings.warn(
+            warn(
                 f"no reply of {type(self).__name__}.train has weights, so the global model stays as"
                 " it is; return client.model.state_dict(), or define aggregate",
                 stacklevel=2,

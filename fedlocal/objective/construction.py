@@ -1,7 +1,6 @@
 """Build a run's objective from a user's model and loss, and check both in a dry run."""
 
 import logging
-import warnings
 from contextlib import nullcontext
 from dataclasses import replace
 from numbers import Real
@@ -77,6 +76,7 @@ from fedlocal.slots.custom import find_custom
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.model_size import check_model_fits
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.lora import Adapter
 from fedlocal.vectors.trees import BufferSpec
 
@@ -303,7 +303,7 @@ def _own_l2(model: nn.Module) -> float:
     number = float(value) if isinstance(value, Real) and not isinstance(value, bool) else 0.0
     if not 0 < number < float("inf"):
         return 0.0
-    warnings.warn(
+    warn(
         f"the model's attribute l2={value} adds l2 / 2 |parameters|^2 to the objective; use"
         f" simulate(l2={value}) instead, or model.l2={value} on the command line, and rename the"
         " attribute if it means something else",

@@ -1,6 +1,5 @@
 """Targets with a value for each pixel, which an augmentation must move with their images."""
 
-import warnings
 from typing import Any
 
 import torch
@@ -13,6 +12,7 @@ from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAu
 from fedlocal.objective.class_criteria import NOTHING
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.utils.opt_in import opted_in
+from fedlocal.utils.run_warnings import warn
 
 
 def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> DenseTargets | None:
@@ -42,7 +42,7 @@ def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> 
 
 
 def _warn(augment: Augment, y: Tensor, reason: str) -> None:
-    warnings.warn(
+    warn(
         f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place;"
         f" {reason}",
         stacklevel=6,

@@ -122,6 +122,7 @@ def main(arguments: list[str] | None = None) -> None:
         with hide_private_report(report, into):
             write_report(report, into, options.html)
             paper.write(into, table)
+            _tell([f"warning of {line}" for line in report.warnings])
             _tell(outdated_notes(report, into))
             if options.figure is not None:
                 design = report.design._replace(panels=options.panel, width=_inches(options.width))

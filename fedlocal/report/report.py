@@ -46,6 +46,7 @@ from fedlocal.report.selection.groups import (
 from fedlocal.report.selection.lengths import with_schedules, without_caps
 from fedlocal.report.selection.record_notes import list_record_notes
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
+from fedlocal.report.selection.stored_warnings import list_warnings
 from fedlocal.report.tabular.published import Comparison, comparisons_of
 from fedlocal.report.tabular.tables import tabulate, tabulate_groups
 from fedlocal.rounds.ledger import load_ledger
@@ -137,6 +138,11 @@ class Report:
             *note_protocols(finished, contest, names),
             *note_dense_broadcast(self.runs, names),
         ]
+
+    @cached_property
+    def warnings(self) -> list[str]:
+        """Each distinct warning that the runs have stored, with its runs."""
+        return list_warnings(self.runs)
 
     @property
     def below(self) -> list[str]:

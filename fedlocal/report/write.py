@@ -16,6 +16,7 @@ from fedlocal.report.figures.panels import (
     figure_of,
 )
 from fedlocal.report.report import Report
+from fedlocal.report.selection.stored_warnings import is_private_run
 from fedlocal.report.tabular.client_table import write_client_table
 from fedlocal.report.tabular.published import write_published
 from fedlocal.report.tabular.tables import (
@@ -26,12 +27,15 @@ from fedlocal.report.tabular.tables import (
     write_table,
 )
 from fedlocal.utils.checksums import renew_checksums
+from fedlocal.utils.escaping import markdown
 from fedlocal.utils.run_layout import CURVES, SUMMARY
-from fedlocal.utils.secret_files import hide_new_files, hide_seed, is_private
+from fedlocal.utils.secret_files import hide_new_files, hide_seed
 
 KINDS = ("csv", "md", "tex")
 TABLES = {f"{name}.{kind}" for name in ("summary", "groups") for kind in KINDS}
+WARNING_LIST = "warnings.md"
 SOMETIMES = {
+    WARNING_LIST,
     "clients.png",
     "heat.png",
     *(f"{name}.{kind}" for name in ("target", "published") for kind in KINDS),
@@ -42,8 +46,7 @@ FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for 
 
 def hide_private_report(report: Report, into: Path) -> AbstractContextManager[None]:
     """Return the context for writing a report, whose files may show the seeds of private runs."""
-    summaries = (run.summary for run in report.runs)
-    if not any(one.get("privacy") or is_private(one.get("config") or {}) for one in summaries):
+    if not any(map(is_private_run, report.runs)):
         return nullcontext()
     into.mkdir(parents=True, exist_ok=True)
     # Files that are written again keep their modes.
@@ -58,6 +61,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     the cost of the target accuracy, where there is a test accuracy. Each is written as .csv, .md
     and .tex. Besides, curves.png, clients.png if clients were evaluated, heat.png if two keys vary,
     and on request report.html. Stored predictions give by_client, roc.png and calibration.png.
+    The runs' warnings, if any, are in warnings.md.
     """
     into.mkdir(parents=True, exist_ok=True)
     for name in SOMETIMES:
@@ -70,6 +74,9 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         if means is not None:
             texts = format_table(apply_names(means, names))
             write_table(means, mark_units(texts, names), into / stem, report.unequal)
+    if report.warnings:
+        items = "".join(f"- {markdown(line)}\n" for line in report.warnings)
+        (into / WARNING_LIST).write_text(items, encoding="utf-8")
     if report.published:
         write_published(report.published, names, into)
     draw(report.shown, into / CURVES, report.design)

@@ -4,7 +4,6 @@ A traced step keeps the Python values of its first call, and `torch.vmap` calls 
 clients. Clients whose components change their own attributes therefore train as in `runtime=loop`.
 """
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from fedlocal.rounds.client import Client
 from fedlocal.slots import Component, Mixing, Strategy
 from fedlocal.slots.capabilities import KeepsLocalModel
 from fedlocal.slots.custom import is_builtin, is_core, walk_fields
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.snapshot import Snapshot
 from fedlocal.vectors.trees import tree_map
 
@@ -163,7 +163,7 @@ def _warn(change: str, on_clients: bool) -> None:
         else "but a hook may be called several times in a round, and checkpoints do not store this"
         " value"
     )
-    warnings.warn(
+    warn(
         f"{change} during the run, {effect}; keep it in the state that the component's hooks"
         " receive and return",
         stacklevel=2,

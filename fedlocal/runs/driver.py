@@ -11,8 +11,11 @@ from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.results.result import Result
+from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.run_layout import CHECKPOINT
+from fedlocal.utils.run_warnings import record_warning
+from fedlocal.utils.warnings_file import store_warnings
 
 
 def drive_run(
@@ -33,7 +36,7 @@ def drive_run(
     Args:
         run: The run.
         callbacks: Callbacks of the user.
-        folder: Folder of the run; None saves no checkpoints.
+        folder: Folder of the run; None saves no checkpoints and no warnings.
         checkpointing: Rounds at which a checkpoint is due.
         recorders: Callbacks that write the metrics to files and trackers, and keep no snapshot.
         save_result: Called after the last round, before the recorders end.
@@ -46,6 +49,9 @@ def drive_run(
         Interrupted: A signal arrived; a run with a folder has saved its checkpoint.
     """
     trainer = run.trainer
+    if folder is not None:
+        is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
+        store_warnings(folder, is_private, keeps_earlier=bool(run.progress.history))
     ordered = [*recorders, *callbacks]
     if warns:
         ordered += progress_checks(trainer.settings.guard.loss)
@@ -67,5 +73,7 @@ def drive_run(
     with Callbacks(trainer, run.progress, ordered) as active:
         run_rounds(run, active.after_round, release=not snapshot_keepers(callbacks))
         run.progress = trainer.conclude(run.progress)
+        if reason := run.progress.state.divergence:
+            record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
         if save_result is not None:
             save_result(trainer.build_result(run.progress))

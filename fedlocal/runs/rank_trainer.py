@@ -15,7 +15,7 @@ from fedlocal.rounds.metrics import Row, model_metrics
 from fedlocal.rounds.plain_runs import without_ranks
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.progress import Progress, map_tables
-from fedlocal.rounds.ranks.group import SENT_BYTES, Ranks, from_first, gather_values
+from fedlocal.rounds.ranks.group import SENT_BYTES, Ranks, from_first, gather_values, share_warnings
 from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.ranks.tables import PartialTable, collect_states
@@ -80,6 +80,7 @@ class RankTrainer(SlotTrainer):
 
         The states of the other ranks pass through a temporary file, a piece at a time.
         """
+        share_warnings()
         file = StateFile(self.spill or (folder and folder.parent))
         progress = _collect(progress, 0, file, stay_mapped=self.spill is not None)
         if folder is not None:
@@ -88,6 +89,7 @@ class RankTrainer(SlotTrainer):
             save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
 
     def conclude(self, progress: Progress) -> Progress:
+        share_warnings()
         sim = self.sim
         has_models = sim.has_personal or sim.strategy.companion is not None
         if self.returns_results or has_models or have_own_rows(sim, progress.state):

@@ -1,7 +1,6 @@
 """Resume a run from its folder, for the command, `simulate` and the Flower server."""
 
 import logging
-import sys
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +21,7 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, Trainer
 from fedlocal.runtime.distributed import has_ranks
 from fedlocal.utils.run_layout import CHECKPOINT
+from fedlocal.utils.run_warnings import print_warning
 from fedlocal.utils.source_code import identify_code
 
 log = logging.getLogger(__name__)
@@ -126,7 +126,7 @@ def resume_run(trainer: Trainer, rules: ResumeRules, sweep_version: str | None =
     if code is not None:
         _charge_restart(run, code, saved and saved.identity, rules)
     if notice:
-        print(f"fedlocal: {notice}", file=sys.stderr)
+        print_warning(notice)
     for warning in run.warnings:
         log.warning("%s %s", rules.folder, warning)
     return run

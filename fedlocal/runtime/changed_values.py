@@ -4,7 +4,6 @@ A change invalidates traces and the permission to pad batches. User code can cha
 `on_round`, so nothing is compared without it.
 """
 
-import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
@@ -23,6 +22,7 @@ from fedlocal.objective.precision import comparable
 from fedlocal.rounds.runtime_interface import Runner
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import View
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import Tree, leaves
 
 # The probe's number of examples, the standard deviation of its perturbation, and its random seed.
@@ -87,7 +87,7 @@ class Changes:
         before, self._settings = self._settings, settings_of(self._model)
         changed = sorted(name for name, _ in before.items() - self._settings.items())
         if changed:
-            warnings.warn(
+            warn(
                 f"{changed[0]} of the model has changed during the run, but the run trains a copy"
                 " that does not see the change; let forward read a value stored outside the model,"
                 " such as a global variable",

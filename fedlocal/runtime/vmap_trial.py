@@ -1,6 +1,5 @@
 """Test on two clients, before the first round, whether clients can be batched with vmap."""
 
-import warnings
 from collections.abc import Callable
 
 import torch
@@ -12,6 +11,7 @@ from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts
 from fedlocal.runtime.round_parts import begin_of_many, by_step, end_of_many, step_of_many
 from fedlocal.runtime.tracing.trace import in_a_line
+from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.vectors.trees import Tree, leaves, take
 
 # torch.vmap raises these for operations that it cannot batch, and for user code that looks at
@@ -43,8 +43,7 @@ def why_not_batched(
     if reason:
         return reason
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with suppress_warnings():
             at_start, local = begin_of_many(client)(states, broadcast, work)
             shared = at_start, work.mask, broadcast.correction
             local = step_of_many(client)(local, take(by_step(work), 0), shared)
@@ -65,8 +64,7 @@ def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str)
     """
     alone = [gradient(*take(points, row)) for row in range(2)]
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")
+        with suppress_warnings():
             together = torch.vmap(gradient)(*points)
     except UNBATCHED as error:
         return in_a_line(error)

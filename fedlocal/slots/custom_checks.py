@@ -1,6 +1,5 @@
 """Warn where a user's component would not do what its author expects."""
 
-import warnings
 from collections.abc import Iterator, Sequence
 from difflib import SequenceMatcher
 from inspect import getattr_static, isfunction
@@ -12,6 +11,7 @@ from fedlocal.slots.component import Component
 from fedlocal.slots.custom import find_custom, is_builtin
 from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.mixing.private import PrivateMean
+from fedlocal.utils.run_warnings import warn
 
 # Members that describe a component, and change none of its computations.
 _DECLARATIONS = {"batched_fields", "breaks", "learns", "requires", "unstated"}
@@ -51,7 +51,7 @@ def warn_of_lost_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
         remedy = "give it weights='examples' (+mixing.weights=examples)"
     else:
         return
-    warnings.warn(
+    warn(
         f"mixing={kind.__name__} weights all clients equally, but the mean that it replaces weights"
         f" them by their examples; to keep these weights, {remedy}; if equal weights are intended,"
         " give the method weights='uniform' (strategy.weights=uniform)",
@@ -63,7 +63,7 @@ def warn_of_unused_methods(slot: str, component: Component) -> None:
     """Warn of each user's component in a slot that overrides no hook or has a misnamed one."""
     for part in find_custom(component):
         if problem := _describe_unused(type(part)):
-            warnings.warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
+            warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
 
 
 def _describe_unused(kind: type) -> str:

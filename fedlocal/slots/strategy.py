@@ -1,7 +1,6 @@
 """A strategy, with one component per slot, and the check that the components are compatible."""
 
 import logging
-import warnings
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, fields, replace
 
@@ -25,6 +24,7 @@ from fedlocal.slots.mixing.shifted_mean import check_shifts
 from fedlocal.slots.outer.base import OuterOptimiser, OuterSGD
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.sampling import Sampling, UniformSampling
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree
 
@@ -198,7 +198,7 @@ class Strategy:
             for other_slot, other in self.components():
                 if doubts := component.requires & ours(other).unstated:
                     needed = "; ".join(sorted(map(describe_guarantee, doubts)))
-                    warnings.warn(
+                    warn(
                         f"{slot}={component} needs: {needed};"
                         f" {other_slot}={other} does not say whether that holds: {_mend(doubts)}",
                         stacklevel=4,

@@ -1,6 +1,5 @@
 """Group of trackers whose failures do not stop a run."""
 
-import warnings
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeGuard
@@ -9,6 +8,7 @@ from fedlocal.runs.callbacks import Callback, Snapshot
 from fedlocal.runs.callbacks.base import SharedResource
 from fedlocal.tracking.tracker import Service, Tracker, delete_run_ids
 from fedlocal.tracking.wandb import WandbTracker, close_run, send_results
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.secret_files import hide_seed, is_private
 
 
@@ -55,7 +55,7 @@ class TrackerGroup(Tracker):
             except Exception as error:
                 self._services.remove(service)
                 reason = _reason(error)
-                warnings.warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
+                warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
 
 
 def _is_shared(service: Service) -> TypeGuard[WandbTracker]:

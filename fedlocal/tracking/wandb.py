@@ -1,7 +1,6 @@
 """Tracker for Weights & Biases: one run per job, one group per sweep."""
 
 import os
-import warnings
 from dataclasses import dataclass, field
 from hashlib import sha256
 from inspect import signature
@@ -12,6 +11,7 @@ from fedlocal.tracking.earlier_rounds import earlier_rows, offline_rounds
 from fedlocal.tracking.tracker import load_run_id, save_run_id
 from fedlocal.tracking.wandb_history import LOGGED_ROUND, SharedHistory, has_open_runs
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
+from fedlocal.utils.run_warnings import warn
 
 SECONDS_TO_CONNECT = 10
 # Characters that W&B does not accept in the name of a project.
@@ -177,7 +177,7 @@ def _accepted(tags: list[str]) -> list[str]:
     """Return the tags that W&B takes; for any other it would refuse the whole run."""
     refused = [tag for tag in tags if not 0 < len(str(tag)) <= LONGEST_TAG]
     for tag in refused:
-        warnings.warn(
+        warn(
             f"the tag {tag!r} has {len(str(tag))} characters and is left out: W&B takes 1 to"
             f" {LONGEST_TAG}; change it in tracking.tags",
             stacklevel=2,

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused
-from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS, EVENTS
+from fedlocal.utils.run_layout import CHECKSUMS, CLIENT_MODELS, EVENTS, WARNINGS
 
 
 def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
-    """Write the checksums of all files in the folder, except for hidden ones and the log.
+    """Write the checksums of all files in the folder, except for hidden ones and the logs.
 
     Args:
         folder: The folder; its subfolders are left out, except for those of adapters and of
@@ -20,7 +20,8 @@ def write_checksums(folder: Path, planned: Mapping[str, bytes]) -> None:
     paths = [*folder.glob("[!.]*"), *folder.glob("adapter*/adapter_*")]
     paths += folder.glob(f"{CLIENT_MODELS}*/*")
     names = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
-    digests = {name: _digest(folder / name) for name in names - {*planned, CHECKSUMS, EVENTS}}
+    names -= {*planned, CHECKSUMS, EVENTS, WARNINGS}
+    digests = {name: _digest(folder / name) for name in names}
     digests |= {name: hashlib.sha256(content).hexdigest() for name, content in planned.items()}
     lines = [f"{digest}  {name}\n" for name, digest in sorted(digests.items())]
     write_atomically(folder / CHECKSUMS, "".join(lines))

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.utils.gpu_assignment import read_assigned_gpu
+from fedlocal.utils.run_warnings import log_once
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ def _automatic() -> str:
         if torch.cuda.is_available():
             return "cuda"
         if torch.version.cuda and (reason := _why_gpu_is_unused()):
-            _warn_of_unused_gpu(reason)
+            log_once(log, f"device=auto uses the CPU although this machine has a GPU: {reason}")
     return "mps" if torch.backends.mps.is_available() else "cpu"
 
 
@@ -67,11 +68,6 @@ def _why_gpu_is_unused() -> str:
         if _OLD_DRIVER.search(str(error)) or torch.cuda.device_count():
             return _explain_cuda_error(error)
     return ""
-
-
-@cache
-def _warn_of_unused_gpu(reason: str) -> None:
-    log.warning("device=auto uses the CPU although this machine has a GPU: %s", reason)
 
 
 def _take_own_gpu(device: torch.device) -> torch.device:

@@ -172,6 +172,11 @@ def check_size(
         )
 
 
+def read_modification_time(path: Path) -> int:
+    """Return when a file was written, in nanoseconds; 0 if there is none."""
+    return path.stat().st_mtime_ns if path.exists() else 0
+
+
 def read_bytes(path: Path) -> bytes:
     """Read a whole file, unpacked in memory if it is gzipped, whatever its name ends in.
 

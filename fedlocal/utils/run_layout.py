@@ -29,6 +29,8 @@ TENSORBOARD = "tensorboard"
 CHECKPOINT = "checkpoint"
 # The error that ended an unfinished run.
 ERROR = "error.txt"
+# Trackers and sites may cause warnings after the summary is written, so it has no checksum.
+WARNINGS = "warnings.json"
 
 # Inside `CHECKPOINT`.
 STATE = "state.pt"

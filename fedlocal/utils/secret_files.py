@@ -18,13 +18,15 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     SWEEP,
     TENSORBOARD,
+    WARNINGS,
 )
 
 SECRET = 0o600
 SUBMITIT = ".submitit"
 # What may hold the seed in the folder of a run or a sweep; the curves show the run's name.
 WITH_SEED = (
-    *(HYDRA_RECORDS, ORIGIN, RECORD, SUMMARY, CURVES, ERROR, CHECKPOINT, TENSORBOARD, "wandb"),
+    *(HYDRA_RECORDS, ORIGIN, RECORD, SUMMARY, CURVES, ERROR, WARNINGS),
+    *(CHECKPOINT, TENSORBOARD, "wandb"),
     *(SWEEP, FAILED, SUBMITIT),
 )
 

@@ -5,6 +5,7 @@ import inspect
 import re
 import subprocess
 import sys
+import warnings
 from importlib.metadata import distribution
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -425,7 +426,13 @@ def seeding():
     assert [*seeded] == ["torch"] and torch.manual_seed is original
 
 
+def check_filters():
+    with warnings.catch_warnings(action="ignore"):
+        assert warnings.filters[0] == ("ignore", None, Warning, None, 0)
+
+
 CHECKS = {
+    "warnings.filters": check_filters,
     "ModuleSpec._initializing": initializing,
     "torch.manual_seed": seeding,
     "ArgumentParser._check_help": lazy_help,

@@ -147,9 +147,13 @@ def test_rooms_import_those_above():
         if not file.startswith("fedlocal/") or own.startswith("__"):
             continue
         for name in imported(path):
-            if name.startswith("fedlocal."):
+            if name.startswith("fedlocal.") and not name.startswith("fedlocal.utils.run_warnings."):
                 room = name.split(".")[1]
                 assert room == own or level[room] < level[own], f"{file} imports {name}"
+
+
+def test_the_warnings_that_every_room_may_import_need_no_room():
+    assert "fedlocal" not in roots_of(imported(FILES["fedlocal/utils/run_warnings.py"]))
 
 
 def test_every_room_has_its_line_and_they_are_few():

@@ -12,6 +12,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs.provenance import load_origin
+from fedlocal.utils.run_warnings import _log_new
 from tests.support.paths import ROOT
 
 SMALL = ("dataset=synthetic", "model=logistic", "K=4", "H=2", "rounds=2", "device=cpu")
@@ -53,7 +54,7 @@ def own(here) -> str:
         path = here / f"conf/{name}.yaml"
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-    users_names._tell.cache_clear()
+    _log_new.cache_clear()
     return f"hydra.searchpath=[file://{here}/conf]"
 
 

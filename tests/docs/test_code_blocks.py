@@ -32,6 +32,8 @@ def test_block(name, run_block):
     output = run_block(f"import warnings; warnings.simplefilter('error')\n{BLOCKS[name]}")
     assert output.stdout or "\nprint(" not in BLOCKS[name]
     assert "nan" not in output.stdout.split()
+    if name.startswith("README.md"):
+        assert all(line.startswith("scoring: ") for line in output.stderr.splitlines())
 
 
 def test_functions_that_no_block_calls_have_their_imports(tmp_path):

@@ -12,6 +12,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from tests.support.run_folders import find_warnings
+
 DOCS = Path(__file__).parents[2] / "docs"
 ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
@@ -52,3 +54,5 @@ def test_page(path, run_as_user, tmp_path):
         if words[0] == "fedlocal" and not re.search("rounds=|resume=|--cfg", line):
             words.append("rounds=2")
         run_as_user(shlex.join(words).replace("n_trials=30", "n_trials=2"), offline=False)
+    if path.name == "README.md":
+        assert find_warnings(tmp_path) == []

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.choices import sample
 from tests.support.paths import ROOT
+from tests.support.run_folders import find_warnings
 
 FOLDER = ROOT / "examples"
 NAMES = sorted(
@@ -91,14 +92,27 @@ CHECKS = {
     "text_classifier.py": lambda runs, output: check_accuracy(runs, output, 0.9),
     "two_inputs.py": check_two_inputs,
 }
+# The toy model has no template, and the recipe runs on other data with another model.
+INTENDED_WARNINGS = {
+    "lora.py": ("data/toy/chats/model has no chat template",),
+    "own_method.py": ("dataset=digits runs without", "model=mlp runs without"),
+}
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", sample(NAMES, 3))
 def test_an_example_learns(name, run_as_user, tmp_path):
     shutil.copytree(FOLDER, tmp_path / "examples")
-    output = "".join(run_as_user(line).stdout for line in read_commands(name))
+    commands = [run_as_user(line) for line in read_commands(name)]
+    output = "".join(command.stdout for command in commands)
+    if name == "two_inputs.py":
+        # This script has no run folder.
+        assert re.fullmatch(
+            r"(scoring: .*\n|fedlocal: all \d+ rounds take .*\n)*", commands[0].stderr
+        )
     CHECKS.get(name, check_accuracy)(read_last_rows(tmp_path), output)
+    intended = INTENDED_WARNINGS.get(name, ())
+    assert [text for text in find_warnings(tmp_path) if not text.startswith(intended)] == []
     written = {f"/{path.name}/" for path in tmp_path.iterdir()} - {"/examples/"}
     assert written <= {*(ROOT / ".gitignore").read_text().splitlines()}
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.run_folders import find_warnings
 from tests.support.strategies_in_conf import NAMES
 
 ROOT = Path(__file__).parents[2]
@@ -45,6 +46,7 @@ def test_the_columns_are_those_of_the_default_run(cli, here):
     out = cli("hydra.run.dir=run", "device=cpu").out
     page, row = text_of("results.md"), last_row(here / "run")
     assert out.splitlines()[0] in page
+    assert find_warnings(here) == []
     table = page.partition("## The columns")[2].partition("## More")[0]
     stated = dict(re.findall(r"^\| `(\w+)` \| ([\d.]*) ?\|", table, re.M))
     assert [*stated] == [*row]
@@ -57,6 +59,7 @@ def test_the_readmes_sweep(cli, here):
     page = (ROOT / "README.md").read_text()
     words = re.search(r"^    fedlocal (-m .*)", page, re.M)[1].split()
     assert cli(*words, "hydra.sweep.dir=sweep", "device=cpu").code == 0
+    assert find_warnings(here) == []
     rows = [last_row(here / f"sweep/{job}") for job in range(6)]
     losses = [row["train_loss"] for row in rows]
     table = re.search("<!-- sweep -->(.*?)<!-- end -->", page, re.S)[1]

@@ -5,8 +5,8 @@ import warnings
 import pytest
 import torch
 
-from fedlocal.utils import device
 from fedlocal.utils.device import pick_device
+from fedlocal.utils.run_warnings import _log_new
 
 TOO_OLD = (
     "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU"
@@ -40,7 +40,7 @@ def machine(monkeypatch):
 
     monkeypatch.setattr(torch.version, "cuda", "13.2")
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
-    device._warn_of_unused_gpu.cache_clear()
+    _log_new.cache_clear()
     return fail
 
 

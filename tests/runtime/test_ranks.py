@@ -33,6 +33,8 @@ from fedlocal.slots.compress import QSGD, ErrorFeedback, TopK
 from fedlocal.slots.mixing import MeanOfNoisyChanges, Median, PrivateMean
 from fedlocal.slots.period import Epochs
 from fedlocal.slots.sampling import Oort, PowerOfChoice
+from fedlocal.utils.run_warnings import record_warning
+from fedlocal.utils.warnings_file import read_warnings
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
 from tests.support.data.streamed_sets import Noisy
@@ -312,6 +314,18 @@ def test_ranks_with_unequal_work_inputs_metrics_and_threads(tmp_path):
     (of_data, of_model), of_second = on_ranks(2, tmp_path, compare_unequal_ranks)
     assert of_data.startswith("rank 1 has other examples, or another partition, than rank 0")
     assert of_model.startswith("rank 1 has other frozen parameters") and of_second == []
+
+
+def warn_on_each_rank():
+    def warn(row):
+        record_warning(f"of rank {dist.get_rank()}")
+
+    simulate({"strategy": FEDAVG}, resume="run", on_round=warn)
+
+
+def test_the_folder_of_rank_0_gets_the_warnings_of_all_ranks(tmp_path):
+    on_ranks(2, tmp_path, warn_on_each_rank)
+    assert [*read_warnings(tmp_path / "host0/run")] == ["of rank 0", "of rank 1"]
 
 
 def test_a_partial_table_refuses_the_states_of_other_ranks():

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
+from fedlocal.utils.warnings_file import read_warnings
 from tests.support.runs import MEASURED
 
 
@@ -23,6 +24,11 @@ def left(folder):
 def digests(folder: Path) -> dict[str, str]:
     files = [path for path in sorted(folder.rglob("*")) if path.is_file()]
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
+
+
+def find_warnings(folder: Path) -> list[str]:
+    """Return the stored warnings of all runs below a folder."""
+    return [text for path in folder.rglob("warnings.json") for text in read_warnings(path.parent)]
 
 
 def read_bits(file):

@@ -3,7 +3,6 @@
 import logging
 import platform
 import sys
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
@@ -21,6 +20,7 @@ from fedlocal.runtime.tracing.cuda_graphs import has_graphs
 from fedlocal.utils.device import describe_device, device_memory
 from fedlocal.utils.escaping import markdown, visible
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.utils.version import __version__
 
 # The cases that are run twice: a perceptron, convolutions and attention.
@@ -159,7 +159,7 @@ def _quiet() -> Iterator[None]:
     logging.disable()
     try:
         with (
-            warnings.catch_warnings(action="ignore"),
+            suppress_warnings(),
             redirect_stdout(StringIO()),
             redirect_stderr(StringIO()),
         ):

@@ -20,7 +20,13 @@ from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.client.responder import SiteTask
 from fedlocal.flower.client.site_split import SiteSplit
 from fedlocal.flower.client.slot_responder import SlotResponder
-from fedlocal.flower.event_log import add_time, append_error, append_event, list_causes
+from fedlocal.flower.event_log import (
+    add_time,
+    append_error,
+    append_event,
+    list_causes,
+    record_site_warnings,
+)
 from fedlocal.flower.handshake import read_token, write_greeting
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
@@ -64,6 +70,13 @@ def answer(
     node_request: NodeRequest, site: OwnSite, limits: Limits = NO_LIMITS
 ) -> tuple[RecordDict, RecordDict]:
     """Return the content of the reply, and the records to keep."""
+    with record_site_warnings(site.folder, is_new_run=node_request.kind == "query"):
+        return _build_and_answer(node_request, site, limits)
+
+
+def _build_and_answer(
+    node_request: NodeRequest, site: OwnSite, limits: Limits
+) -> tuple[RecordDict, RecordDict]:
     site = site._replace(name=site.name or str(node_request.partition))
     if limits.epsilon:
         # The server chooses a run's token, and could name a state that was computed without noise.

@@ -97,6 +97,13 @@ def _simulated_folder(context: Context, key: str) -> str:
     return str(Path(parent) / str(context.node_config["partition-id"])) if parent else ""
 
 
+def find_warnings_folder(context: Context) -> Path | None:
+    """Return the folder for a simulated node's warnings; None at a site, which keeps its own."""
+    is_site = "site-folder" in context.node_config or "data" in context.node_config
+    folder = "" if is_site else _simulated_folder(context, "warnings")
+    return Path(folder) if folder else None
+
+
 def worker_folder(context: Context) -> Path | None:
     """Return the folder of this node's worker; None if each ClientApp process answers itself."""
     folder = str(context.node_config.get("worker", ""))

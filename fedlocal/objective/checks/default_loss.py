@@ -1,12 +1,11 @@
 """Choose the loss of a run that names none, from the model's output and the targets."""
 
-import warnings
-
 from torch import Tensor
 
 from fedlocal.objective.class_criteria import NOTHING, CrossEntropy
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.objective import Loss
+from fedlocal.utils.run_warnings import warn
 
 
 def choose_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
@@ -31,7 +30,7 @@ def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
         return cross_entropy
     if output is None or output.shape[1:-1] != targets.shape[1:]:
         return CrossEntropy(ignore_index=NOTHING, class_dim=1)
-    warnings.warn(
+    warn(
         f"the classes are assumed to be the last dimension of the model's output {[*output.shape]};"
         " if they are its channels, use loss=cross_entropy loss.class_dim=1, or"
         " CrossEntropy(class_dim=1)",

@@ -1,6 +1,5 @@
 """Copy a user's model to the device, and select its frozen and personalized parameters."""
 
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from itertools import chain
@@ -24,6 +23,7 @@ from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
 from fedlocal.objective.network.upcasting import UpcastingForward, list_stored
 from fedlocal.objective.precision import DTYPES
 from fedlocal.utils.device import has_float64
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.torch_private import has_forward_hook, has_gradient_hook
 from fedlocal.vectors.trees import ParamSpec
 
@@ -80,7 +80,7 @@ def _check_wrapper(name: str, module: nn.Module) -> None:
             " pass the eager module that was scripted or traced"
         )
     if is_compiled(module) and has_forward_hook(module):
-        warnings.warn(
+        warn(
             f"{name} got a hook after torch.compile, which a copy does not keep and the run does"
             " not call; register it before torch.compile",
             stacklevel=2,

@@ -1,6 +1,5 @@
 """Record a model's writes in training, and keep or report them in a gradient."""
 
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from fedlocal.objective.network.frozen import (
     split_sparse,
     sum_bits,
 )
+from fedlocal.utils.run_warnings import warn
 
 # Attribute of a run's training model that holds its `Writes`; copies of the model keep it.
 _ATTRIBUTE = "_fedlocal_writes"
@@ -96,7 +96,7 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
         after = now.get(name, before)
         if not is_resized(before, after) and not are_identical(after, before):
             writes.exempt.add(name)
-            warnings.warn(
+            warn(
                 f"forward has changed the buffer {name}, which it did not write to in the trial"
                 " before the first round. This buffer is not averaged, kept for each client or"
                 " saved, so results that depend on it are wrong; write to it in every call, as in"
@@ -133,7 +133,7 @@ def strip_items(path: str) -> str:
 
 def warn_of_attribute(path: str) -> None:
     """Warn that the model keeps state in a Python attribute."""
-    warnings.warn(
+    warn(
         f"forward changes the attribute {strip_items(path)}, so clients train eagerly and one at a"
         " time. All clients of a process share this value, and evaluations, checkpoints and the"
         " returned model do not get it; if results depend on it, keep it in a tensor that"

@@ -4,7 +4,6 @@ On a GPU, an invalid label or probability ends the process. Callers therefore pa
 values that the data have, and outputs outside [0, 1] only to a loss that takes no probabilities.
 """
 
-import warnings
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
@@ -17,6 +16,7 @@ from fedlocal.objective.checks.dry_run import KEY, deep_copy
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.shapes import remove_axis
 from fedlocal.objective.widening import call_widened
+from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.trial_noise import draw_noise
 
@@ -49,7 +49,7 @@ class LossProbe:
         targets = targets.to(self._targets, copy=True).reshape(-1, *self.target_shape[1:])
         with (
             suppress(Exception),
-            warnings.catch_warnings(action="ignore"),
+            suppress_warnings(),
             seed_globals(KEY),
             seed_generators(torch.tensor(KEY, device="cpu"), output.device),
         ):

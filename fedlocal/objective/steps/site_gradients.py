@@ -1,6 +1,5 @@
 """DP-SGD at a site of a deployment, with batches and noise that do not depend on the run's seed."""
 
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from fedlocal.objective.randomness.secret_random import SecretRandom
 from fedlocal.objective.steps.batch_reader import BatchReader, augment_batch
 from fedlocal.objective.steps.private_gradients import PrivateGradients, join_vectors, map_examples
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import warn
 
 
 class Allowance:
@@ -101,7 +101,7 @@ class SiteGradients(PrivateGradients):
             try:
                 yield from compute(*map(Tensor.clone, example))
             except Exception as error:
-                warnings.warn(f"a row's gradient fails and counts as zero: {error}", stacklevel=1)
+                warn(f"a row's gradient fails and counts as zero: {error}", stacklevel=1)
 
     def _read_batch(self, rows: IntArray, secret: SecretRandom) -> tuple[Tensor, Tensor, Tensor]:
         """Return the augmented inputs, the targets and the keys for dropout, each [B, ...]."""

@@ -61,6 +61,7 @@ def write_page(report: Report, path: Path) -> None:
         groups=report.groups,
         alike=[f"{key}={value}" for key, value in shared.items() if value],
         notes=report.notes + lost,
+        warnings=report.warnings,
         below=report.below,
         published=published and text_table(published.texts, "published"),
         published_notes=published and published.notes,

@@ -19,6 +19,7 @@ from torch import Tensor
 from fedlocal.objective.network.frozen import sum_bits
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.rank_error import RankError
+from fedlocal.utils.run_warnings import get_warning_log
 from fedlocal.vectors.trees import Tree, leaves, like
 
 T = TypeVar("T")
@@ -89,6 +90,19 @@ def gather_values(value: T) -> list[T]:
     for each in values:
         pickle.dump(each, SENT_BYTES)
     return values
+
+
+@explain_lost_ranks()
+def share_warnings() -> None:
+    """Give each rank the warnings of all ranks.
+
+    Their bytes are not counted, so that the wording of a message changes no result.
+    """
+    collected = get_warning_log()
+    gathered: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(gathered, collected.messages)
+    for messages in gathered:
+        collected.extend(messages)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,5 @@
 """Show a run's progress as a terminal bar, a notebook line or log lines."""
 
-import warnings
 from threading import Timer
 from time import monotonic
 from typing import Any, ClassVar
@@ -14,6 +13,7 @@ from rich.table import Column
 from fedlocal.rounds.metrics import CLIENT_ACCURACY
 from fedlocal.runs.callbacks.base import Callback, Snapshot
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.run_warnings import warn
 
 # Seconds between two updates of a notebook.
 INTERVAL = 0.2
@@ -51,7 +51,7 @@ class Display(Callback):
             getattr(self._shown, method)(run)
         except Exception as error:
             self._shown = Callback()
-            warnings.warn(f"the progress is not shown: {error!r}", stacklevel=2)
+            warn(f"the progress is not shown: {error!r}", stacklevel=2)
 
 
 class ProgressBar(Callback):

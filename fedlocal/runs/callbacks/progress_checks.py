@@ -10,6 +10,7 @@ from fedlocal.rounds.metrics import EPSILON
 from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, get_trainer, stored_progress
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.changed_values import Changes
+from fedlocal.utils.run_warnings import print_warning
 
 # Seconds of a run that is long enough to be announced.
 LONG = 20.0
@@ -21,7 +22,7 @@ UNITS = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
 
 
 class LossCheck(Callback):
-    """Warns once on the terminal when the clients' loss diverges (`Guard.loss`).
+    """Warns once when the clients' loss diverges (`Guard.loss`).
 
     Attributes:
         limit: Largest multiple of the first round's loss.
@@ -50,15 +51,14 @@ class LossCheck(Callback):
                 "privacy adds noise in every round; more clients in a round, a larger epsilon or a"
                 " smaller clip usually help, or a smaller lr"
             )
-        print(
-            f"fedlocal: round {run.round}: the clients' loss is {loss:.3g}, after"
-            f" {first:.3g} in the first round; {advice}",
-            file=sys.stderr,
+        print_warning(
+            f"round {run.round}: the clients' loss is {loss:.3g}, after"
+            f" {first:.3g} in the first round; {advice}"
         )
 
 
 class OwnModelCheck(Callback):
-    """Warns once on the terminal when the clients' personalized models diverge.
+    """Warns once when the clients' personalized models diverge.
 
     Attributes:
         limit: Largest allowed multiple of the global model's loss on the same examples.
@@ -75,16 +75,15 @@ class OwnModelCheck(Callback):
         if isfinite(own) and own <= self.limit * max(abs(shared), 1.0):
             return
         self._warned = True
-        print(
-            f"fedlocal: round {run.round}: the loss of the personalized models is {own:.3g}, and"
+        print_warning(
+            f"round {run.round}: the loss of the personalized models is {own:.3g}, and"
             f" that of the global model {shared:.3g}; a smaller learning rate for the personalized"
-            " models (own_lr) or a weaker pull usually helps",
-            file=sys.stderr,
+            " models (own_lr) or a weaker pull usually helps"
         )
 
 
 class AnswerCheck(Callback):
-    """Warns on the terminal when no client has answered in the first rounds.
+    """Warns when no client has answered in the first rounds.
 
     Attributes:
         every: Number of those rounds. A single round without a reply is normal if few clients take
@@ -97,24 +96,22 @@ class AnswerCheck(Callback):
         if run.round > self.every or run.divergence or any(row["answered"] for row in run.history):
             return
         noise = " except for the privacy noise" if EPSILON in run.row else ""
-        print(
-            f"fedlocal: no client's update has been aggregated in {run.round} rounds, and the"
+        print_warning(
+            f"no client's update has been aggregated in {run.round} rounds, and the"
             f" model is still the initial one{noise}; check deadline.seconds, faults,"
-            " participation and the guard, or whether the nodes run",
-            file=sys.stderr,
+            " participation and the guard, or whether the nodes run"
         )
 
 
 class StepsCheck(Callback):
-    """Warns on the terminal when the last round ends before the requested local steps."""
+    """Warns when the last round ends before the requested local steps."""
 
     def on_round(self, run: Snapshot) -> None:
         wanted = get_trainer(run).settings.max_steps
         if wanted and run.round == run.rounds and run.row["local_steps"] < wanted:
-            print(
-                f"fedlocal: the run ends at its limit of rounds={run.rounds}, after"
-                f" {run.row['local_steps']} of {wanted} local steps; give more rounds",
-                file=sys.stderr,
+            print_warning(
+                f"the run ends at its limit of rounds={run.rounds}, after"
+                f" {run.row['local_steps']} of {wanted} local steps; give more rounds"
             )
 
 

@@ -22,7 +22,7 @@ from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.runs.results.method_files import export_module, save_method_models
-from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.result_folder import save_tables
 from fedlocal.runs.results.sites import client_sites
 from fedlocal.runs.results.training_protocol import attach_protocol
@@ -161,6 +161,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         client_scores=_list_client_scores(sim, state),
         seconds=seconds | {"other": max(0.0, state.wall_seconds - sum(seconds.values()))},
     )
+    attach_warnings(result)
     return attach_protocol(result, sim)
 
 

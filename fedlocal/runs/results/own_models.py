@@ -1,6 +1,5 @@
 """Personalized and fine-tuned client models, which a result computes on demand."""
 
-import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -30,6 +29,7 @@ from fedlocal.slots.inner.around import Resized
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import ParamSpec, Tree, assign, take
 
 # Number of finished rounds, and of local steps.
@@ -80,7 +80,7 @@ def own_models(
         plan = RoundPlan(*when, invited=ids, members=ids, steps=steps, current=nobody)
         states = train_companions(sim, plan, states, received, parts)
     elif isinstance(companion, LearnsOnReceipt):
-        warnings.warn(
+        warn(
             "a pickled or copied result has no examples, so its personalized models are not adapted"
             " to the last global model; extract the models before pickling or copying",
             stacklevel=2,

@@ -43,6 +43,8 @@ from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
+from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_warning_log
+from fedlocal.utils.warnings_file import write_warnings
 from fedlocal.vectors.lazy_rows import LazyAttribute, all_rows
 from fedlocal.vectors.shared_rows import unshared
 from fedlocal.vectors.trees import Tree
@@ -294,7 +296,9 @@ class Result:
         """
         folder = Path(folder)
         clear_run_folder(folder, _get_module(self))
-        self.save_files(folder)
+        with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
+            self.save_files(folder)
+        write_warnings(folder, collected.messages, is_private=bool(self.privacy))
         if record := vars(self).get("record"):
             save_record(folder, RunRecord(**record))
         summary = self.summary() | {"protocol": vars(self).get("training_protocol", {})}
@@ -335,6 +339,11 @@ class Result:
         shown = format_last_metrics(self.history)
         ended = "" if self.is_finished else ", interrupted"
         return f"Result(rounds={len(self.history)}, parameters={self.params.numel()}{shown}{ended})"
+
+
+def attach_warnings(result: Result) -> None:
+    """Give a result the current run's warnings, including later ones, for `Result.save`."""
+    vars(result)["stored_warnings"] = get_warning_log().messages
 
 
 def _get_module(result: Result) -> nn.Module:

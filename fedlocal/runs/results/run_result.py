@@ -20,7 +20,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
 from fedlocal.runs.results.own_models import strip_simulation
 from fedlocal.runs.results.pretrained import merged_changes
-from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.shared_model import SharedModel
 from fedlocal.runs.results.sites import client_sites
 from fedlocal.runs.results.trained_models import Separate
@@ -67,6 +67,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     if has_exchanged_bytes(state) and result.is_finished:
         # A clock can be fitted to the folder of `Result.save`.
         vars(result)["workload"] = summarize_workload(sim)
+    attach_warnings(result)
     return attach_protocol(result, sim)
 
 

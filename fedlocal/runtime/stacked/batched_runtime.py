@@ -18,6 +18,7 @@ from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.scheduling import ask
 from fedlocal.runtime.stacked.varying_numbers import Split, split
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_warning_log
 
 
 @dataclass(frozen=True, eq=False)
@@ -59,6 +60,8 @@ class BatchedRunner(TracingRunner):
 
     def __post_init__(self) -> None:
         self.status = TraceStatus()
+        # A batch trains outside of the contexts of its runs.
+        self.warning_log = get_warning_log()
 
     def follow(self, status: TraceStatus) -> None:
         self.status = status

@@ -20,6 +20,7 @@ from fedlocal.runtime.stacked.varying_numbers import Path, with_values
 from fedlocal.runtime.tracing.trace import shapes
 from fedlocal.runtime.vmap_trial import NotBatchable
 from fedlocal.runtime.vmapped import VmappedRunner
+from fedlocal.utils.run_warnings import LOGGED, collect_warnings
 from fedlocal.vectors.trees import Tree, concatenate, take
 
 log = logging.getLogger(__name__)
@@ -30,6 +31,7 @@ Outcome = TrainingResult | Exception | None
 # Settings in which trainings of one batch agree, by name.
 GroupKey = tuple[tuple[str, Hashable], ...]
 DATA = "the examples or frozen parameters"
+_UNSTACKED = "run one by one, slower but with the same results"
 
 
 @dataclass(frozen=True, eq=False)
@@ -105,14 +107,13 @@ class SweepBatcher:
         for key, rows in groups.items():
             members = [trainings[row] for row in rows]
             self._explain(key, groups.keys() - {key}, members)
-            for row, outcome in zip(rows, self._train(key, members), strict=True):
+            with collect_warnings() as collected:
+                trained = self._train(key, members)
+            for row, outcome in zip(rows, trained, strict=True):
+                trainings[row].runner.warning_log.extend(collected.messages)
                 outcomes[row] = outcome
         for reason, names in self.unstacked.items():
-            log.warning(
-                "run one by one, slower but with the same results: jobs %s: %s",
-                ", ".join(names),
-                reason,
-            )
+            log.warning("%s: jobs %s: %s", _UNSTACKED, ", ".join(names), reason)
         self.unstacked.clear()
         return outcomes
 
@@ -172,7 +173,10 @@ class SweepBatcher:
         reason = f"jobs that differ in {', '.join(names)} do not share a batch"
         if len(trainings) == 1:
             self._not_stacked([trainings[0].runner], reason)
-        elif reason not in self.said:
+            return
+        for training in trainings:
+            training.runner.warning_log.extend({reason: LOGGED})
+        if reason not in self.said:
             self.said.add(reason)
             log.warning(reason)
 
@@ -184,6 +188,7 @@ class SweepBatcher:
             # A run whose partners have ended was stacked for most of its rounds.
             if not member.stacked:
                 self.unstacked.setdefault(reason, []).append(member.runtime.name)
+                member.warning_log.extend({f"{_UNSTACKED}: {reason}": LOGGED})
 
 
 def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> VmappedRunner:

@@ -1,6 +1,5 @@
 """A correction that applies several corrections in sequence."""
 
-import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +12,7 @@ from fedlocal.slots.capabilities import Delegates
 from fedlocal.slots.correction.base import Correction, NoCorrection
 from fedlocal.slots.correction.sharpness import SharpnessAware
 from fedlocal.slots.guarantees import Guarantee, Round, View
+from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves
 
 
@@ -56,7 +56,7 @@ class Chain(Correction, Delegates):
                 raise
             object.__setattr__(self, "parts", others)
             self._check()
-            warnings.warn(
+            warn(
                 f"the chain leaves out its subclasses of NoCorrection, because {error}",
                 stacklevel=2,
             )

@@ -3,7 +3,6 @@
 Momentum is PyTorch's: v <- momentum v + g, x <- x - lr v; Nesterov steps along g + momentum v.
 """
 
-import warnings
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -21,6 +20,7 @@ from fedlocal.slots.inner.base import (
     descend,
 )
 from fedlocal.utils.checks import check_number
+from fedlocal.utils.run_warnings import warn
 
 
 class MomentumState(NamedTuple):
@@ -122,7 +122,7 @@ def check_nesterov(name: str, momentum: float, nesterov: object) -> None:
     if not isinstance(nesterov, bool):
         raise ValueError(f"nesterov must be True or False, got {nesterov!r}")
     if nesterov and momentum == 0:
-        warnings.warn(
+        warn(
             f"nesterov=True changes nothing, as the {name} is 0; give a momentum, for example 0.9,"
             " or leave nesterov out",
             stacklevel=4,

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from fedlocal.flower.deploy import command, demo
+from tests.support.run_folders import find_warnings
 
 
 def find_processes(folder):
@@ -89,6 +90,7 @@ def test_the_demo_trains_on_the_users_tables(place):
     with start_demo(place, "--data", *names, "--target", "a b", "--folder", "d") as process:
         out = process.communicate(timeout=900)[0]
     assert process.returncode == 0, out
+    assert find_warnings(place) == []
     assert "a b" in out.partition("fedlocal.predict")[2]
     assert json.loads((place / "d/runs/1/summary.json").read_text())["secure_aggregation"]
     for site in demo.SITES:

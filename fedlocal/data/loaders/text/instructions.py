@@ -185,6 +185,8 @@ def _rows(
 
 def _tell(path: str | Path, lengths: IntArray, answered: np.ndarray, context: int) -> None:
     long, empty = lengths > context, int((lengths == 0).sum())
+    if not long.any() and not empty:
+        return
     log.warning(
         f"{path}: of {len(lengths):,} examples dataset.context={context} truncates"
         f" {(long & answered).sum():,}, and leaves out {(long & ~answered).sum():,} that lose"

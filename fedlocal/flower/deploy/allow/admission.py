@@ -16,7 +16,7 @@ CLIENT_TASK = "flwr-clientapp"
 SECURE = "runtime.secure_aggregation"
 # Keys of the run configuration that name no file of a node, and those that give simulated
 # nodes their folders.
-_OF_SERVER, _OF_SIMULATION = (*submitted_app.KEYS, "sweep"), ("nodes", "keys")
+_OF_SERVER, _OF_SIMULATION = (*submitted_app.KEYS, "sweep"), ("nodes", "keys", "warnings")
 _FILES_OF_EVERY_APP = {submitted_app.PROJECT, ".info/CONTENT"}
 
 

@@ -1,6 +1,5 @@
 """The base class of robust rules: the number of Byzantine clients, and pre-aggregation."""
 
-import warnings
 from abc import abstractmethod
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,6 +13,7 @@ from fedlocal.slots.mixing.robust.coordinates import weighted_median
 from fedlocal.slots.mixing.robust.nearest_neighbour_mixing import NearestNeighbourMixing
 from fedlocal.slots.mixing.screening import Screening
 from fedlocal.utils.checks import check_whole, did_you_mean
+from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.spelling import respell
 from fedlocal.vectors.trees import Tree
 
@@ -77,15 +77,13 @@ class RobustRule(Screening):
                 " clients"
             )
         if self.f is not None and dishonest > self.f:
-            warnings.warn(
+            warn(
                 f"the attack has {dishonest:.3g} Byzantine clients in a round, and {self._name} is"
                 f" configured with f={self.f}; it tolerates {most}",
                 stacklevel=4,
             )
         if self.f is None and most == 0:
-            warnings.warn(
-                f"{stands}: a single Byzantine client may decide the result", stacklevel=4
-            )
+            warn(f"{stands}: a single Byzantine client may decide the result", stacklevel=4)
 
     @property
     def _name(self) -> str:

@@ -1,0 +1,27 @@
+"""Pass the warnings that precede a job on to that job, which may run in another process."""
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from omegaconf import DictConfig, open_dict
+
+from fedlocal.utils.run_warnings import WarningLog
+
+# Warnings about the command line, which concern all of its jobs.
+COMMAND_WARNINGS = WarningLog()
+# Key in `hydra.runtime`.
+_KEY = "warnings"
+
+
+def attach_config_warnings(cfg: DictConfig, messages: Mapping[str, str]) -> None:
+    """Keep the warnings of composing a configuration in Hydra's part of it."""
+    if messages:
+        with open_dict(cfg.hydra.runtime):
+            # OmegaConf would resolve a reference that a message quotes.
+            cfg.hydra.runtime[_KEY] = json.dumps(messages).replace("$", r"\u0024")
+
+
+def get_config_warnings(hydra: Any) -> dict[str, str]:
+    """Return the messages of `attach_config_warnings` from Hydra's part of a configuration."""
+    return json.loads(hydra.runtime[_KEY]) if _KEY in hydra.runtime.keys() else {}

@@ -1,0 +1,39 @@
+"""List the warnings that the runs of a report have stored."""
+
+import re
+from collections.abc import Sequence
+
+from fedlocal.report.runs import FinishedRun
+from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_layout import WARNINGS
+from fedlocal.utils.run_warnings import LOGGED
+from fedlocal.utils.secret_files import is_private
+from fedlocal.utils.warnings_file import read_warnings
+
+
+def list_warnings(runs: Sequence[FinishedRun]) -> list[str]:
+    """Return a line for each distinct warning, with its runs. Private runs give only a count."""
+    labels: dict[str, list[str]] = {}
+    for run in runs:
+        for text in dict.fromkeys(_describe_warnings(run)):
+            labels.setdefault(text, []).append(run.label)
+    return [
+        f"run{'s' * (len(names) > 1)} {', '.join(names)}: {text}" for text, names in labels.items()
+    ]
+
+
+def is_private_run(run: FinishedRun) -> bool:
+    """Return whether a run, finished or not, uses differential privacy."""
+    return bool(run.summary.get("privacy")) or is_private(run.summary.get("config") or {})
+
+
+def _describe_warnings(run: FinishedRun) -> list[str]:
+    messages = read_warnings(run.folder)
+    if messages and is_private_run(run):
+        return [f"{count_of(len(messages), 'warning')}, which a private run keeps in {WARNINGS}"]
+    # Otherwise each job of a resumed sweep would have a warning of its own.
+    folder = re.compile(rf"^{re.escape(str(run.folder))}(?=[ :])")
+    return [
+        ("" if category == LOGGED else f"{category}: ") + folder.sub("the run", text)
+        for text, category in messages.items()
+    ]

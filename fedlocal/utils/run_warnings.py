@@ -1,0 +1,175 @@
+"""Give warnings, and collect them for the run that caused them.
+
+Code warns with its module's logger, with `warn` or with `print_warning`. Each of them also adds the
+message to the `WarningLog` of the current context, so the jobs of a stack keep separate logs.
+This module imports nothing of fedlocal, so that every package can use it.
+"""
+
+import logging
+import re
+import sys
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import lru_cache
+
+# The category of a message that is not a Python warning.
+LOGGED = "log"
+MAX_MESSAGES = 500
+# The limit for messages that differ only in numbers, such as a round or a list of clients.
+MAX_SIMILAR = 10
+MAX_CHARACTERS = 2000
+OVERFLOW = "further warnings were not stored, because there were too many"
+
+_NUMBERS = re.compile(r"-?\d(?:[\d.]|e[+-]|, -?\d)*")
+_PACKAGES = ("fedlocal", "partitions", "strategies")
+
+
+class WarningLog:
+    """A bounded collection of distinct warnings.
+
+    Attributes:
+        messages: The category of each message, in the order of their first occurrence.
+        on_change: Called after messages were added.
+    """
+
+    def __init__(self, messages: Mapping[str, str] | None = None) -> None:
+        self.messages: dict[str, str] = {}
+        self.on_change: Callable[[], None] | None = None
+        self._similar = Counter[str]()
+        self.extend(messages or {})
+
+    def extend(self, messages: Mapping[str, str]) -> None:
+        """Add the messages that are new, with their categories."""
+        count = len(self.messages)
+        for message, category in messages.items():
+            self._add(message[:MAX_CHARACTERS], category)
+        if self.on_change is not None and len(self.messages) > count:
+            self.on_change()
+
+    def prepend(self, messages: Mapping[str, str]) -> None:
+        """Insert earlier messages before the present ones."""
+        merged = {**messages, **self.messages}
+        self.clear()
+        self.extend(merged)
+
+    def clear(self) -> None:
+        """Remove all messages."""
+        self.messages.clear()
+        self._similar.clear()
+
+    def _add(self, message: str, category: str) -> None:
+        if message in self.messages:
+            return
+        pattern = _NUMBERS.sub("0", message)
+        if len(self.messages) >= MAX_MESSAGES or self._similar[pattern] >= MAX_SIMILAR:
+            self.messages[OVERFLOW] = LOGGED
+        else:
+            self.messages[message] = category
+            self._similar[pattern] += 1
+
+
+class _Collector(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        # The handler that shows a record reports arguments that do not fit its format.
+        with suppress(TypeError, ValueError):
+            record_warning(record.getMessage())
+        # Python prints a record by itself only if it finds no handler, and it has found this one.
+        if logging.lastResort is not None and not has_output(logging.getLogger(record.name)):
+            logging.lastResort.handle(record)
+
+
+_COLLECTOR = _Collector(logging.WARNING)
+_current = ContextVar[WarningLog | None]("warning_log", default=None)
+_is_suppressed = ContextVar("warnings_suppressed", default=False)
+
+
+def has_output(logger: logging.Logger) -> bool:
+    """Return whether a logger's records reach a handler other than that of this module."""
+    if any(handler is not _COLLECTOR for handler in logger.handlers):
+        return True
+    return logger.propagate and logger.parent is not None and has_output(logger.parent)
+
+
+@contextmanager
+def collect_warnings(into: WarningLog | None = None) -> Iterator[WarningLog]:
+    """Send the warnings of a block to a log, by default a new one, and to no enclosing log."""
+    for package in _PACKAGES:
+        logging.getLogger(package).addHandler(_COLLECTOR)
+    into = into or WarningLog()
+    token = _current.set(into)
+    try:
+        yield into
+    finally:
+        _current.reset(token)
+
+
+def get_warning_log() -> WarningLog:
+    """Return the current log; outside of `collect_warnings`, an empty one that nothing reads."""
+    return _current.get() or WarningLog()
+
+
+def record_warnings(messages: Mapping[str, str]) -> None:
+    """Add messages with their categories to the current log, without showing them."""
+    if _is_suppressed.get():
+        messages = {text: category for text, category in messages.items() if category == LOGGED}
+    get_warning_log().extend(messages)
+
+
+def record_warning(message: str, category: type[Warning] | None = None) -> None:
+    """Add a message to the current log, without showing it."""
+    record_warnings({message: LOGGED if category is None else category.__name__})
+
+
+def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 1) -> None:
+    """Record and issue a Python warning; the arguments are those of `warnings.warn`.
+
+    Scripts often ignore all warnings in order to silence other libraries. A run then logs the
+    message instead.
+    """
+    collected = _current.get()
+    if collected is not None:
+        count = len(collected.messages)
+        record_warning(message, category)
+        if len(collected.messages) > count and _has_blanket_filter(message, category):
+            log_once(logging.getLogger(__name__), message)
+    warnings.warn(message, category, stacklevel=stacklevel + 1)  # noqa: TID251
+
+
+def _has_blanket_filter(message: str, category: type[Warning]) -> bool:
+    """Return whether all warnings are ignored, and no filter of higher priority names this one."""
+    for action, pattern, filtered, module, _ in warnings.filters:
+        if not module and issubclass(category, filtered) and re.match(pattern or "", message):
+            return action == "ignore" and filtered is Warning and not pattern
+    return False
+
+
+def print_warning(message: str) -> None:
+    """Record a warning, and print it on standard error."""
+    record_warning(message)
+    print(f"fedlocal: {message}", file=sys.stderr)
+
+
+def log_once(logger: logging.Logger, message: str) -> None:
+    """Log a warning once per process, and record it for every run."""
+    if logger.isEnabledFor(logging.WARNING):
+        record_warning(message)
+        _log_new(logger, message)
+
+
+@lru_cache(maxsize=MAX_MESSAGES)
+def _log_new(logger: logging.Logger, message: str) -> None:
+    logger.warning("%s", message)
+
+
+@contextmanager
+def suppress_warnings() -> Iterator[None]:
+    """Neither show nor record the Python warnings of a trial."""
+    token = _is_suppressed.set(True)
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            yield
+    finally:
+        _is_suppressed.reset(token)
