@@ -117,7 +117,7 @@ class FlowerEngine(Engine, PlansDevices):
             TemporaryDirectory() as keys,
             _merge_warnings(folder, self.supernodes, is_private) as outboxes,
         ):
-            config["warnings"] = outboxes
+            config["fedlocal-warnings"] = outboxes
             if self.secure_aggregation:
                 write_throwaway_keys(Path(keys), self.supernodes)
                 config["keys"] = keys

@@ -23,7 +23,7 @@ MAX_SIMILAR = 10
 MAX_CHARACTERS = 2000
 OVERFLOW = "further warnings were not stored, because there were too many"
 
-_NUMBERS = re.compile(r"-?\d(?:[\d.]|e[+-]|, -?\d)*")
+_NUMBERS = re.compile(r"(?<!\w)-?\d(?:[\d.]|e[+-]|, -?\d)*")
 _PACKAGES = ("fedlocal", "partitions", "strategies")
 
 

@@ -1,6 +1,7 @@
 """Write and read the warnings in a run's folder."""
 
 import json
+import os
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
@@ -41,11 +42,21 @@ def write_warnings(folder: Path, messages: Mapping[str, str], is_private: bool) 
     """Replace the warnings in a folder; a run without warnings has no file."""
     path = folder / WARNINGS
     if messages:
-        entries = [{"category": category, "message": text} for text, category in messages.items()]
+        general = {_omit_folder(text, folder): category for text, category in messages.items()}
+        entries = [{"category": category, "message": text} for text, category in general.items()]
         content = json.dumps({"format": FORMAT, "warnings": entries}, indent=1)
         write_atomically(path, f"{content}\n", SECRET if is_private else None)
     elif path.exists():
         path.unlink()
+
+
+def _omit_folder(message: str, folder: Path) -> str:
+    """Replace the folder at a message's beginning, so that the jobs of a sweep share the text."""
+    absolute = str(folder.absolute())
+    for name in (absolute, absolute.removeprefix(os.getcwd() + os.sep)):
+        if message.startswith((f"{name} ", f"{name}:")):
+            return f"the run{message.removeprefix(name)}"
+    return message
 
 
 def read_warnings(folder: Path) -> dict[str, str]:

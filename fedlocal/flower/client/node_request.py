@@ -100,7 +100,7 @@ def _simulated_folder(context: Context, key: str) -> str:
 def find_warnings_folder(context: Context) -> Path | None:
     """Return the folder for a simulated node's warnings; None at a site, which keeps its own."""
     is_site = "site-folder" in context.node_config or "data" in context.node_config
-    folder = "" if is_site else _simulated_folder(context, "warnings")
+    folder = "" if is_site else _simulated_folder(context, "fedlocal-warnings")
     return Path(folder) if folder else None
 
 

@@ -1,6 +1,5 @@
 """List the warnings that the runs of a report have stored."""
 
-import re
 from collections.abc import Sequence
 
 from fedlocal.report.runs import FinishedRun
@@ -31,9 +30,7 @@ def _describe_warnings(run: FinishedRun) -> list[str]:
     messages = read_warnings(run.folder)
     if messages and is_private_run(run):
         return [f"{count_of(len(messages), 'warning')}, which a private run keeps in {WARNINGS}"]
-    # Otherwise each job of a resumed sweep would have a warning of its own.
-    folder = re.compile(rf"^{re.escape(str(run.folder))}(?=[ :])")
     return [
-        ("" if category == LOGGED else f"{category}: ") + folder.sub("the run", text)
+        ("" if category == LOGGED else f"{category}: ") + text
         for text, category in messages.items()
     ]

@@ -16,7 +16,8 @@ CLIENT_TASK = "flwr-clientapp"
 SECURE = "runtime.secure_aggregation"
 # Keys of the run configuration that name no file of a node, and those that give simulated
 # nodes their folders.
-_OF_SERVER, _OF_SIMULATION = (*submitted_app.KEYS, "sweep"), ("nodes", "keys", "warnings")
+_OF_SERVER = *submitted_app.KEYS, "sweep"
+_OF_SIMULATION = "nodes", "keys", "fedlocal-warnings"
 _FILES_OF_EVERY_APP = {submitted_app.PROJECT, ".info/CONTENT"}
 
 
