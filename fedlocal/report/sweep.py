@@ -45,12 +45,7 @@ class SweepReport(Callback):
         from fedlocal.report.report import ReportOptions, report_on
         from fedlocal.report.runs import read_runs
         from fedlocal.report.show import show
-        from fedlocal.report.write import (
-            WARNING_LIST,
-            hide_private_report,
-            outdated_notes,
-            write_report,
-        )
+        from fedlocal.report.write import hide_private_report, outdated_notes, write_report
         from fedlocal.utils.escaping import visible
 
         folder = Path(config.hydra.sweep.dir)
@@ -58,9 +53,6 @@ class SweepReport(Callback):
             report = report_on(read_runs([folder]), ReportOptions())
             for note in [*report.notes, *outdated_notes(report, folder)]:
                 print(visible(f"fedlocal: {note}"), file=sys.stderr)
-            if report.warnings:
-                note = f"fedlocal: the jobs' warnings are listed in {folder / WARNING_LIST}"
-                print(visible(note), file=sys.stderr)
             # First the table: the figures take a few seconds.
             show(report, folder)
             show_failed(folder / FAILED)
