@@ -7,10 +7,11 @@ only its definitions count, with the variables that they read.
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
+from fedlocal.runs.record.mentions import find_mentions, list_wrapped
 from fedlocal.runs.record.modules import digest_modules
 from fedlocal.runs.record.names import get_home
 from fedlocal.runs.record.record import VARIABLE, digest_text
@@ -20,7 +21,6 @@ from fedlocal.runs.record.syntax import (
     find_function,
     list_changed,
     list_imports,
-    list_mentions,
     list_outer_names,
 )
 from fedlocal.runs.record.variables import format_setting, walk_variable
@@ -75,7 +75,7 @@ class _CodeReader:
             self.modules.add(value.__name__)
         else:
             self.follow(type(value))
-        for inner in _list_wrapped(value):
+        for inner in list_wrapped(value):
             self.follow(inner)
 
     def read_variables(self) -> None:
@@ -119,7 +119,7 @@ class _CodeReader:
             if name == "__call__" or not (name.startswith("_") and name.endswith("_")):
                 self.variables.append((f"{kind.__name__}.{name}", member))
             # Each version of Python generates other special methods, which have no source.
-            elif any(map(find_function, list_functions(member)[-1:])):
+            elif any(map(find_function, _list_functions(member)[-1:])):
                 self.follow(member)
 
     def _read_function(self, function: FunctionType) -> None:
@@ -127,7 +127,7 @@ class _CodeReader:
         if not is_user_module(home, self._packages):
             return
         trees = find_function(function)
-        self._mentioned.update(list_mentions(trees))
+        self._mentioned |= find_mentions(function)
         if function.__name__ not in ("__init__", "__post_init__"):
             self._changed |= {*list_changed(trees)} - {"self"}
         variables = dict(_list_captured(function))
@@ -147,23 +147,10 @@ class _CodeReader:
         self.texts.setdefault(name, set()).add(text)
 
 
-def list_functions(member: Any) -> list[FunctionType]:
+def _list_functions(member: Any) -> list[FunctionType]:
     """Return the functions behind a member of a class, the innermost one last."""
     own = [member] if isinstance(member, FunctionType) else []
-    return own + [one for inner in _list_wrapped(member) for one in list_functions(inner)]
-
-
-def _list_wrapped(value: Any) -> list[Any]:
-    if isinstance(value, MethodType):
-        return [type(value.__self__), value.__func__]
-    if isinstance(value, staticmethod | classmethod):
-        return [value.__func__]
-    if isinstance(value, partial | cached_property):
-        return [value.func]
-    if isinstance(value, property):
-        return [value.fget]
-    is_wrapper = callable(value) and "__wrapped__" in getattr(value, "__dict__", ())
-    return [vars(value)["__wrapped__"]] if is_wrapper else []
+    return own + [one for inner in list_wrapped(member) for one in _list_functions(inner)]
 
 
 def _list_defaults(function: FunctionType) -> list[tuple[str, Any]]:

@@ -69,12 +69,13 @@ def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) ->
         )
     settings = compare_settings(before, now)
     # Without an edit, the values of one command differ only by the rounding of two processors.
-    if (code := compare_code(before, now)) and settings and before.version == now.version:
+    edited = _compare_shared(before.code, now.code)
+    if edited and settings and before.version == now.version:
         return (
             f"holds another run: {format_changes(settings)}, after a change of"
-            f" {join_differences(code)}; undo that change, or use another folder"
+            f" {join_differences(edited)}; undo that change, or use another folder"
         )
-    if computes and before.is_private and (changes := [*code, *layers]):
+    if computes and before.is_private and (changes := [*compare_code(before, now), *layers]):
         return (
             f"holds a private run of other code: {join_differences(changes)}. Repeating a round"
             " with the same noise would reveal the clients' data; undo the change, or run again"

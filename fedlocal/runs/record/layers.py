@@ -3,21 +3,20 @@
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
 from torch import Tensor, nn
 
 from fedlocal.methods.module_structure import list_hooks
-from fedlocal.runs.record.code import list_functions
+from fedlocal.runs.record.mentions import find_mentions
 from fedlocal.runs.record.names import (
     get_home,
     get_stable_name,
     is_definition,
 )
 from fedlocal.runs.record.record import CLASS
-from fedlocal.runs.record.syntax import find_function, list_mentions
 from fedlocal.runs.record.variables import IGNORED, format_setting, walk_variable
 from fedlocal.utils.source_code import identify_code
 from fedlocal.utils.user_code import get_package, is_our_module, is_user_module
@@ -49,10 +48,12 @@ def describe_network(model: Any) -> Network:
     """Describe a model; anything else, which a later check refuses, has no layers."""
     network = Network()
     configurations = set[int]()
-    for path, layer in model.named_modules(prefix="model") if isinstance(model, nn.Module) else ():
+    layers = dict(model.named_modules(prefix="model")) if isinstance(model, nn.Module) else {}
+    mentions = {kind: find_mentions(kind) for kind in {*map(type, layers.values())}}
+    for path, layer in layers.items():
         settings = network.layers[path] = {CLASS: _name_briefly(type(layer))}
         network.definitions.extend([type(layer), *list_hooks(layer)])
-        for name, value in _list_attributes(layer, configurations):
+        for name, value in _list_attributes(layer, mentions[type(layer)], configurations):
             if callable(value):
                 network.definitions.append(value)
             text = _name_briefly(value) if is_definition(value) else format_setting(name, value)
@@ -64,31 +65,22 @@ def describe_network(model: Any) -> Network:
     return network
 
 
-def _list_attributes(layer: nn.Module, configurations: set[int]) -> Iterator[tuple[str, Any]]:
+def _list_attributes(
+    layer: nn.Module, mentions: set[str], configurations: set[int]
+) -> Iterator[tuple[str, Any]]:
     """Yield a layer's attributes, and the settings in those that hold several."""
     is_users = is_user_module(get_home(type(layer)), ())
     for name, value in vars(layer).items():
         if name in IGNORED:
             continue
         if is_users:
-            yield from walk_variable(name, value, _find_mentioned_names(type(layer)))
+            yield from walk_variable(name, value, mentions)
         elif not name.startswith("_") and not isinstance(value, Tensor | np.ndarray):
             # Many layers of a library's model share one configuration.
             is_new = name == "config" and id(value) not in configurations
             configurations.add(id(value))
             is_read = is_new or isinstance(value, dict | partial)
             yield from walk_variable(name, value, {f"**{name}"}, depth=int(is_read))
-
-
-@lru_cache(maxsize=256)
-def _find_mentioned_names(kind: type) -> frozenset[str]:
-    """Return the attributes and strings in the source of a user's class."""
-    bases = [base for base in kind.__mro__ if is_user_module(get_home(base), ())]
-    members = [member for base in bases for member in vars(base).values()]
-    trees = [
-        tree for one in members for each in list_functions(one) for tree in find_function(each)
-    ]
-    return frozenset(list_mentions(trees))
 
 
 def _name_briefly(definition: Any) -> str:

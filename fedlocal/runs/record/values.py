@@ -1,6 +1,7 @@
 """Describe nested settings by dotted keys and texts that are equal in every process."""
 
 import logging
+import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, is_dataclass
 from functools import partial
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from fedlocal.methods.method import Method
 from fedlocal.objective.criteria import INITIAL_ATTRIBUTES
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.runs.record.mentions import find_mentions
 from fedlocal.runs.record.names import (
     format_plain,
     get_home,
@@ -30,6 +32,7 @@ from fedlocal.utils.user_code import is_our_module, is_user_module
 Entries = Iterator[tuple[str, str]]
 # Items above which a container gets a single entry.
 _MOST_ITEMS = 32
+_ROUNDS = re.compile(r"\b((?:\w+_)?rounds?)(?:'])?$")
 
 
 @dataclass
@@ -60,6 +63,8 @@ class ValueReader:
         return dict(entry for pair in settings.items() for entry in self._read(*pair, False))
 
     def _read(self, key: str, value: Any, uses_repr: bool) -> Entries:
+        if not uses_repr and self._is_unread_length(key):
+            return
         value = unwrap_config(value)
         if isinstance(value, Tensor | np.ndarray):
             if self.reads_all:
@@ -81,6 +86,14 @@ class ValueReader:
             yield key, value.__name__
         else:
             yield from self._read_object(key, value, uses_repr or _is_component(value))
+
+    def _is_unread_length(self, key: str) -> bool:
+        """Return whether a key is a number of rounds that the user's code never mentions."""
+        if (match := _ROUNDS.search(key)) is None:
+            return False
+        mentions = find_mentions(*self.definitions)
+        # Source that cannot be read has no mentions.
+        return bool(mentions) and match[1] not in mentions
 
     def _read_container(self, key: str, container: Any, uses_repr: bool) -> Entries:
         is_large = len(container) > _MOST_ITEMS

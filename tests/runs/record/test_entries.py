@@ -35,6 +35,10 @@ def train(method, rounds=1, dropout=0.0, **options):
     return fedlocal.simulate(model, CLIENTS, method, rounds, device="cpu", **options)
 
 
+def drop(x, args):
+    return nn.functional.dropout(x, args.rate)
+
+
 class Configured(nn.Module):
     def __init__(self, args):
         super().__init__()
@@ -46,7 +50,7 @@ class Configured(nn.Module):
         self._calls = 0
 
     def forward(self, x):
-        return nn.functional.dropout(x, self.args.rate)
+        return drop(x, self.args)
 
 
 def test_a_layer_has_the_plain_settings_that_it_uses():
@@ -75,6 +79,23 @@ def test_a_method_may_hold_a_logger_and_cycles(here):
     method.args.mu = 2
     with pytest.raises(ValueError, match=r"strategy\.args\.mu: 1 -> 2"):
         train(method, 3, resume="run")
+
+
+class Scaled(nn.Module):
+    def __init__(self, args):
+        super().__init__()
+        self.args = args
+
+    def forward(self, output, target):
+        return nn.functional.cross_entropy(output, target) / self.args.warmup_rounds
+
+
+@pytest.mark.parametrize("method", [fedavg(0.1, 1), fedlocal.Method(0.1, 1)])
+def test_a_loss_may_hold_the_number_of_rounds(here, method):
+    for rounds in (1, 2):
+        train(method, rounds, loss=Scaled(Namespace(rounds=rounds, warmup_rounds=1)), resume="run")
+    with pytest.raises(ValueError, match=r"run: loss\.args\.warmup_rounds: 1 -> 2; use"):
+        train(method, 3, loss=Scaled(Namespace(rounds=3, warmup_rounds=2)), resume="run")
 
 
 def test_other_layers_only_warn_after_an_upgrade_of_their_library(here, caplog):

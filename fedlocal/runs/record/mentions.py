@@ -1,0 +1,53 @@
+"""Find the members of a configuration that the user's code may read, from its source."""
+
+from functools import cached_property, partial
+from types import FunctionType, MethodType, ModuleType
+from typing import Any
+
+from fedlocal.runs.record.names import get_home
+from fedlocal.runs.record.syntax import find_function, list_mentions, list_outer_names
+from fedlocal.utils.user_code import is_user_module
+
+
+def find_mentions(*definitions: Any) -> set[str]:
+    """Return the attributes and strings in classes or functions, and in those that they call."""
+    mentions = set[str]()
+    visited = dict[int, Any]()
+    pending = [*definitions]
+    while pending:
+        value = pending.pop()
+        if id(value) in visited:
+            continue
+        visited[id(value)] = value
+        pending += list_wrapped(value)
+        if isinstance(value, type) and is_user_module(get_home(value)):
+            pending += [*value.__bases__, *vars(value).values()]
+        elif isinstance(value, FunctionType) and is_user_module(get_home(value)):
+            trees = find_function(value)
+            own = {*list_mentions(trees)}
+            mentions |= own
+            for name in list_outer_names(trees):
+                pending += _list_reachable(value.__globals__.get(name), own)
+    return mentions
+
+
+def _list_reachable(value: Any, mentions: set[str], depth: int = 3) -> list[Any]:
+    """Return a variable, or the mentioned members of one of the user's modules."""
+    if not (depth and isinstance(value, ModuleType) and is_user_module(value.__name__)):
+        return [value]
+    members = [vars(value)[name] for name in mentions & vars(value).keys()]
+    return [one for member in members for one in _list_reachable(member, mentions, depth - 1)]
+
+
+def list_wrapped(value: Any) -> list[Any]:
+    """Return the definitions behind a method, a property or a decorated function."""
+    if isinstance(value, MethodType):
+        return [type(value.__self__), value.__func__]
+    if isinstance(value, staticmethod | classmethod):
+        return [value.__func__]
+    if isinstance(value, partial | cached_property):
+        return [value.func]
+    if isinstance(value, property):
+        return [value.fget]
+    is_wrapper = callable(value) and "__wrapped__" in getattr(value, "__dict__", ())
+    return [vars(value)["__wrapped__"]] if is_wrapper else []
