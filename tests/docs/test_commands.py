@@ -4,6 +4,7 @@ Those of paper.md and study.md run in full in test_paper_pages.py, and those of 
 tests/recipes.
 """
 
+import gzip
 import re
 import shlex
 from pathlib import Path
@@ -15,6 +16,7 @@ import pytest
 from tests.support.run_folders import find_warnings
 
 DOCS = Path(__file__).parents[2] / "docs"
+SHARED = DOCS.parents[1] / "shared/data"
 ELSEWHERE = {"paper.md", "study.md", "reproduce.md"}
 COMMAND = re.compile(r"(?:^    |\| `)(fedlocal(?:-report|-runs)?(?: (?:\\\n|[^`\n])*|$))", re.M)
 PAGES = [
@@ -56,3 +58,15 @@ def test_page(path, run_as_user, tmp_path):
         run_as_user(shlex.join(words).replace("n_trials=30", "n_trials=2"), offline=False)
     if path.name == "README.md":
         assert find_warnings(tmp_path) == []
+
+
+@pytest.mark.skipif(not (SHARED / "MNIST").is_dir(), reason="needs the files of MNIST")
+def test_the_readmes_recipe_gives_no_warning(cli, here):
+    (raw := here / "data/MNIST/raw").mkdir(parents=True)
+    for file in SHARED.glob("MNIST/raw/*.gz"):
+        (raw / file.stem).write_bytes(gzip.decompress(file.read_bytes()))
+    lines = re.findall(r"^fedlocal (.*experiment=.*)", PAGES[0].read_text(), re.M)
+    assert len(lines) == 2
+    for line in lines:
+        assert cli(*line.split(), "rounds=1", "dataset.download=false").code == 0
+    assert find_warnings(here) == []
