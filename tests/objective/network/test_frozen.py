@@ -377,7 +377,7 @@ def test_a_method_trains_with_frozen_parameters_in_16_bits():
 
 def test_a_run_does_not_resume_with_another_frozen_dtype(tmp_path):
     train(make_network(), resume=tmp_path)
-    with pytest.raises(ValueError, match="the model"):
+    with pytest.raises(ValueError, match="another run: initial model"):
         train(make_network(), resume=tmp_path, frozen_dtype="bfloat16")
 
 
