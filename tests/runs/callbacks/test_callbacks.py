@@ -151,7 +151,7 @@ def test_an_interrupted_run_returns_what_there_is_and_goes_on(strategy, tmp_path
     assert torch.equal(second.best.params, whole.best.params)
     for row, other in zip(second.history, whole.history, strict=True):
         assert row | {"wall_seconds": 0} == other | {"wall_seconds": 0}
-    with pytest.raises(ValueError, match=r"another run: .*strategy\.inner\.lr: .* -> 0\.3"):
+    with pytest.raises(ValueError, match=r"another run: .*strategy\.\w+: part of \w+_sgd -> "):
         simulate(fedavg(0.3, 3), resume=tmp_path / "run")
 
 
@@ -185,7 +185,8 @@ def test_a_saved_result_replaces_its_own_kind_only(tmp_path):
     assert {"clients.csv", "model.best.safetensors"} <= {p.name for p in tmp_path.iterdir()}
     simulate(goal=Goal("test_accuracy", 0.1)).save(tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {
-        "SHA256SUMS", "ledger.npz", "metrics.csv", "model.safetensors", "summary.json"
+        "SHA256SUMS", "ledger.npz", "metrics.csv", "model.safetensors", "record.json",
+        "summary.json",
     }  # fmt: skip
     assert json.loads((tmp_path / "summary.json").read_text())["rounds_to_target"] == 1
     (tmp_path / "origin.json").write_text("{}")
