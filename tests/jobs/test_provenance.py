@@ -213,7 +213,7 @@ def test_a_call_says_whether_its_settings_were_compared(here, clone, capsys, mon
     clone.pull()
     with pytest.raises(ValueError, match=r"another run: strategy\.inner\.lr: 0\.1 -> 0\.2; use"):
         simulate(0.2, 3)
-    # As if the commit had moved a component.
+    # Imitate a commit that moves a component.
     monkeypatch.setattr(type(fedavg(0.1, 1).inner), "__module__", "fedlocal.slots.inner.sgd")
     assert "but not all of its settings can be compared" in simulate(0.1, 3)
 

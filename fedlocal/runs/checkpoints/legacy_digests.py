@@ -111,7 +111,8 @@ def _read_model(sim: MethodSimulation) -> tuple[dict[str, Any], list[str]]:
 
 
 def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
-    method, data = sim.method, sim.data
+    method = sim.method
+    data = sim.data
     loaders = sim.clients.options if isinstance(sim.clients, LoaderClients) else ()
     # A site's loader has the run's batch size, and the server does not know of it.
     loaders = loaders if sim.clients.here is None else ()
