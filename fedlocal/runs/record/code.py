@@ -4,6 +4,7 @@ A module counts as a whole. A script or notebook also holds the call with its nu
 only its definitions count, with the variables that they read.
 """
 
+import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -59,6 +60,8 @@ class _CodeReader:
         self.variables = list[tuple[str, Any]]()
         self._mentioned = set[str]()
         self._changed = set[str]()
+        self._classes = list[type]()
+        self._types = dict[str, type]()
         self._packages = packages
         self._visited = dict[int, Any]()
 
@@ -88,6 +91,7 @@ class _CodeReader:
             found = [
                 one for pair in self.variables for one in walk_variable(*pair, self._mentioned)
             ]
+            self._types |= {name: _get_owner_type(value) for name, value in found}
             for name, value in found:
                 # The contents of a cache depend on earlier calls.
                 if "." not in name or callable(value) or not self._is_changed(name):
@@ -101,8 +105,16 @@ class _CodeReader:
                 self._add_text(f"{VARIABLE} {name}", text)
 
     def _is_changed(self, name: str) -> bool:
-        names = f"{name}.", f"self.{name.partition('.')[2]}."
-        return any(one.startswith(f"{changed}.") for one in names for changed in self._changed)
+        """Return whether code changes a variable, by its name or as `self` in its owner's class."""
+        names = [name]
+        parts = name.split(".")
+        for end in range(1, len(parts)):
+            kind = self._types.get(".".join(parts[:end]), object)
+            names += [".".join([base.__name__, *parts[end:]]) for base in kind.__mro__]
+        for kind in self._classes:
+            if parts[0] in (base.__name__ for base in kind.__mro__):
+                names += [".".join([base.__name__, *parts[1:]]) for base in kind.__mro__]
+        return any(f"{one}.".startswith(f"{part}.") for one in names for part in self._changed)
 
     def _read_class(self, kind: type) -> None:
         for base in kind.__bases__:
@@ -115,6 +127,7 @@ class _CodeReader:
             # A class that a function returns may read that function's arguments.
             if "<locals>" not in kind.__qualname__:
                 return
+        self._classes.append(kind)
         for name, member in vars(kind).items():
             if name == "__call__" or not (name.startswith("_") and name.endswith("_")):
                 self.variables.append((f"{kind.__name__}.{name}", member))
@@ -129,7 +142,9 @@ class _CodeReader:
         trees = find_function(function)
         self._mentioned |= find_mentions(function)
         if function.__name__ not in ("__init__", "__post_init__"):
-            self._changed |= {*list_changed(trees)} - {"self"}
+            owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
+            changed = {*list_changed(trees)} - {"self"}
+            self._changed |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
         variables = dict(_list_captured(function))
         if _is_script(home):
             digest = digest_trees(trees) if trees else UNKNOWN
@@ -145,6 +160,12 @@ class _CodeReader:
 
     def _add_text(self, name: str, text: str) -> None:
         self.texts.setdefault(name, set()).add(text)
+
+
+def _get_owner_type(value: Any) -> type:
+    """Return the class whose methods know a variable as `self` or `cls`."""
+    owner = value.__self__ if isinstance(value, MethodType) else value
+    return owner if isinstance(owner, type) else type(owner)
 
 
 def _list_functions(member: Any) -> list[FunctionType]:
