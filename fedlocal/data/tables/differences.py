@@ -24,6 +24,10 @@ TEXTS, NUMBERS = 100, 5
 CHANCE = 1e-3
 # A category is rare below this share of its clients' rows, in a column with more than `FEW`.
 _RARE = 0.05
+# With this many values, a median's place in the usual range varies by about 0.02 by chance.
+_FOR_SKEWNESS = 1000
+# A difference between these places that counts as another shape.
+_OTHER_SKEWNESS = 0.15
 
 Span = Sequence[float]
 
@@ -77,9 +81,26 @@ def between(
             ranges[name] = apart({owner: span_of(values[own]) for owner, own in rows.items()})
             if ranges[name] or len(np.unique(sample(values))) > NUMBERS:
                 many.add(name)
+            if ranges[name] and _differ_in_shape([values[own] for own in rows.values()]):
+                ranges[name] = ""
     for name in [name for name in columns[:COLUMNS] if name not in many]:
         lone |= _lone(frame[name], owners, names)
     return mismatch_warnings(ranges, lone)
+
+
+def _differ_in_shape(clients: Sequence[FloatArray]) -> bool:
+    """Return whether the clients share values, and differ in a way that no unit explains.
+
+    A factor keeps the signs. An offset, as between temperatures, keeps the skewness.
+    """
+    known = [values[np.isfinite(values)] for values in clients]
+    if min(map(len, known)) < _FOR_SKEWNESS:
+        return False
+    quantiles = [np.quantile(values, (0, 0.1, 0.5, 0.9, 1)) for values in known]
+    least, low, median, high, most = np.transpose(quantiles)
+    if least.max() > most.min() or not low.min() < 0 < low.max() or (low == high).any():
+        return False
+    return bool(np.ptp((median - low) / (high - low)) > _OTHER_SKEWNESS)
 
 
 def mismatch_warnings(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 
 from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.tables.differences import between
 from fedlocal.data.tables.machines.agreement import check_alike, outline
 from fedlocal.data.tables.machines.description import describe
 from fedlocal.data.tables.machines.joining import join
@@ -141,6 +142,22 @@ def test_a_column_that_is_left_out_may_have_any_unit(saved):
     saved(people(VALUES, "kg").assign(age=VALUES), "h/a.csv")
     folder = saved(people(VALUES, "lb").assign(age=VALUES), "h/b.csv").parent
     assert read_table(folder, drop="size").feature_names == ["age"]
+
+
+LOADS = 15 - np.random.default_rng(0).exponential(8, 2000)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [
+        pytest.param(LOADS, np.linspace(14, 60, 2000), False, id="two stations"),
+        pytest.param(LOADS, LOADS * 1.8 + 32, True, id="Celsius and Fahrenheit"),
+        pytest.param(LOADS + 80, np.linspace(90, 260, 2000), True, id="kilograms and pounds"),
+    ],
+)
+def test_only_a_difference_that_units_explain_is_named(first, second, warns):
+    frame = pd.DataFrame({"x": np.r_[first, second]})
+    assert bool(between(frame, ["x"], np.arange(4000) // 2000, ["a", "b"])) == warns
 
 
 def test_ranges_that_do_not_overlap_are_named(saved, caplog):
