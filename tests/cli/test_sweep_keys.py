@@ -185,6 +185,15 @@ def test_a_key_that_all_jobs_drop_gets_one_plain_line(cli, here):
     assert len(read_runs([here / "s"])) == 2
 
 
+def test_the_table_names_an_option_without_a_key_of_the_experiment(cli, here):
+    (here / "own/experiment").mkdir(parents=True)
+    (here / "own/experiment/body.yaml").write_text(f"# @package _global_\n{EXPERIMENTS['body']}")
+    outcome = cli("--config-dir=own", *QUICK, "experiment=body", "uplink=identity,topk")
+    assert outcome.code == 0, outcome.err
+    table = (here / "s/summary.md").read_text()
+    assert "uplink=identity did not get uplink.compressor.ratio." in table
+
+
 def test_a_typed_nested_choice_that_no_option_has_is_an_error(plan):
     outcome, _ = plan(f"experiment=nested partition=iid {BASE}=shards,dirichlet")
     assert outcome.code == 2 and BASE in outcome.err

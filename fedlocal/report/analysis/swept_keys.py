@@ -15,6 +15,7 @@ from fedlocal.report.overrides import (
     resolved_value,
 )
 from fedlocal.report.runs import FinishedRun
+from fedlocal.report.selection.hydra_records import read_record
 
 # Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
 _NOT_OF_TRAINING = (
@@ -30,11 +31,23 @@ def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
     given = override_keys(runs)
     parts = [
         f"{', '.join(options)} did not get {key}"
-        for key in given
+        for key in dict.fromkeys([*given, *_list_dropped_keys(runs)])
         if "." in key and not key.endswith("_") and key not in per_strategy
         if (options := _list_options_without(runs, key, given))
     ]
     return [f"Not every option has every key: {'; '.join(parts)}."] if parts else []
+
+
+def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
+    """Yield the keys that an experiment sets, and that the options of some runs lack."""
+    folders = {
+        str(run.summary["choices"]): run.folder
+        for run in runs
+        if run.summary.get("choices", {}).get("experiment")
+    }
+    for folder in folders.values():
+        record = read_record(folder, "hydra") or {}
+        yield from record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
 
 
 def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str]) -> list[str]:
