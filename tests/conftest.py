@@ -28,6 +28,7 @@ pytest.register_assert_rewrite("tests.support")
 # The fixtures `here`, `cli`, `summary`, `start` and `shell`, for every test.
 pytest_plugins = ["tests.support.commands"]
 
+from fedlocal.utils.run_warnings import take_pending_warnings
 from tests.support.shortcuts.composed_once import compose_once
 from tests.support.shortcuts.hydra_shortcuts import install_shortcuts
 from tests.support.shortcuts.omegaconf_shortcuts import install_node_shortcuts
@@ -80,6 +81,11 @@ def freeze_survivors() -> None:
     """Keep what earlier test files have imported and cached out of garbage collection."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_runtest_setup() -> None:
+    """Keep the warnings of one test out of the runs of the next."""
+    take_pending_warnings()
 
 
 def pytest_unconfigure() -> None:

@@ -44,7 +44,7 @@ from fedlocal.runtime.changed_values import Changes
 from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.determinism import cudnn_mode
-from fedlocal.utils.run_warnings import collect_warnings
+from fedlocal.utils.run_warnings import collect_warnings, take_pending_warnings
 
 
 def simulate(
@@ -226,7 +226,7 @@ def simulate(
     >>> result.history[-1]["local_steps"], result.params.shape, result.ledger.uplink_bytes
     (10, torch.Size([9]), 544)
     """
-    with collect_warnings(), cudnn_mode(deterministic):
+    with collect_warnings(take_pending_warnings()), cudnn_mode(deterministic):
         _check_callback(on_round)
         users_callbacks = check_callbacks(callbacks)
         if on_round is not None:

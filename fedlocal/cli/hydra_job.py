@@ -38,9 +38,10 @@ from fedlocal.utils.interrupt import defer_signals
 from fedlocal.utils.launchers import count_ranks, find_tasks, get_rank, join_tasks
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.reading import read_modification_time
-from fedlocal.utils.run_layout import FAILED, ORIGIN, SUMMARY, SWEEP
+from fedlocal.utils.run_layout import ERROR, FAILED, ORIGIN, SUMMARY, SWEEP
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, print_warning
-from fedlocal.utils.secret_files import hide_seed, is_private
+from fedlocal.utils.secret_files import hide_seed, inherit_mode, is_private
+from fedlocal.utils.warnings_file import append_warnings
 
 if TYPE_CHECKING:
     from fedlocal.config.build import Job
@@ -75,10 +76,17 @@ def attempt(
                 return step()
         except Exception as error:
             codes.append(end_job(conf, error))
+            _store_build_warnings(Path(conf.runtime.output_dir), collected)
             return None
 
     run = result_of(partial(prepare_job, cfg, held, stacked))
     return partial(result_of, run) if run else lambda: None
+
+
+def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
+    """Store the warnings of a job that failed before its first round, if it leaves a folder."""
+    if not get_rank() and (folder / ERROR).exists() and not (folder / ORIGIN).exists():
+        append_warnings(folder, collected.messages, is_private=bool(inherit_mode(folder / ERROR)))
 
 
 def prepare_job(

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
+from threading import current_thread, main_thread
 
 # The category of a message that is not a Python warning.
 LOGGED = "log"
@@ -82,8 +83,24 @@ class _Collector(logging.Handler):
 
 
 _COLLECTOR = _Collector(logging.WARNING)
+_pending = WarningLog()
 _current = ContextVar[WarningLog | None]("warning_log", default=None)
 _is_suppressed = ContextVar("warnings_suppressed", default=False)
+
+
+def _add_collector() -> None:
+    for package in _PACKAGES:
+        logging.getLogger(package).addHandler(_COLLECTOR)
+
+
+_add_collector()
+
+
+def take_pending_warnings() -> WarningLog:
+    """Return and forget the warnings that were given outside of any run, such as a partition's."""
+    taken = {f"before the run: {text}": category for text, category in _pending.messages.items()}
+    _pending.clear()
+    return WarningLog(taken)
 
 
 def has_output(logger: logging.Logger) -> bool:
@@ -96,8 +113,8 @@ def has_output(logger: logging.Logger) -> bool:
 @contextmanager
 def collect_warnings(into: WarningLog | None = None) -> Iterator[WarningLog]:
     """Send the warnings of a block to a log, by default a new one, and to no enclosing log."""
-    for package in _PACKAGES:
-        logging.getLogger(package).addHandler(_COLLECTOR)
+    # Hydra's configuration of logging may have removed it.
+    _add_collector()
     into = into or WarningLog()
     token = _current.set(into)
     try:
@@ -115,7 +132,11 @@ def record_warnings(messages: Mapping[str, str]) -> None:
     """Add messages with their categories to the current log, without showing them."""
     if _is_suppressed.get():
         messages = {text: category for text, category in messages.items() if category == LOGGED}
-    get_warning_log().extend(messages)
+    if (collected := _current.get()) is not None:
+        collected.extend(messages)
+    # Another thread may belong to a private run, whose warnings must not reach the next run.
+    elif current_thread() is main_thread():
+        _pending.extend(messages)
 
 
 def record_warning(message: str, category: type[Warning] | None = None) -> None:
@@ -129,12 +150,11 @@ def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 
     Scripts often ignore all warnings in order to silence other libraries. A run then logs the
     message instead.
     """
-    collected = _current.get()
-    if collected is not None:
-        count = len(collected.messages)
-        record_warning(message, category)
-        if len(collected.messages) > count and _has_blanket_filter(message, category):
-            log_once(logging.getLogger(__name__), message)
+    collected = get_warning_log()
+    count = len(collected.messages)
+    record_warning(message, category)
+    if len(collected.messages) > count and _has_blanket_filter(message, category):
+        log_once(logging.getLogger(__name__), message)
     warnings.warn(message, category, stacklevel=stacklevel + 1)  # noqa: TID251
 
 

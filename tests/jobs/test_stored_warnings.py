@@ -18,7 +18,8 @@ from fedlocal.runtime.stacked import batcher
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.warnings_file import read_warnings
-from strategies import local_sgd
+from partitions import classes_per_client
+from strategies import local_sgd, scaffold
 from tests.support.flower.lab import Lab
 from tests.support.run_folders import digests
 
@@ -126,6 +127,31 @@ def test_simulate_keeps_warnings_across_resumes_and_in_its_result(method, tmp_pa
     assert not (quiet.save(saved) / "warnings.json").exists()
 
 
+def test_the_next_call_stores_the_warnings_of_its_preparation(here):
+    classes_per_client(torch.arange(10).numpy(), num_clients=2, seed=0, classes=2)
+    simulate(scaffold(0.1, 1, option="I", form="niid_bench"), 1, resume="first")
+    simulate(local_sgd(0.1, 1), 1, resume="second")
+    stored = read_warnings(here / "first")
+    assert [*stored.values()] == ["log", "UserWarning"]
+    assert read_text("first").startswith("before the run: partition.classes=2 cannot be kept")
+    assert read_text("second") == ""
+
+
+def test_a_run_says_that_its_logging_was_turned_off(here, caplog):
+    caplog.set_level(logging.ERROR, "fedlocal")
+    simulate(local_sgd(0.1, 1), 1, resume="run", on_round=warn_of_round)
+    assert "logging was turned off" in read_text("run")
+
+
+def test_a_job_that_fails_before_its_first_round_keeps_its_warnings(cli, here, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("fedlocal.cli.job_output.print_setup", None)
+        assert cli(*QUICK, "+unread=1", "hydra.run.dir=run").code == 1
+    assert "nothing reads" in read_text("run")
+    assert cli(*QUICK, "hydra.run.dir=run").code == 0
+    assert read_text("run") == ""
+
+
 def test_a_failed_run_keeps_its_warnings_until_another_run_replaces_it(tmp_path):
     with warnings.catch_warnings(action="error"), pytest.raises(UserWarning):
         simulate(local_sgd(0.1, 1), 1, resume=tmp_path, on_round=lambda row: warn("fatal"))
@@ -163,6 +189,17 @@ def test_the_engine_merges_the_warnings_of_command_server_and_nodes(cli, here, m
         assert stored.count(text) == 1
     assert cli("resume=run").code == 0
     assert read_text("run") == stored
+
+
+@pytest.mark.integration
+@pytest.mark.slow
+def test_the_warnings_of_real_nodes_are_stored(start, here):
+    (here / "mine.py").write_text(METHOD)
+    process = start(*QUICK, "strategy=mine.Mine", "runtime=flower", "hydra.run.dir=run")
+    output = process.communicate(timeout=500)
+    assert process.returncode == 0, output
+    for text in ("not a hook", "client 0 trains", "client 1 trains"):
+        assert read_text("run").count(text) == 1
 
 
 def test_a_sites_warnings_stay_at_the_site(here, monkeypatch):

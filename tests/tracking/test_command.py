@@ -435,3 +435,27 @@ def test_a_run_that_broke_off_is_closed_as_failed(cli, monkeypatch):
         warnings.simplefilter("error")
         assert cli(*QUICK).code == 1
     assert codes == [1]
+
+
+WARNING_CALLBACK = """
+import fedlocal
+from fedlocal.utils.run_warnings import print_warning
+
+class Warn(fedlocal.Callback):
+    def on_round(self, *arguments):
+        print_warning("a secret")
+"""
+
+
+@pytest.mark.slow
+def test_the_warnings_of_a_private_run_are_not_sent(start, here, home):
+    (here / "mine.py").write_text(WARNING_CALLBACK)
+    run = "K=2", "H=1", "rounds=1", "strategy=fedavg", "privacy=client", "privacy.noise=2"
+    tracking = "tracking=wandb", "tracking.mode=offline", "hydra.run.dir=run"
+    process = start(*run, *tracking, "+callbacks.a._target_=mine.Warn")
+    output = process.communicate(timeout=300)
+    assert process.returncode == 0, output
+    assert "a secret" in (here / "run/warnings.json").read_text()
+    sent = b"".join(one.read_bytes() for one in (here / "run/wandb").rglob("*") if one.is_file())
+    assert b"uplink_bytes" in sent
+    assert b"a secret" not in sent
