@@ -98,6 +98,7 @@ nav:
       - adapters.md
   - Your own method:
       - extending.md
+      - training-code.md
       - protocol.md
       - gallery.md
       - slots.md

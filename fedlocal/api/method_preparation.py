@@ -15,7 +15,7 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
 from fedlocal.api.method_protocol import add_poison, complete_protocol, create_link
-from fedlocal.api.model_warnings import warn_of_lost_modes, warn_of_unused_l2
+from fedlocal.api.model_warnings import warn_of_ignored_hooks, warn_of_lost_modes, warn_of_unused_l2
 from fedlocal.api.run_checks import bind_fitted_clock, check_clock
 from fedlocal.api.run_data import open_data
 from fedlocal.api.scoring_trial import ScoringTrial
@@ -75,6 +75,7 @@ def prepare_method(
     first = create_model(as_dtype(environment.dtype), 0)
     like = find_like(first, pick_device(environment.device))
     warn_of_unused_l2(first)
+    warn_of_ignored_hooks(first, problem.forward, method)
     data = open_data(problem, algorithm, observation, isinstance(environment.attack, DataAttack))
     check_batch_needs(problem, algorithm, environment, data)
     clients, evaluate = data.clients, data.evaluate

@@ -1,15 +1,26 @@
 """Warn where a method trains a model differently than a plain PyTorch loop would."""
 
+import logging
 from collections.abc import Callable
 
 from torch import nn
 
+from fedlocal.methods.method import Method, overrides
 from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.record.mentions import find_mentions
 from fedlocal.slots.correction.weight_decay import decay_of
 from fedlocal.slots.custom import walk_fields
 from fedlocal.utils.run_warnings import warn
+
+log = logging.getLogger(__name__)
+
+# The hooks of a Lightning module that decide its training, and what takes their place.
+_MODEL_HOOKS = {
+    "training_step": "the run's loss and forward define the loss",
+    "configure_optimizers": "the method chooses the optimizer",
+}
 
 
 def warn_of_lost_writes(sim: Simulation) -> None:
@@ -60,4 +71,24 @@ def warn_of_lost_modes(given: object, train: Callable[[], nn.Module]) -> None:
             f"the layer {name} is in eval mode, but local steps call model.train(). To keep its"
             " statistics, give buffers='frozen' or override train(); else call model.train() first",
             stacklevel=2,
+        )
+
+
+def warn_of_ignored_hooks(model: object, forward: object, method: object) -> None:
+    """Warn of a model's Lightning hooks that the source of `forward` and the method never use."""
+    classes = [kind for kind in type(model).__mro__ if kind.__name__ != "LightningModule"]
+    hooks = [name for name in _MODEL_HOOKS if any(name in vars(kind) for kind in classes)]
+    if not hooks:
+        return
+    used = find_mentions(forward) | {getattr(forward, "__name__", "")}
+    if isinstance(method, Method) and overrides(method, "train"):
+        mentions = find_mentions(type(method))
+        # Without any mention, the source is unknown.
+        used |= {*hooks} if "fit" in mentions or not mentions else mentions
+    if ignored := [name for name in hooks if name not in used]:
+        log.warning(
+            "the run does not call the model's %s: %s. To train with Lightning, call its Trainer in"
+            " a fedlocal.Method; see docs/training-code.md",
+            " and ".join(ignored),
+            "; ".join(_MODEL_HOOKS[name] for name in ignored),
         )

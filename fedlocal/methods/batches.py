@@ -1,5 +1,6 @@
 """Draw, read and augment the batches of one client's round, and count those that it takes."""
 
+import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
@@ -11,11 +12,13 @@ from torch import Tensor
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
+from fedlocal.data.clients.epochs import Epoch, plan_epoch
 from fedlocal.data.clients.loaders import draw_client_batches
 from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import Request, draw_transform_seeds
 from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, Source
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.training_dataset import TrainingDataset
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.steps.batch_reader import augment_batch
@@ -29,6 +32,8 @@ from fedlocal.vectors.rng import Purpose, generator
 
 # Blocks of random numbers between the draws for two calls of `client.batches()`.
 _STRIDE = 1 << 40
+# The same for two passes over `client.loader()`. Only the first shares its draws with such a call.
+_EPOCH_STRIDE = _STRIDE + (1 << 28)
 
 
 class Poison(NamedTuple):
@@ -94,43 +99,95 @@ class BatchDrawer:
     """Draws the batches for one call of a client's hook.
 
     Attributes:
-        steps: Number of batches that the hook has taken.
-        drawn: Number of random batches among them.
+        client: The client's id.
+        steps: Number of batches that the hook has taken, and of steps that it has stated.
+        drawn: Number of these steps whose batches are random.
+        has_given_data: Whether the hook has taken a batch, a dataset or a loader.
         on_batch: Is called before the hook gets a batch.
     """
 
     def __init__(self, data: TrainingData, client: int, round_index: int, seed: int) -> None:
-        self._data, self._client, self._round_index, self._seed = data, client, round_index, seed
-        self._calls = self.steps = self.drawn = 0
+        self._data = data
+        self._round_index = round_index
+        self._seed = seed
+        self._skips = itertools.count(0, _STRIDE)
+        self._epoch_skips = itertools.count(0, _EPOCH_STRIDE)
+        self._stated = 0
+        self.client = client
+        self.steps = 0
+        self.drawn = 0
+        self.has_given_data = False
         self.task = data.task
         self.on_batch: Callable[[], None] = lambda: None
 
+    @cached_property
+    def epoch(self) -> Epoch:
+        """The rule for a pass over the client's examples."""
+        return plan_epoch(self._data.clients, self.client, int(self._data.widths[self.client]))
+
+    @cached_property
+    def dataset(self) -> TrainingDataset:
+        """The client's examples in this round."""
+        data = self._data
+        examples = self._select(data.clients.examples(self.client))
+        rng = self._create_rng(Purpose.TRANSFORMS, _STRIDE // 2)
+        return TrainingDataset(examples, data.augment, data.dense, rng)
+
+    @property
+    def is_counted_twice(self) -> bool:
+        """Whether the stated steps seem to be the batches that the hook has taken."""
+        return self.steps == 2 * self._stated > 0 and not self.dataset.is_open
+
+    def add_steps(self, steps: int) -> None:
+        """Count steps whose batches come from elsewhere."""
+        self._stated += steps
+        self.steps += steps
+        self.drawn += steps
+
     def draw(self) -> "RoundBatches":
         """Return random batches; those of the first call are the ones of `rounds/cohort.py`."""
-        data, client, skip = self._data, self._client, self._calls * _STRIDE
-        self._calls += 1
-        count = data.count_steps(client, self._round_index, self._seed)
+        data = self._data
+        skip = next(self._skips)
+        steps = data.count_steps(self.client, self._round_index, self._seed)
         rng = self._create_rng(Purpose.BATCHES, skip)
-        rows = draw_client_batches(data.clients, client, count, data.batch_size, rng)
-        examples = data.select_examples(client, self._round_index, rows)
-        return RoundBatches(self, self._read(examples.source, examples.rows, skip), count)
+        rows = draw_client_batches(data.clients, self.client, steps, data.batch_size, rng)
+        return RoundBatches(self, self._read(self._select(rows), rows.size, skip), steps)
+
+    def draw_order(self) -> IntArray:
+        """Return the positions in `dataset` of a new pass."""
+        return self.epoch.draw_order(self._create_rng(Purpose.BATCHES, next(self._epoch_skips)))
+
+    def draw_epoch(self, steps: int) -> "RoundBatches":
+        """Return the first batches of a new pass, whose last one may be incomplete."""
+        skip = next(self._epoch_skips)
+        order = self.epoch.draw_order(self._create_rng(Purpose.BATCHES, skip))
+        padded = np.resize(order, (steps, self.epoch.batch_size))
+        examples = self._select(self._data.clients.examples(self.client)[padded])
+        return RoundBatches(self, self._read(examples, len(order), skip), steps)
 
     def read_all(self) -> "RoundBatches":
         """Return batches that hold each of the client's examples once."""
-        data, client = self._data, self._client
-        rows = np.sort(data.clients.examples(client))
-        examples = data.select_examples(client, self._round_index, rows)
-        batches = OrderedBatches(examples, int(data.widths[client]))
+        examples = self._select(np.sort(self._data.clients.examples(self.client)))
+        batches = OrderedBatches(examples, int(self._data.widths[self.client]))
         return RoundBatches(self, iter(batches), len(batches))
 
-    def _read(self, source: Source, rows: IntArray, skip: int) -> Iterator[Any]:
-        data, draws = self._data, None
-        seeds = draw_transform_seeds(self._seed, self._client, self._round_index, rows, skip)
-        for step, batch in enumerate(source.iterate([*map(Request, rows, seeds)])):
+    def _select(self, rows: IntArray) -> ExampleSet:
+        return self._data.select_examples(self.client, self._round_index, rows)
+
+    def _read(self, examples: ExampleSet, length: int, skip: int) -> Iterator[Any]:
+        """Yield the batches of examples [steps, b], without those after the first `length`."""
+        data = self._data
+        rows = examples.rows
+        seeds = draw_transform_seeds(self._seed, self.client, self._round_index, rows, skip)
+        ends = [length - step * rows.shape[1] for step in range(len(rows))]
+        requests = [Request(rows[step, :end], seeds[step, :end]) for step, end in enumerate(ends)]
+        draws = None
+        for step, batch in enumerate(examples.source.iterate(requests)):
             if data.augment != NoAugment():
                 images, targets = batch
                 draws = self._draw_augmentation(rows, images, skip) if draws is None else draws
-                batch = augment_batch(data.augment, data.dense, images, targets, draws[step])
+                own = draws[step, : ends[step]]
+                batch = augment_batch(data.augment, data.dense, images, targets, own)
             self.drawn += 1
             yield batch
 
@@ -140,7 +197,7 @@ class BatchDrawer:
         return torch.tensor(draws, device=images.device)
 
     def _create_rng(self, purpose: Purpose, skip: int) -> np.random.Generator:
-        return generator(self._seed, purpose, self._client, self._round_index, skip)
+        return generator(self._seed, purpose, self.client, self._round_index, skip)
 
 
 class RoundBatches(Iterator[Any]):
@@ -155,7 +212,10 @@ class RoundBatches(Iterator[Any]):
 
     def __iter__(self) -> "RoundBatches":
         if self._is_exhausted:
-            raise MethodError("these batches are used up; call client.batches() for each pass")
+            raise MethodError(
+                "these batches are used up; call client.batches() for each pass, or take"
+                " client.loader()"
+            )
         return self
 
     def __next__(self) -> Any:
@@ -165,5 +225,6 @@ class RoundBatches(Iterator[Any]):
             self._is_exhausted = True
             raise
         self._drawer.steps += 1
+        self._drawer.has_given_data = True
         self._drawer.on_batch()
         return batch

@@ -27,6 +27,7 @@ from fedlocal.methods.simulation import (
 )
 from fedlocal.methods.state_store import StateStore
 from fedlocal.methods.step_schedule import RoundSteps, StepSchedule
+from fedlocal.methods.training_watch import TrainingWatch
 from fedlocal.methods.working_model import WorkingModel
 
 # The stored state of each client; None for one that is as `setup_client` left it.
@@ -62,6 +63,7 @@ class ClientRunner:
     def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
         self._is_local = is_local
         self._sim, self._resets = sim, ResetWatch(sim)
+        self._training = TrainingWatch(sim)
         self._setups: dict[int, _Setup] = {}
 
     def train(
@@ -84,13 +86,18 @@ class ClientRunner:
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
             added = setup.working.added if setup.working else ()
             client = self._create_view(call, model, state, schedule)
-            with self._resets.observe(model, call, added) as drawer.on_batch, schedule.activate():
+            with (
+                self._resets.observe(model, call, added) as drawer.on_batch,
+                self._training.observe(schedule),
+                schedule.activate(),
+            ):
                 for optimizer in setup.optimizers:
                     follow_schedule(optimizer)
                 reply = sim.hooks.run(call, client, read(message, sim.constants, sim.device))
             reply, residual = self._compress(client_id, reply, message, stored, schedule)
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logs(client).compute_means() | watch.report() | schedule.report()
+            logs |= self._training.report(schedule, model, message, stored is not None)
             model.zero_grad()
             # Notes alone must not oblige a node to keep a state.
             notes = self._resets.get_notes(client_id) if self._is_local else {}
@@ -154,7 +161,7 @@ class ClientRunner:
             model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
             drawer, state = BatchDrawer(sim.data, client_id, 0, sim.seed), dict[Any, Any]()
             schedule = StepSchedule(sim.protocol, sim.method.lr, RoundSteps(0, 0, 1), drawer)
-            with schedule.activate():
+            with self._training.observe(schedule), schedule.activate():
                 sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working.record_setup()
             store = StateStore(sim, "client", state, working or model)

@@ -9,6 +9,7 @@ import torch
 from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.method import Method
+from fedlocal.methods.rate_reads import report_rate_reads
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.run_warnings import warn
@@ -39,6 +40,7 @@ class HookRunner:
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
         self._settings = Snapshot(method, _COMPARED, classes)
         self._public, self._warned = public, set[str]()
+        self.has_read_rate = False
 
     def warn_once(self, topic: str, message: str) -> None:
         """Warn about the method, unless this process has warned about the topic."""
@@ -59,6 +61,7 @@ class HookRunner:
             reset_modes(self._device),
             seed_globals(seed),
             on_device,
+            report_rate_reads(self._note_rate_read),
             torch.set_grad_enabled(call.hook != "evaluate"),
         ):
             result = getattr(self._method, call.hook)(*arguments)
@@ -82,11 +85,16 @@ class HookRunner:
     def locate(self, call: HookCall) -> Iterator[None]:
         """Add the hook, the client and the round to an error, unless an inner call has."""
         try:
-            yield
+            # A client trains inside `aggregate`, and our own code then reads the rate.
+            with report_rate_reads(None):
+                yield
         except Exception as error:
             if not getattr(error, "is_located", False):
                 _add_place(error, self._describe(call))
             raise
+
+    def _note_rate_read(self) -> None:
+        self.has_read_rate = True
 
     def _count_public_writes(self) -> int:
         return count_writes(self._public) if isinstance(self._public, torch.Tensor) else 0

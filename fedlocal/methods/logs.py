@@ -20,7 +20,16 @@ _TAKEN = {
 UPDATED, UNFROZE, AVERAGED = "_updated_statistics", "_unfroze_parameters", "_averaged_replies"
 STEPPED, READ_RATE = "_stepped_optimizer", "_read_rate"
 SCHEDULED, MEAN_RATE = "_scheduled_steps", "_mean_rate"
-FACTS = {UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED}
+UNCOUNTED = "_trained_without_steps"
+OWN_DATA = "_trained_without_data"
+OWN_RATE = "_trained_without_rate"
+COUNTED_TWICE = "_counted_twice"
+SKIPPED = "_skipped_all_steps"
+CHANGED_RATE = "_changed_rate"
+FACTS = {
+    *(UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED),
+    *(UNCOUNTED, OWN_DATA, OWN_RATE, COUNTED_TWICE, SKIPPED, CHANGED_RATE),
+}
 
 
 class Logs:

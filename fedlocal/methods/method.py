@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from torch import nn
@@ -10,6 +10,7 @@ from torch import nn
 from fedlocal.methods.averaging import average_replies
 from fedlocal.methods.optimizers import create_optimizer, fill_gradients
 from fedlocal.methods.participants import Client, Server, find_client_schedule
+from fedlocal.methods.rate_reads import read_attribute
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.widening import call_widened
@@ -55,6 +56,10 @@ class Method:
     period: int = 20
     epochs: float | None = None
     keeps_models: ClassVar[bool] = False
+
+    # Type checkers would accept any attribute.
+    if not TYPE_CHECKING:
+        __getattribute__ = read_attribute
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Count the subclass's package as the user's code, even if it is installed."""
@@ -146,7 +151,8 @@ class Method:
         Args:
             model: The global model or a client's model, in eval mode and without gradients. Changes
                 to it do not last.
-            batches: The batches of the set, on the device and not augmented.
+            batches: The batches of the set, on the device and not augmented. Their `dataset` has
+                its examples.
         """
         return evaluate_batches(model, batches)
 

@@ -103,6 +103,8 @@ class ModuleValues:
                 is_setting = part.attributes.get(key) is not None or key == "forward"
                 # A state stores the contents of a container that setup has built.
                 is_setting = is_setting and value is not part.attributes.get(key)
+                # Lightning notes the device whenever it moves a module.
+                is_setting = is_setting and not isinstance(value, torch.device)
                 if is_setting and not (isinstance(value, Tensor | list) or _is_value(value)):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
         now, before = outline_module(self._module), self._outline

@@ -70,7 +70,7 @@ class ClientOptimizer(torch.optim.Optimizer):
             # Torch wraps the `step` of each class in the step hooks, which must run only once.
             step = partial(step.__wrapped__, self)
         step()
-        schedule.stepped[record.position] = schedule.get_rate(record.position)
+        schedule.record_step(self, record.position)
         record.position, record.is_clipped = record.position + 1, False
         # A schedule need not have a rate after the last step.
         with suppress(IndexError):

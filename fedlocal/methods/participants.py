@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from numbers import Integral
 from typing import Any
 
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor, nn
 
 from fedlocal.methods.batches import RoundBatches
 from fedlocal.methods.errors import MethodError
+from fedlocal.methods.loading import ClientDataset, ClientLoader
 from fedlocal.methods.logs import Logs
 from fedlocal.methods.optimizers import ClientOptimizer, create_optimizer
 from fedlocal.methods.step_schedule import StepSchedule, find_schedule, get_schedule
@@ -57,6 +59,38 @@ class Client:
         """
         drawer = self._schedule.drawer
         return drawer.read_all() if all_examples else drawer.draw()
+
+    @property
+    def dataset(self) -> ClientDataset:
+        """The client's training examples on the CPU, with the run's attack and augmentation.
+
+        Its `collate_fn` joins examples as the run does. Reading it counts no steps.
+        """
+        # Before a loader forks its workers.
+        self._schedule.drawer.dataset.open_reader()
+        return ClientDataset(self._schedule.drawer)
+
+    def loader(self, *, drop_last: bool | None = None) -> ClientLoader:
+        """Return a `DataLoader` over `dataset`, with the run's batch size, collation and seed.
+
+        Each pass is an epoch in a new order. Its batches are on the device, and each counts as a
+        local step.
+
+        Args:
+            drop_last: Whether to leave out an incomplete batch. None follows the `DataLoader` that
+                the run was given, and keeps that batch if there is none.
+        """
+        return ClientLoader(self._schedule.drawer, drop_last)
+
+    def count_steps(self, n: int) -> None:
+        """Add local steps whose batches came from another loader, such as a library's.
+
+        Args:
+            n: The number of these batches.
+        """
+        if not isinstance(n, Integral) or n < 0:
+            raise MethodError(f"client.count_steps needs a whole number from 0, got {n!r:.60}")
+        self._schedule.drawer.add_steps(int(n))
 
     def optimizer(self, params: Iterable[Any] | None = None) -> ClientOptimizer:
         """Return a new torch optimizer with the run's learning rates, momentum, decay and clipping.

@@ -1,10 +1,21 @@
 """Check that the hooks of a `fedlocal.Method` use the settings that the run was given."""
 
+import logging
 from collections.abc import Collection
 from inspect import signature
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.logs import AVERAGED, READ_RATE, STEPPED
+from fedlocal.methods.logs import (
+    AVERAGED,
+    CHANGED_RATE,
+    COUNTED_TWICE,
+    OWN_DATA,
+    OWN_RATE,
+    READ_RATE,
+    SKIPPED,
+    STEPPED,
+    UNCOUNTED,
+)
 from fedlocal.methods.simulation import MethodSimulation
 
 # Settings of the local steps that a method may have for itself, and how the steps get them.
@@ -14,10 +25,67 @@ _REMEDIES = {
     "weight_decay": "rename it, and give strategy.weight_decay or simulate(inner=)",
     "clip_norm": "give the run's clip_norm",
 }
+_BYPASSES = {
+    UNCOUNTED: "without counted steps, so local_steps and the simulated time omit this work (take"
+    " batches from client.loader() or client.batches(), or call client.count_steps(n))",
+    OWN_DATA: "without the run's data, so the partition and attacks on data have no effect (read"
+    " client.dataset or client.loader())",
+    OWN_RATE: "without reading the run's lr, so that setting has no effect and the column lr only"
+    " repeats it (pass client.lr to your optimizer)",
+}
+
+log = logging.getLogger(__name__)
 
 
-def check_settings_used(sim: MethodSimulation, facts: Collection[str]) -> None:
-    """Raise MethodError for all settings that a round with these `FACTS` has ignored."""
+class ProtocolWatch:
+    """Reads the `FACTS` of each round on the server.
+
+    Attributes:
+        has_changed_rate: Whether a client has changed the rates of the run's optimizer.
+    """
+
+    def __init__(self, sim: MethodSimulation) -> None:
+        self._sim = sim
+        self._name = type(sim.method).__name__
+        self._is_postponed = False
+        self.has_changed_rate = False
+        self._named = set[str]()
+
+    def check_round(self, facts: set[str], number: int, is_first: bool) -> None:
+        """Check a round with replies; `is_first` says that no step has preceded it.
+
+        Raises:
+            MethodError: The first round that trains has ignored a setting.
+        """
+        if is_first or self._is_postponed:
+            # A `GradScaler` skips steps until its scale fits.
+            self._is_postponed = SKIPPED in facts and STEPPED not in facts
+            assumed = facts | {STEPPED} if self._is_postponed else facts
+            if faults := _list_unused_settings(self._sim, assumed):
+                place = "first round" if is_first else f"round {number}"
+                raise MethodError(f"{self._name}, {place}: {'; '.join(faults)}")
+        if self._is_postponed and number == self._sim.rounds:
+            for fault in _list_unused_settings(self._sim, facts):
+                log.warning("%s: client.optimizer() never took a step, so %s", self._name, fault)
+        self.has_changed_rate |= CHANGED_RATE in facts
+        _warn_of_own_settings(self._sim, facts)
+        self._warn_of_bypasses(facts - {OWN_RATE} if self._sim.hooks.has_read_rate else facts)
+
+    def _warn_of_bypasses(self, facts: set[str]) -> None:
+        new = facts - self._named
+        self._named |= facts
+        if found := [text for fact, text in _BYPASSES.items() if fact in new]:
+            log.warning("%s.train changes weights %s", self._name, "; and ".join(found))
+        if COUNTED_TWICE in new:
+            log.warning(
+                "%s.train seems to count its steps twice: batches from client.loader() and"
+                " client.batches() need no client.count_steps(n)",
+                self._name,
+            )
+
+
+def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list[str]:
+    """Describe the settings that a round with these `FACTS` has ignored."""
     protocol, faults = sim.protocol, list[str]()
     unused = [] if STEPPED in facts else [*protocol.list_step_settings()]
     if protocol.rate is not None and STEPPED not in facts and READ_RATE not in facts:
@@ -34,11 +102,10 @@ def check_settings_used(sim: MethodSimulation, facts: Collection[str]) -> None:
             f"strategy.weights={protocol.weights} had no effect: call super().aggregate(), or give"
             " the class a field weights that its aggregate reads"
         )
-    if faults:
-        raise MethodError(f"{type(sim.method).__name__}, first round: {'; '.join(faults)}")
+    return faults
 
 
-def warn_of_own_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
+def _warn_of_own_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
     """Warn of the method's own settings that the run's optimizer or mean does not get."""
     method, protocol = sim.method, sim.protocol
     arguments = signature(type(method)).parameters

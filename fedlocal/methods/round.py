@@ -16,7 +16,6 @@ from fedlocal.methods.logs import AVERAGED, SCHEDULED, average_over_clients
 from fedlocal.methods.messages import count_bytes
 from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.protocol_state import read_carried
-from fedlocal.methods.protocol_use import check_settings_used, warn_of_own_settings
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.methods.step_schedule import RoundSteps
@@ -198,9 +197,8 @@ def _collect_columns(
     """Return the columns of training; in the first round, check that no setting was ignored."""
     honest = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
     logged = average_over_clients(honest, sim.weights) | server.compute_logs()
-    if is_first and inbox.stored:
-        check_settings_used(sim, {*inbox.facts, *logged})
-    warn_of_own_settings(sim, {*inbox.facts, *logged})
+    if inbox.stored:
+        server.protocol_watch.check_round({*inbox.facts, *logged}, inbox.round_index + 1, is_first)
     logged.pop(AVERAGED, None)
     busiest = max(inbox.rates, key=inbox.steps.__getitem__, default=-1)
     return {

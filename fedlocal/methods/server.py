@@ -19,6 +19,7 @@ from fedlocal.methods.module_structure import has_plain_state
 from fedlocal.methods.module_values import ModuleValues, enter_train_mode, list_eval_layers
 from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
+from fedlocal.methods.protocol_use import ProtocolWatch
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.state_store import StateStore
 
@@ -49,6 +50,7 @@ class ServerRunner:
             self._store = StateStore(sim, "server", self._state, self.model)
             self._access = None if self.model is None else ModuleValues(self.model)
         self._eval_layers = list_eval_layers(self.model)
+        self.protocol_watch = ProtocolWatch(sim)
         self.watch = ServerWatch(
             sim, cast(nn.Module, self.model) if self.is_global else nn.Module()
         )

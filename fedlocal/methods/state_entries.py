@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from fedlocal.methods.containers import MUTABLE, describe_container
+from fedlocal.methods.loading import is_client_data
 from fedlocal.methods.setup_objects import has_state_dict, list_named_items, read_attributes
 from fedlocal.methods.state_writer import read_generator
 
@@ -17,6 +18,8 @@ def needs_setup(value: Any) -> bool:
     """Return whether only the setup hook can create an entry, whose contents can be stored."""
     if isinstance(value, MUTABLE):
         return describe_container(value) is None
+    if is_client_data(value):
+        return True
     is_helper = (
         isinstance(value, FunctionType | RemovableHandle) or read_generator(value) is not None
     )

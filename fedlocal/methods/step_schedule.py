@@ -15,7 +15,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.methods.batches import BatchDrawer
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.logs import MEAN_RATE, READ_RATE, SCHEDULED, STEPPED
+from fedlocal.methods.logs import CHANGED_RATE, MEAN_RATE, READ_RATE, SCHEDULED, STEPPED
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.rounds.server import average_rates
 from fedlocal.slots import Rate
@@ -55,6 +55,7 @@ class StepSchedule:
         method_lr: `Method.lr`.
         stepped: The rates that optimizers have used, by their positions in the round.
         read: Those that `client.lr` has returned.
+        has_optimizer: Whether the hook has an optimizer of the run.
     """
 
     protocol: RunProtocol
@@ -69,6 +70,9 @@ class StepSchedule:
         # A hook may create an optimizer, or a model, in every step.
         self.records = WeakKeyDictionary[Any, OptimizerRecord]()
         self._by_parameter, self._latest = WeakIdKeyDictionary(), OptimizerRecord(0)
+        self.has_optimizer = False
+        # For the optimizers of each set of parameters: the used and the run's rate of each step.
+        self._used = dict[int, list[tuple[float, float]]]()
 
     @contextmanager
     def activate(self) -> Iterator[None]:
@@ -82,6 +86,7 @@ class StepSchedule:
     def get_record(self, optimizer: Any) -> OptimizerRecord:
         """Return the record of an optimizer, which the first call creates."""
         if optimizer not in self.records:
+            self.has_optimizer = True
             params = [one for group in optimizer.param_groups for one in group["params"]]
             params = params if isinstance(self.lr, Rate) else []
             earlier = filter(None, map(self._by_parameter.get, params))
@@ -90,6 +95,16 @@ class StepSchedule:
                 self._by_parameter[one] = self.records[optimizer]
         self._latest = self.records[optimizer]
         return self._latest
+
+    def record_step(self, optimizer: Any, position: int) -> None:
+        """Record a step, with the rate of the group that began nearest to the run's rate."""
+        self.stepped[position] = self.get_rate(position)
+        rate = float(self.stepped[position])
+        groups = [one for one in optimizer.param_groups if one["params"]]
+        if groups:
+            group = min(groups, key=lambda one: abs(one.get("initial_lr", one["lr"]) - rate))
+            steps = self._used.setdefault(id(groups[0]["params"][0]), [])
+            steps.append((float(group["lr"]), rate))
 
     def get_rate(self, position: int) -> Any:
         """Return the learning rate of a step of the round."""
@@ -114,7 +129,10 @@ class StepSchedule:
     def report(self) -> dict[str, float]:
         """Return the entries for `Update.logs`."""
         facts = {STEPPED: bool(self.stepped), READ_RATE: bool(self.read), SCHEDULED: self.count}
-        rate = {} if isnan(mean := self.compute_mean_rate()) else {MEAN_RATE: mean}
+        own = self._list_own_rates()
+        facts[CHANGED_RATE] = bool(own)
+        mean = average_rates(np.array(own)) if own else self.compute_mean_rate()
+        rate = {} if isnan(mean) else {MEAN_RATE: mean}
         return {name: float(value) for name, value in facts.items() if value} | rate
 
     @property
@@ -124,9 +142,15 @@ class StepSchedule:
         return min(max(len(self.stepped) or drawer.drawn, self.steps.longest), drawer.steps)
 
     def compute_mean_rate(self) -> float:
-        """Return the mean of the rates that the hook has used; NaN if they are no numbers."""
+        """Return the mean of the run's rates for the hook's steps; NaN if they are no numbers."""
         rates = [*(self.stepped or self.read).values()] or [self.lr]
         return average_rates(np.array(rates, np.float64)) if isinstance(rates[0], Real) else nan
+
+    def _list_own_rates(self) -> list[float]:
+        """Return the rates of the busiest optimizer, unless any has kept to the run's rates."""
+        if any(all(used == rate for used, rate in steps) for steps in self._used.values()):
+            return []
+        return [used for used, _ in max(self._used.values(), key=len, default=[])]
 
     @cached_property
     def _rates(self) -> FloatArray:

@@ -1,5 +1,6 @@
 """The trainer of a `fedlocal.Method`, and the choice between it and the trainer of slots."""
 
+import logging
 from functools import cache, cached_property
 
 import torch
@@ -26,9 +27,12 @@ from fedlocal.runs.results.training_protocol import get_protocol
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.formats import parse_release
 from fedlocal.utils.memory import keep_freed
 
 EXECUTOR = "clients run the method's hooks, one after another"
+
+log = logging.getLogger(__name__)
 
 
 class MethodTrainer(Trainer):
@@ -37,6 +41,8 @@ class MethodTrainer(Trainer):
     def __init__(self, sim: MethodSimulation) -> None:
         self.sim = sim
         self._watch = GroupWatch(sim)
+        # The first round after those of a version whose column lr ignored schedulers.
+        self._first_exact_rate: int | None = None
         self.settings = RunSettings(
             *(sim.rounds, sim.device, sim.evaluate, sim.goal, sim.keep_best, sim.guard),
             max_steps=sim.max_steps,
@@ -61,6 +67,8 @@ class MethodTrainer(Trainer):
         for one in (state.server, *clients) if state.round_index < self.sim.rounds else ():
             if isinstance(one, Packed):
                 check_complete(one)
+        if version is not None and parse_release(version) < (0, 8) and state.round_index:
+            self._first_exact_rate = state.round_index + 1
         warnings = describe_corrections(self.sim, version, state.round_index)
         warnings += describe_batch_correction(self.sim, version, state.round_index)
         return ActiveRun(self, stored, warnings + describe_lost_best(self.sim, stored))
@@ -71,6 +79,7 @@ class MethodTrainer(Trainer):
             _load_optimizers()
         with reset_modes(self.sim.device), self._watch.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
+        self._warn_of_earlier_rates()
         before = progress.history[-1] if progress.history else {}
         if (tokens := self.sim.data.count_tokens(record)) is not None:
             row.setdefault(TOKENS, int(before.get(TOKENS) or 0) + tokens)
@@ -93,6 +102,15 @@ class MethodTrainer(Trainer):
 
     def evaluate(self, state: MethodState) -> Row:
         return evaluate_state(self.sim, self.server, state)[1]
+
+    def _warn_of_earlier_rates(self) -> None:
+        if self._first_exact_rate and self.server.protocol_watch.has_changed_rate:
+            log.warning(
+                "the column lr is corrected from round %d on: before 0.8, it ignored the changes"
+                " that a scheduler or train makes to the rates of client.optimizer()",
+                self._first_exact_rate,
+            )
+            self._first_exact_rate = None
 
     def _list_watched_columns(self) -> dict[str, str]:
         """Return the columns that decide the run's end or its best round, by their settings."""

@@ -33,14 +33,14 @@ class LoaderClients(Clients):
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
         options = self.options[client]
         if options is not None and options.weights is not None:
-            return [min(options.batch_size, self._count_draws(client))]
+            return [min(options.batch_size, self.count_draws(client))]
         return super().batch_quotas(client, self._select_size(client, batch_size))
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
         return np.array([self.epoch(client, batch_size) for client in range(len(self))])
 
     def epoch(self, client: int, batch_size: BatchSize) -> float:
-        steps = self._count_draws(client) / sum(self.batch_quotas(client, batch_size))
+        steps = self.count_draws(client) / sum(self.batch_quotas(client, batch_size))
         options = self.options[client]
         return max(1.0, steps // 1) if options and options.drop_last else steps
 
@@ -69,16 +69,16 @@ class LoaderClients(Clients):
         (width,) = self.batch_quotas(client, batch_size)
         if options.replacement:
             return rng.choice(rows, (steps, width), p=chances)
-        whole = self._count_draws(client) // width
+        whole = self.count_draws(client) // width
         passes = [rng.choice(rows, (whole, width), False, chances) for _ in range(0, steps, whole)]
         return np.concatenate(passes)[:steps]
 
     def _select_size(self, client: int, batch_size: BatchSize) -> int | None:
         if options := self.options[client]:
-            return min(options.batch_size, self._count_draws(client))
+            return min(options.batch_size, self.count_draws(client))
         return get_client_size(batch_size, client)
 
-    def _count_draws(self, client: int) -> int:
+    def count_draws(self, client: int) -> int:
         """Return the number of examples that an epoch draws."""
         options, size = self.options[client], int(self.sizes[client])
         if options is None:

@@ -1,5 +1,6 @@
 """Read batches from loaded, streamed or collated examples, and cut a set for its evaluation."""
 
+import operator
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -7,10 +8,12 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.data import Dataset
 
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.items import ItemReader, create_reader
 from fedlocal.data.pixels import Scale
 from fedlocal.utils.arrays import IntArray
 
@@ -66,17 +69,55 @@ class ExampleSet:
     rows: IntArray
 
 
+class ExampleDataset(Dataset[Any]):
+    """A set as a map-style `Dataset` on the CPU, under its fixed transforms."""
+
+    def __init__(self, examples: ExampleSet) -> None:
+        self._examples = examples
+        self._count = len(examples.rows)
+        self._reader: ItemReader | None = None
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, index: int) -> Any:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        positions = np.array([*map(operator.index, indices)], np.int64)
+        return self._read(positions) if len(positions) else []
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_examples": None, "_reader": self.open_reader()}
+
+    def collate_fn(self, items: list[Any]) -> Any:
+        """Join examples into a batch on the CPU."""
+        return self.open_reader().collate(items, 0)
+
+    def open_reader(self) -> ItemReader:
+        """Return the reader; the first call copies examples from a GPU, which a fork cannot do."""
+        if self._reader is None:
+            source = self._examples.source
+            self._reader = create_reader(source.x, source.y, source.scale, self._examples.rows)
+        return self._reader
+
+    def _read(self, positions: IntArray) -> list[Any]:
+        return self.open_reader().read(Request(positions))
+
+
 class OrderedBatches:
     """The batches of `split_rows`, with the same random transforms in every pass.
 
     Attributes:
         sizes: The number of examples in each batch.
+        dataset: The examples.
     """
 
     def __init__(self, examples: ExampleSet, size: int, is_rowwise: bool = True) -> None:
         self._source = examples.source
         self._rows = split_rows(examples.source.x, examples.rows, size, is_rowwise)
         self.sizes = [*map(len, self._rows)]
+        self.dataset = ExampleDataset(examples)
 
     def __len__(self) -> int:
         return len(self._rows)

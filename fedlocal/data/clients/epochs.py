@@ -1,0 +1,48 @@
+"""One pass of a `DataLoader` over a client's examples."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.data.lazy.loader_options import LoaderOptions
+from fedlocal.utils.arrays import IntArray
+
+
+@dataclass(frozen=True)
+class Epoch:
+    """The rule by which a pass draws examples.
+
+    Attributes:
+        size: The number of the client's examples.
+        length: The number of examples that a pass draws.
+        batch_size: The number of examples in a whole batch.
+        options: The options of the user's loader, or None.
+    """
+
+    size: int
+    length: int
+    batch_size: int
+    options: LoaderOptions | None = None
+
+    @property
+    def drop_last(self) -> bool:
+        """Whether the user's loader leaves out an incomplete batch."""
+        return self.options is not None and self.options.drop_last
+
+    def draw_order(self, rng: np.random.Generator) -> IntArray:
+        """Return positions among `Clients.examples`, [length]."""
+        if self.options is not None and (weights := self.options.weights) is not None:
+            chances = weights / weights.sum()
+            return rng.choice(self.size, self.length, self.options.replacement, chances)
+        passes = [rng.permutation(self.size) for _ in range(0, self.length, self.size)]
+        return np.concatenate(passes)[: self.length]
+
+
+def plan_epoch(clients: Clients, client: int, batch_size: int) -> Epoch:
+    """Return the rule for a client's passes."""
+    size = int(clients.sizes[client])
+    if isinstance(clients, LoaderClients):
+        return Epoch(size, clients.count_draws(client), batch_size, clients.options[client])
+    return Epoch(size, size, batch_size)

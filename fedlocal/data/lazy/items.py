@@ -1,0 +1,100 @@
+"""Read single examples of a run on the CPU, for a `DataLoader` that other code builds."""
+
+from abc import ABC, abstractmethod
+from copy import copy
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import default_collate
+
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.examples import Request
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.structures import place_batch
+from fedlocal.data.pixels import Scale
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.global_rng import seed_globals
+
+
+class ItemReader(ABC):
+    """Some examples of a run. A reader holds no GPU memory and no workers, so it can be forked."""
+
+    @abstractmethod
+    def read(self, request: Request) -> list[Any]:
+        """Return the examples at the requested positions."""
+
+    def collate(self, items: list[Any], seed: int) -> Any:
+        """Join examples into a batch; `seed` decides the draws of the user's function."""
+        return default_collate(items)
+
+
+def create_reader(x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> ItemReader:
+    """Return a reader of some rows of a `Source`."""
+    scale = scale and Scale(scale.mean.cpu(), scale.std.cpu())
+    if not isinstance(x, StreamedInputs):
+        return _LoadedPairs(x, y, scale, rows)
+    if (was_taken := x.stream.prefetcher.was_taken) is not None:
+        # Other processes may read any of them.
+        was_taken[x.rows[rows]] = True
+    if isinstance(x, CollatedInputs):
+        return _UserItems(x, rows)
+    return _StreamedPairs(x, y, scale, rows)
+
+
+class _LoadedPairs(ItemReader):
+    def __init__(self, x: Tensor, y: Tensor, scale: Scale | None, rows: IntArray) -> None:
+        self._ids = torch.tensor(rows, device="cpu")
+        if not x.is_cpu:
+            ids = self._ids.to(x.device)
+            x = x[ids].cpu()
+            y = y[ids].cpu()
+            self._ids = torch.arange(len(rows), device="cpu")
+        self._x = x
+        self._y = y
+        self._scale = scale
+
+    def read(self, request: Request) -> list[Any]:
+        ids = self._ids[request.rows]
+        return _split_pairs(self._x[ids], self._y[ids], self._scale)
+
+
+class _StreamedPairs(ItemReader):
+    def __init__(self, x: StreamedInputs, y: Tensor, scale: Scale | None, rows: IntArray) -> None:
+        self._examples = x.stream.examples
+        self._has_labels = x.stream.has_labels
+        self._rows = x.rows[rows]
+        self._dtype = x.dtype
+        self._y = y[torch.tensor(rows, device=y.device)].cpu()
+        self._scale = scale
+
+    def read(self, request: Request) -> list[Any]:
+        batch = request._replace(rows=self._rows[request.rows]).serve(self._examples)
+        y = self._y[request.rows]
+        if not self._has_labels:
+            y = batch.y.to(y).view(y.shape)
+        return _split_pairs(batch.x.to(self._dtype), y, self._scale)
+
+
+class _UserItems(ItemReader):
+    """Examples as the user's `Dataset` returns them."""
+
+    def __init__(self, x: CollatedInputs, rows: IntArray) -> None:
+        self._examples = x.stream.examples
+        self._rows = x.rows[rows]
+        self._like = torch.empty(0, dtype=x.dtype, device="cpu")
+
+    def read(self, request: Request) -> list[Any]:
+        with self._examples.locate(request._replace(rows=self._rows[request.rows])) as places:
+            return [owner.read_item(row, seed) for owner, row, seed in places]
+
+    def collate(self, items: list[Any], seed: int) -> Any:
+        with self._examples.locate(Request(self._rows[:1])) as places, seed_globals(seed):
+            owner, row, _ = places[0]
+            # The function may be called twice, and may remove entries of its examples.
+            batch = owner.join(lambda: [*map(copy, items)], row)
+        return place_batch(batch, self._like)
+
+
+def _split_pairs(x: Tensor, y: Tensor, scale: Scale | None) -> list[Any]:
+    return [*zip(x if scale is None else scale.numbers(x), y, strict=True)]

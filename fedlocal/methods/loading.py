@@ -1,0 +1,87 @@
+"""A client's examples as a `Dataset` and a `DataLoader`.
+
+Both follow the round of the hook that uses them, so `client.state` may keep them.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from torch.utils.data import DataLoader, Dataset, Sampler, Subset
+
+from fedlocal.methods.batches import BatchDrawer
+from fedlocal.methods.step_schedule import find_schedule
+
+
+class ClientDataset(Dataset[Any]):
+    """The training examples of a client, on the CPU."""
+
+    def __init__(self, drawer: BatchDrawer) -> None:
+        self._drawer = drawer
+        drawer.has_given_data = True
+
+    def __len__(self) -> int:
+        return len(self._drawer.dataset)
+
+    def __getitem__(self, index: int) -> Any:
+        return _find_drawer(self._drawer).dataset[index]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        return _find_drawer(self._drawer).dataset.__getitems__(indices)
+
+    def __reduce__(self) -> Any:
+        # A worker that is not forked gets the examples without the run.
+        return _return_unchanged, (_find_drawer(self._drawer).dataset,)
+
+    def collate_fn(self, items: list[Any]) -> Any:
+        """Join examples into a batch on the CPU, as the run does."""
+        return _find_drawer(self._drawer).dataset.collate_fn(items)
+
+
+class ClientLoader(DataLoader[Any]):
+    """A loader whose batches are on the device, and count as local steps.
+
+    Libraries that build their own loader from this one take its dataset, sampler and collation.
+    """
+
+    def __init__(self, drawer: BatchDrawer, drop_last: bool | None) -> None:
+        dataset = ClientDataset(drawer)
+        super().__init__(
+            dataset,
+            drawer.epoch.batch_size,
+            sampler=_EpochSampler(drawer),
+            collate_fn=dataset.collate_fn,
+            drop_last=drawer.epoch.drop_last if drop_last is None else drop_last,
+        )
+        self._drawer = drawer
+
+    def __iter__(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        # A generator draws nothing for an iterator that a library creates and discards.
+        yield from _find_drawer(self._drawer).draw_epoch(len(self))
+
+
+class _EpochSampler(Sampler[int]):
+    def __init__(self, drawer: BatchDrawer) -> None:
+        self._drawer = drawer
+
+    def __len__(self) -> int:
+        return self._drawer.epoch.length
+
+    def __iter__(self) -> Iterator[int]:
+        yield from _find_drawer(self._drawer).draw_order().tolist()
+
+
+def is_client_data(value: Any) -> bool:
+    """Return whether a value is a client's loader or dataset, which have no state of their own."""
+    if type(value) is Subset:
+        return is_client_data(value.dataset)
+    return isinstance(value, ClientDataset | ClientLoader)
+
+
+def _find_drawer(first: BatchDrawer) -> BatchDrawer:
+    """Return the drawer of the same client's hook that runs in this thread, or else `first`."""
+    schedule = find_schedule()
+    return schedule.drawer if schedule and schedule.drawer.client == first.client else first
+
+
+def _return_unchanged(value: Any) -> Any:
+    return value
