@@ -30,6 +30,7 @@ class WithTrainer(fedlocal.Method):
             # With its default seed, Trainer would take the same batches in every round.
             seed=random.randrange(2**31),
             use_cpu=client.device.type == "cpu",
+            remove_unused_columns=False,
             save_strategy="no",
             report_to="none",
             disable_tqdm=True,

@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -73,12 +74,13 @@ class TrainingData:
         """Examples in a batch of each client, [K]."""
         return self.clients.widths(self.batch_size)
 
-    def count_tokens(self, record: RoundRecord) -> int | None:
+    def count_tokens(self, record: RoundRecord, unfilled: int = 0) -> int | None:
         """Return the tokens of a round as `TrainedTokens` counts them; None for other targets."""
         source = self.source
         if not are_token_targets(source.x, source.y):
             return None
-        return int(np.dot(record.steps, self.widths[record.clients])) * source.y.shape[1]
+        examples = int(np.dot(record.steps, self.widths[record.clients])) - unfilled
+        return examples * source.y.shape[1]
 
     def count_steps(self, client: int, round_index: int, seed: int) -> int:
         """Return the number of batches in a client's round."""
@@ -102,6 +104,10 @@ class BatchDrawer:
         client: The client's id.
         steps: Number of batches that the hook has taken, and of steps that it has stated.
         drawn: Number of these steps whose batches are random.
+        stated: Number of the stated steps.
+        unfilled: Number of examples that the incomplete batches of epochs lack.
+        has_sampled: Whether another loader has used `draw_order`.
+        successor: During `train`, the drawer that serves the loaders of `setup_client`.
         has_given_data: Whether the hook has taken a batch, a dataset or a loader.
         on_batch: Is called before the hook gets a batch.
     """
@@ -112,10 +118,13 @@ class BatchDrawer:
         self._seed = seed
         self._skips = itertools.count(0, _STRIDE)
         self._epoch_skips = itertools.count(0, _EPOCH_STRIDE)
-        self._stated = 0
+        self.stated = 0
         self.client = client
         self.steps = 0
         self.drawn = 0
+        self.unfilled = 0
+        self.has_sampled = False
+        self.successor: BatchDrawer | None = None
         self.has_given_data = False
         self.task = data.task
         self.on_batch: Callable[[], None] = lambda: None
@@ -134,13 +143,25 @@ class BatchDrawer:
         return TrainingDataset(examples, data.augment, data.dense, rng)
 
     @property
-    def is_counted_twice(self) -> bool:
-        """Whether the stated steps seem to be the batches that the hook has taken."""
-        return self.steps == 2 * self._stated > 0 and not self.dataset.is_open
+    def has_read_dataset(self) -> bool:
+        """Whether this process has read an example of `dataset`."""
+        return "dataset" in vars(self) and self.dataset.was_read
+
+    @contextmanager
+    def replace(self, earlier: "BatchDrawer | None") -> Iterator[None]:
+        """Serve the loaders and datasets of an earlier drawer during a block."""
+        if earlier is None:
+            yield
+            return
+        earlier.successor = self
+        try:
+            yield
+        finally:
+            earlier.successor = None
 
     def add_steps(self, steps: int) -> None:
         """Count steps whose batches come from elsewhere."""
-        self._stated += steps
+        self.stated += steps
         self.steps += steps
         self.drawn += steps
 
@@ -155,6 +176,7 @@ class BatchDrawer:
 
     def draw_order(self) -> IntArray:
         """Return the positions in `dataset` of a new pass."""
+        self.has_sampled = True
         return self.epoch.draw_order(self._create_rng(Purpose.BATCHES, next(self._epoch_skips)))
 
     def draw_epoch(self, steps: int) -> "RoundBatches":
@@ -189,6 +211,7 @@ class BatchDrawer:
                 own = draws[step, : ends[step]]
                 batch = augment_batch(data.augment, data.dense, images, targets, own)
             self.drawn += 1
+            self.unfilled += max(0, rows.shape[1] - ends[step])
             yield batch
 
     def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:

@@ -44,6 +44,7 @@ class _Setup:
     store: StateStore
     initial: Packed | None
     optimizers: Sequence[ClientOptimizer] = ()
+    drawer: BatchDrawer | None = None
 
     def load(
         self, stored: Packed | None, copies_parameters: bool = True
@@ -89,6 +90,7 @@ class ClientRunner:
             with (
                 self._resets.observe(model, call, added) as drawer.on_batch,
                 self._training.observe(schedule),
+                drawer.replace(setup.drawer),
                 schedule.activate(),
             ):
                 for optimizer in setup.optimizers:
@@ -166,7 +168,8 @@ class ClientRunner:
             working = None if sim.keeps_models else self._working.record_setup()
             store = StateStore(sim, "client", state, working or model)
             layers, optimizers = list_eval_layers(model), [*schedule.records]
-            return _Setup(model, working, layers, store, store.save(state), optimizers)
+            kept = drawer if drawer.has_given_data else None
+            return _Setup(model, working, layers, store, store.save(state), optimizers, kept)
 
     def _create_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule

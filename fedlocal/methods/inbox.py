@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from fedlocal.methods.logs import FACTS, MEAN_RATE
+from fedlocal.methods.logs import FACTS, MEAN_RATE, UNFILLED
 from fedlocal.methods.messages import count_bytes, is_finite
 from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ServerWatch
@@ -31,6 +31,8 @@ class Inbox:
         broadcast: The message to all clients, if replies are updates of it.
         attack_state: The state of an attack on updates.
         facts: The largest value that any client has reported for each of `FACTS`.
+        shared_facts: Those that all clients have reported.
+        unfilled: The sum of the clients' `UNFILLED`.
     """
 
     sim: MethodSimulation
@@ -39,6 +41,8 @@ class Inbox:
     broadcast: Any
     attack_state: Tree
     facts: dict[str, float] = field(default_factory=dict)
+    shared_facts: set[str] = field(default_factory=FACTS.copy)
+    unfilled: float = 0
     steps: dict[int, int] = field(default_factory=dict)
     rates: dict[int, float] = field(default_factory=dict)
     nbytes: dict[int, int] = field(default_factory=dict)
@@ -55,6 +59,8 @@ class Inbox:
             self.steps[client], self.nbytes[client] = steps, count_bytes(reply, sim.like.dtype)
             if MEAN_RATE in logs:
                 self.rates[client] = logs.pop(MEAN_RATE)
+            self.unfilled += logs.pop(UNFILLED, 0)
+            self.shared_facts &= logs.keys()
             for name in FACTS & logs.keys():
                 self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))
             if link is not None and link.compresses:

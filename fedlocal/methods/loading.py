@@ -9,7 +9,6 @@ from typing import Any
 from torch.utils.data import DataLoader, Dataset, Sampler, Subset
 
 from fedlocal.methods.batches import BatchDrawer
-from fedlocal.methods.step_schedule import find_schedule
 
 
 class ClientDataset(Dataset[Any]):
@@ -78,9 +77,8 @@ def is_client_data(value: Any) -> bool:
 
 
 def _find_drawer(first: BatchDrawer) -> BatchDrawer:
-    """Return the drawer of the same client's hook that runs in this thread, or else `first`."""
-    schedule = find_schedule()
-    return schedule.drawer if schedule and schedule.drawer.client == first.client else first
+    """Return the drawer of the current round."""
+    return first.successor or first
 
 
 def _return_unchanged(value: Any) -> Any:

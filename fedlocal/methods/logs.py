@@ -26,9 +26,13 @@ OWN_RATE = "_trained_without_rate"
 COUNTED_TWICE = "_counted_twice"
 SKIPPED = "_skipped_all_steps"
 CHANGED_RATE = "_changed_rate"
+HELD_RATE = "_held_rate"
+OWN_SAMPLER = "_trained_without_sampler"
+# The number of examples that incomplete batches lack.
+UNFILLED = "_unfilled_examples"
 FACTS = {
     *(UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED),
-    *(UNCOUNTED, OWN_DATA, OWN_RATE, COUNTED_TWICE, SKIPPED, CHANGED_RATE),
+    *(UNCOUNTED, OWN_DATA, OWN_RATE, COUNTED_TWICE, SKIPPED, CHANGED_RATE, HELD_RATE, OWN_SAMPLER),
 }
 
 

@@ -3,7 +3,7 @@
 They keep what outlasts a round in their parameter groups, so a `state_dict` is complete.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from math import isnan, nan
@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.step_schedule import get_schedule
+from fedlocal.methods.flags import check_finite, read_flags
+from fedlocal.methods.step_schedule import find_schedule, get_schedule
 from fedlocal.objective.widening import widen
 from fedlocal.slots import Rate
 from fedlocal.slots.inner import Adam, AdamW, Momentum
@@ -77,6 +78,12 @@ class ClientOptimizer(torch.optim.Optimizer):
             follow_schedule(self)
         return loss
 
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients, and note an overflow before the round's first step."""
+        if (schedule := find_schedule()) and not schedule.stepped:
+            schedule.has_overflow |= any(has_overflow(one["params"]) for one in self.param_groups)
+        super().zero_grad(set_to_none)
+
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state, and replace its learning rates by those of the current step."""
         super().load_state_dict(state_dict)
@@ -114,6 +121,7 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     else:
         optimizer = ClientSGD(params, lr, weight_decay=inner.weight_decay)
     for group in optimizer.param_groups:
+        schedule.has_given_rate |= group["lr"] is lr
         if isinstance(schedule.lr, Rate) and group["lr"] == first:
             group["run_lr"] = first
     follow_schedule(optimizer)
@@ -137,6 +145,12 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
             factor = group["lr"] / before
         group.update(lr=rate * factor, run_lr=rate, lr_factor=factor)
     optimizer.defaults["lr"] = rate
+
+
+def has_overflow(parameters: Iterable[Tensor]) -> bool:
+    """Return whether a gradient is not finite, so that a `GradScaler` would skip its step."""
+    gradients = (one.grad for one in parameters if one.grad is not None and not one.grad.is_sparse)
+    return not all(read_flags(map(check_finite, gradients)))
 
 
 def fill_gradients(optimizer: torch.optim.Optimizer) -> None:

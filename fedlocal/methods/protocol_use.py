@@ -9,8 +9,10 @@ from fedlocal.methods.logs import (
     AVERAGED,
     CHANGED_RATE,
     COUNTED_TWICE,
+    HELD_RATE,
     OWN_DATA,
     OWN_RATE,
+    OWN_SAMPLER,
     READ_RATE,
     SKIPPED,
     STEPPED,
@@ -32,6 +34,10 @@ _BYPASSES = {
     " client.dataset or client.loader())",
     OWN_RATE: "without reading the run's lr, so that setting has no effect and the column lr only"
     " repeats it (pass client.lr to your optimizer)",
+    OWN_SAMPLER: "without the WeightedRandomSampler of the run's DataLoader (give"
+    " client.loader().sampler to your loader)",
+    HELD_RATE: "at one value of client.lr in each round, although the schedule changes within it"
+    " (use client.optimizer(), read client.lr in every step, or set rate.by_round=true)",
 }
 
 log = logging.getLogger(__name__)

@@ -12,7 +12,14 @@ from fedlocal.methods.evaluation import average_client_models, score_global
 from fedlocal.methods.flags import check_finite, read_flags
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
-from fedlocal.methods.logs import AVERAGED, SCHEDULED, average_over_clients
+from fedlocal.methods.logs import (
+    AVERAGED,
+    OWN_DATA,
+    OWN_RATE,
+    SCHEDULED,
+    UNFILLED,
+    average_over_clients,
+)
 from fedlocal.methods.messages import count_bytes
 from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.protocol_state import read_carried
@@ -198,7 +205,9 @@ def _collect_columns(
     honest = {k: logs for k, logs in inbox.logs.items() if sim.protocol.is_honest(k)}
     logged = average_over_clients(honest, sim.weights) | server.compute_logs()
     if inbox.stored:
-        server.protocol_watch.check_round({*inbox.facts, *logged}, inbox.round_index + 1, is_first)
+        # A single client may ignore its data on purpose, as a free rider does.
+        facts = {*inbox.facts, *logged} - ({OWN_DATA, OWN_RATE} - inbox.shared_facts)
+        server.protocol_watch.check_round(facts, inbox.round_index + 1, is_first)
     logged.pop(AVERAGED, None)
     busiest = max(inbox.rates, key=inbox.steps.__getitem__, default=-1)
     return {
@@ -206,6 +215,7 @@ def _collect_columns(
         "answered": len(inbox.stored),
         **({"left_out": len(inbox.not_finite)} if sim.guard.mode == "skip" else {}),
         **logged,
+        **({UNFILLED: inbox.unfilled} if inbox.unfilled else {}),
     }
 
 

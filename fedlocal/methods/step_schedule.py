@@ -15,7 +15,15 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from fedlocal.methods.batches import BatchDrawer
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.logs import CHANGED_RATE, MEAN_RATE, READ_RATE, SCHEDULED, STEPPED
+from fedlocal.methods.logs import (
+    CHANGED_RATE,
+    HELD_RATE,
+    MEAN_RATE,
+    READ_RATE,
+    SCHEDULED,
+    STEPPED,
+    UNFILLED,
+)
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.rounds.server import average_rates
 from fedlocal.slots import Rate
@@ -56,6 +64,8 @@ class StepSchedule:
         stepped: The rates that optimizers have used, by their positions in the round.
         read: Those that `client.lr` has returned.
         has_optimizer: Whether the hook has an optimizer of the run.
+        has_given_rate: Whether a parameter group of a new optimizer has the run's rate.
+        has_overflow: Whether an optimizer has discarded gradients that were not finite.
     """
 
     protocol: RunProtocol
@@ -71,6 +81,8 @@ class StepSchedule:
         self.records = WeakKeyDictionary[Any, OptimizerRecord]()
         self._by_parameter, self._latest = WeakIdKeyDictionary(), OptimizerRecord(0)
         self.has_optimizer = False
+        self.has_given_rate = False
+        self.has_overflow = False
         # For the optimizers of each set of parameters: the used and the run's rate of each step.
         self._used = dict[int, list[tuple[float, float]]]()
 
@@ -99,7 +111,9 @@ class StepSchedule:
     def record_step(self, optimizer: Any, position: int) -> None:
         """Record a step, with the rate of the group that began nearest to the run's rate."""
         self.stepped[position] = self.get_rate(position)
-        rate = float(self.stepped[position])
+        given = self.stepped[position]
+        # `Method.lr` may be anything, such as a rate for each client.
+        rate = float(given) if isinstance(given, Real) else nan
         groups = [one for one in optimizer.param_groups if one["params"]]
         if groups:
             group = min(groups, key=lambda one: abs(one.get("initial_lr", one["lr"]) - rate))
@@ -131,6 +145,8 @@ class StepSchedule:
         facts = {STEPPED: bool(self.stepped), READ_RATE: bool(self.read), SCHEDULED: self.count}
         own = self._list_own_rates()
         facts[CHANGED_RATE] = bool(own)
+        facts[HELD_RATE] = self._holds_rate()
+        facts[UNFILLED] = self.drawer.unfilled
         mean = average_rates(np.array(own)) if own else self.compute_mean_rate()
         rate = {} if isnan(mean) else {MEAN_RATE: mean}
         return {name: float(value) for name, value in facts.items() if value} | rate
@@ -145,6 +161,12 @@ class StepSchedule:
         """Return the mean of the run's rates for the hook's steps; NaN if they are no numbers."""
         rates = [*(self.stepped or self.read).values()] or [self.lr]
         return average_rates(np.array(rates, np.float64)) if isinstance(rates[0], Real) else nan
+
+    def _holds_rate(self) -> bool:
+        """Return whether the hook has read one rate for steps whose rates differ."""
+        if self.stepped or len(self.read) != 1 or not isinstance(self.lr, Rate):
+            return False
+        return len(np.unique(self._rates[: self.drawer.drawn])) > 1
 
     def _list_own_rates(self) -> list[float]:
         """Return the rates of the busiest optimizer, unless any has kept to the run's rates."""

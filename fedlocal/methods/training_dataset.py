@@ -30,16 +30,13 @@ class TrainingDataset(ExampleDataset):
         self._augment = augment
         self._dense = dense
         self._rng = rng
-
-    @property
-    def is_open(self) -> bool:
-        """Whether a hook has asked for the examples."""
-        return self._reader is not None
+        self.was_read = False
 
     def collate_fn(self, items: list[Any]) -> Any:
         return self.open_reader().collate(items, int(self._create_rng().integers(1 << 32)))
 
     def _read(self, positions: IntArray) -> list[Any]:
+        self.was_read = True
         rng = self._create_rng()
         seeds = rng.integers(1 << 32, size=len(positions))
         items = self.open_reader().read(Request(positions, seeds))

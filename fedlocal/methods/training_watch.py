@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from numbers import Real
 from typing import Any
 
 from torch import nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from fedlocal.methods.logs import COUNTED_TWICE, OWN_DATA, OWN_RATE, SKIPPED, UNCOUNTED
+from fedlocal.methods.logs import COUNTED_TWICE, OWN_DATA, OWN_RATE, OWN_SAMPLER, SKIPPED, UNCOUNTED
+from fedlocal.methods.optimizers import has_overflow
 from fedlocal.methods.packing import Packed, is_dense, view
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.step_schedule import StepSchedule, find_schedule
@@ -20,7 +22,7 @@ class TrainingWatch:
         self._sim = sim
         self._has_data = False
         self._has_rate = False
-        self._has_stepped = False
+        self._steps = 0
 
     @contextmanager
     def observe(self, schedule: StepSchedule) -> Iterator[None]:
@@ -28,15 +30,15 @@ class TrainingWatch:
 
         def note_step(optimizer: Optimizer, *_: Any) -> None:
             if find_schedule() is schedule:
-                self._has_stepped = True
+                self._steps += 1
                 # The method's constructor may have copied the rate.
                 self._has_rate = self._has_rate or _has_rate(optimizer, schedule.method_lr)
 
-        self._has_stepped = False
+        self._steps = 0
         with register_optimizer_step_pre_hook(note_step):
             yield
         self._has_data |= schedule.drawer.has_given_data
-        self._has_rate |= bool(schedule.stepped or schedule.read)
+        self._has_rate |= schedule.has_given_rate or bool(schedule.read) or schedule.lr is None
 
     def report(
         self, schedule: StepSchedule, model: nn.Module, message: Packed, has_state: bool
@@ -46,33 +48,44 @@ class TrainingWatch:
         A client's state may hold data or a rate that it has read in another process.
         """
         drawer = schedule.drawer
+        has_own_loader = drawer.has_read_dataset and self._steps > 2 * drawer.steps
         lacks = {
-            UNCOUNTED: not drawer.steps,
+            UNCOUNTED: not drawer.steps or (has_own_loader and not drawer.stated),
             OWN_DATA: not (has_state or self._has_data),
             OWN_RATE: not (has_state or self._has_rate or self._sim.hooks.has_read_rate),
+            OWN_SAMPLER: drawer.stated and drawer.epoch.is_weighted and not drawer.has_sampled,
         }
-        is_waiting = schedule.has_optimizer and not schedule.stepped
-        facts = {COUNTED_TWICE: drawer.is_counted_twice}
-        if is_waiting or any(lacks.values()):
-            has_trained = self._has_stepped or self._has_new_weights(model, message)
-            facts |= lacks if has_trained else {SKIPPED: is_waiting}
+        is_doubled = drawer.steps == 2 * drawer.stated > 0
+        facts: dict[str, Any] = {COUNTED_TWICE: is_doubled and not drawer.has_read_dataset}
+        if any(lacks.values()) and (self._steps or self._has_new_weights(model, message)):
+            facts |= lacks
+        if schedule.has_optimizer and drawer.steps and not self._steps:
+            facts[SKIPPED] = (
+                schedule.has_overflow
+                or has_overflow(model.parameters())
+                or self._has_new_weights(model, message) is False
+            )
         return {name: 1.0 for name, holds in facts.items() if holds}
 
-    def _has_new_weights(self, model: nn.Module, message: Packed) -> bool:
-        """Return whether a weight of the working copy is neither the sent nor the initial one."""
+    def _has_new_weights(self, model: nn.Module, message: Packed) -> bool | None:
+        """Return whether a weight is neither the sent nor the initial one; None if unknown."""
         sim = self._sim
         sent = view(message, sim.constants)
         if sim.model is None or sim.keeps_models or not isinstance(sent, dict):
-            return False
+            return None
         initial = dict(sim.model.named_parameters())
+        is_known = True
         for name, parameter in model.named_parameters():
-            known: list[Any] = [sent.get(name), initial.get(name)]
-            if parameter.requires_grad and all(map(is_dense, known)):
-                if not any(parameter.equal(one.to(parameter)) for one in known):
-                    return True
-        return False
+            if not parameter.requires_grad:
+                continue
+            earlier: list[Any] = [sent.get(name), initial.get(name)]
+            if not all(map(is_dense, earlier)):
+                is_known = False
+            elif not any(parameter.equal(one.to(parameter)) for one in earlier):
+                return True
+        return False if is_known else None
 
 
 def _has_rate(optimizer: Optimizer, rate: Any) -> bool:
     rates = (group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups)
-    return any(isinstance(one, int | float) and one == rate for one in rates)
+    return isinstance(rate, Real) and any(isinstance(one, Real) and one == rate for one in rates)

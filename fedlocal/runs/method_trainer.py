@@ -8,6 +8,7 @@ import torch
 from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.logs import UNFILLED
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.round import evaluate_state, run_round
 from fedlocal.methods.server import ServerRunner
@@ -81,7 +82,8 @@ class MethodTrainer(Trainer):
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         self._warn_of_earlier_rates()
         before = progress.history[-1] if progress.history else {}
-        if (tokens := self.sim.data.count_tokens(record)) is not None:
+        unfilled = int(row.pop(UNFILLED, None) or 0)
+        if (tokens := self.sim.data.count_tokens(record, unfilled)) is not None:
             row.setdefault(TOKENS, int(before.get(TOKENS) or 0) + tokens)
         # A column stays in the rounds in which no hook fills it.
         row = dict.fromkeys(before) | row

@@ -4,6 +4,7 @@ import pickle
 from dataclasses import dataclass
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -12,7 +13,8 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset, WeightedRandomS
 
 import fedlocal
 from fedlocal.rounds.attacks import LabelFlip
-from fedlocal.slots.inner import Momentum
+from fedlocal.slots.inner import SGD, Momentum
+from fedlocal.slots.inner.lr_schedules import CosineRate
 from strategies import fedavg
 from tests.support.methods.problem import (
     TEST,
@@ -43,7 +45,7 @@ def observe(read, **settings):
             seen[client.round, client.id] = read(client)
             return message
 
-    return seen, run(Reader(period=1), **{"rounds": 2} | settings)
+    return seen, run(Reader(period=2), **{"rounds": 2} | settings)
 
 
 def join(batches, part=0):
@@ -272,6 +274,51 @@ def test_the_server_may_read_the_rate(caplog):
     assert caplog.messages == []
 
 
+def test_a_sampler_or_a_schedule_that_is_not_followed_is_named(caplog):
+    sampler = WeightedRandomSampler(range(30), 14)
+    clients = [DataLoader(TensorDataset(*CLIENTS[1]), 4, sampler=sampler)]
+    run(Bypassing(), clients=clients)
+    assert caplog.messages == []
+    run(Bypassing(data="dataset", stated=5), clients=clients)
+    assert "without the WeightedRandomSampler" in caplog.text
+    observe(lambda c: (c.lr, [*c.loader()]), inner=SGD(CosineRate(0.1, 10), "reset"))
+    assert "at one value of client.lr" in caplog.text
+
+
+def test_a_look_at_one_batch_does_not_count_another_loader(caplog):
+    def train(client):
+        next(iter(client.loader()))
+        fit(client.model, DataLoader(client.dataset, 2), client.optimizer())
+
+    observe(train)
+    assert "without counted steps" in caplog.text
+
+
+def test_the_tokens_of_an_incomplete_batch_are_exact():
+    tokens = torch.arange(70).view(7, 10) % 5
+    data = {"model": nn.Embedding(5, 5), "clients": [(tokens, tokens.roll(-1))], "test": None}
+    _, result = observe(lambda client: [*client.loader()], **data)
+    assert read_column(result, "tokens") == [70, 140]
+    assert not any(name.startswith("_") for name in result.history[0])
+
+
+@pytest.mark.parametrize("convert_rates", [list, np.array])
+def test_each_client_may_have_its_rate(convert_rates):
+    class PerClient(fedlocal.Method):
+        def train(self, client, message):
+            rate = self.lr[client.id]
+            if convert_rates is list:
+                return fedlocal.Method(rate).train(client, message)
+            client.model.load_state_dict(message)
+            fit(client.model, client.batches(), torch.optim.SGD(client.model.parameters(), rate))
+            return client.model.state_dict()
+
+    result = run(PerClient(convert_rates([0.25] * 4), 2))
+    assert read_column(result, "train_loss") == read_column(
+        run(fedlocal.Method(0.25, 2)), "train_loss"
+    )
+
+
 class Scaled(fedlocal.Method):
     def setup_client(self, client):
         client.state["scaler"] = torch.amp.GradScaler("cpu", 2.0**40, backoff_factor=2.0**-16)
@@ -287,7 +334,9 @@ class Scaled(fedlocal.Method):
         return client.model.state_dict()
 
 
-def test_a_scaler_may_skip_the_first_rounds(caplog):
+@pytest.mark.parametrize("keeps_models", [False, True])
+def test_a_scaler_may_skip_the_first_rounds(keeps_models, monkeypatch, caplog):
+    monkeypatch.setattr(Scaled, "keeps_models", keeps_models)
     train = partial(run, Scaled(period=1), inner=Momentum(0.1, momentum=0.9))
     first, second, third = read_column(train(), "train_loss")
     assert first == second > third and caplog.messages == []

@@ -31,6 +31,11 @@ class Epoch:
         """Whether the user's loader leaves out an incomplete batch."""
         return self.options is not None and self.options.drop_last
 
+    @property
+    def is_weighted(self) -> bool:
+        """Whether the user's loader has a `WeightedRandomSampler`."""
+        return self.options is not None and self.options.weights is not None
+
     def draw_order(self, rng: np.random.Generator) -> IntArray:
         """Return positions among `Clients.examples`, [length]."""
         if self.options is not None and (weights := self.options.weights) is not None:
