@@ -17,6 +17,7 @@ from fedlocal.slots.inner.lr_schedules import (
     CosineRate,
     ExponentialRate,
     InverseTimeRate,
+    LinearRate,
     StepRate,
     WarmupRate,
 )
@@ -50,6 +51,7 @@ RATES = {
     "step": StepRate(0.2, {10: 0.1, 15: 0.1}),
     "exponential": ExponentialRate(0.2),
     "cosine": CosineRate(0.2, 20),
+    "linear": LinearRate(0.2, 20),
     "inverse_time": InverseTimeRate(0.2, 80),
     "stich": InverseTimeRate(4 / (0.5 * 100), 100),
     "warmup": WarmupRate(ConstantRate(0.2), 100),

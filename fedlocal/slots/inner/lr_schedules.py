@@ -105,22 +105,58 @@ class CosineRate(Rate):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
-        check_lr(self.lr)
-        check_number("rounds of the cosine", self.rounds, least=1)
-        check_number("last", self.last)
-        if not 0 <= self.last <= self.lr:
-            raise ValueError(f"last must be between 0 and lr = {self.lr}, got {self.last}")
-        check_whole("after", self.after, 0, "; it counts the local steps before the cosine")
+        _check_decay(self, "cosine")
 
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
-        step, inside = 1 if self.by_round else 1 / steps, _inside(steps, self.by_round)
-        passed = round_index + step * inside
-        # Rounds that the first steps take, at the mean period so far: exact when they end.
-        before = self.after * passed / np.maximum(first_step + inside, 1)
-        # Stops before the end, where the learning rate may be zero.
-        fallen = np.maximum(np.minimum(passed, self.rounds - step) - before, 0)
-        share = fallen / np.maximum(self.rounds - before, step)
+        share = _measure_progress(self, round_index, first_step, steps)
         return self.last + (self.lr - self.last) * (1 + np.cos(np.pi * share)) / 2
+
+
+@dataclass(frozen=True)
+class LinearRate(Rate):
+    """A linear decay from `lr` to `last`, with the attributes and the timing of `CosineRate`.
+
+    >>> LinearRate(0.1, rounds=2).at(round_index=1, first_step=2, steps=2)
+    array([0.05 , 0.025])
+    """
+
+    lr: float
+    rounds: int
+    last: float = 0.0
+    by_round: bool = False
+    after: int = 0
+    batched_fields: ClassVar[tuple[str, ...]] = ("lr", "last")
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for a value outside its range."""
+        _check_decay(self, "linear decay")
+
+    def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
+        share = _measure_progress(self, round_index, first_step, steps)
+        return self.last + (self.lr - self.last) * (1 - share)
+
+
+def _check_decay(rate: CosineRate | LinearRate, name: str) -> None:
+    check_lr(rate.lr)
+    check_number(f"rounds of the {name}", rate.rounds, least=1)
+    check_number("last", rate.last)
+    if not 0 <= rate.last <= rate.lr:
+        raise ValueError(f"last must be between 0 and lr = {rate.lr}, got {rate.last}")
+    check_whole("after", rate.after, 0, f"; it counts the local steps before the {name}")
+
+
+def _measure_progress(
+    rate: CosineRate | LinearRate, round_index: int, first_step: int, steps: int
+) -> NDArray[np.float64]:
+    """Return the share of the decay that precedes each step of a round, in [0, 1), [steps]."""
+    step = 1 if rate.by_round else 1 / steps
+    inside = _inside(steps, rate.by_round)
+    passed = round_index + step * inside
+    # Rounds that the first steps take, at the mean period so far: exact when they end.
+    before = rate.after * passed / np.maximum(first_step + inside, 1)
+    # Stops before the end, where the learning rate may be zero.
+    fallen = np.maximum(np.minimum(passed, rate.rounds - step) - before, 0)
+    return fallen / np.maximum(rate.rounds - before, step)
 
 
 @dataclass(frozen=True)

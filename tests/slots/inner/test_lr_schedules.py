@@ -15,6 +15,7 @@ from fedlocal.slots.inner.lr_schedules import (
     CosineRate,
     ExponentialRate,
     InverseTimeRate,
+    LinearRate,
     StepRate,
     WarmupRate,
     step_rate,
@@ -24,6 +25,7 @@ from strategies.local_sgd import local_sgd
 from tests.support.problems.least_squares import distance, least_squares, simulate
 
 BY_ROUND = [
+    lambda flag: LinearRate(0.1, 8, 0.01, by_round=flag),
     lambda flag: CosineRate(0.1, 8, 0.01, by_round=flag),
     lambda flag: InverseTimeRate(0.1, 5.0, by_round=flag),
     lambda flag: WarmupRate(ConstantRate(0.1), 30, by_round=flag),
@@ -199,3 +201,21 @@ def test_every_local_step_is_taken_with_its_own_size(runtime):
         x = np.mean(ends, axis=0)
     assert distance(result.params, x) < 1e-12
     assert [row["lr"] for row in result.history] == pytest.approx(rates.reshape(6, 3).mean(1))
+
+
+@pytest.mark.parametrize(("last", "after"), [(0.0, 0), (0.02, 0), (0.0, 5)])
+def test_the_linear_decay_is_that_of_torch(last, after):
+    optimizer = torch.optim.SGD([torch.zeros(1)], 0.1)
+    schedule = LinearLR(optimizer, 1.0, last / 0.1, 12 - after)
+    expected = [0.1] * after
+    while len(expected) < 12:
+        expected += schedule.get_last_lr()
+        optimizer.step()
+        schedule.step()
+    found = path(LinearRate(0.1, 4, last, after=after), 5, 3)
+    assert found == pytest.approx(expected + expected[-1:] * 3, abs=1e-15)
+
+
+def test_the_linear_decay_cannot_rise():
+    with pytest.raises(ValueError, match=r"last must be between 0 and lr = 0\.1, got 0\.2"):
+        LinearRate(0.1, 4, 0.2)
