@@ -16,6 +16,7 @@ dataset:
   tokenizer: ${oc.select:model.name,null}   # Hugging Face name, or a folder
   context: 256  # tokens per example; longer examples are truncated, shorter examples are padded
   client: null        # key that names the client of each example; selects partition=natural
+  label: null         # key with each example's category, for partitions by label such as dirichlet
   test: null          # file of test examples
   test_fraction: 0.1  # without a test file, the fraction of each client's examples held out
   seed: 0             # seed of the train/test split

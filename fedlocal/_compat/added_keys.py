@@ -66,7 +66,7 @@ PASSED_IF_REQUIRED = {
     "dataset/huggingface": "repo subset revision download normalize keep channels_last",
     "dataset/imagefolder": "normalize",
     "dataset/imagenet": "normalize",
-    "dataset/instructions": "fields",
+    "dataset/instructions": "fields label",
     "dataset/kmnist": "normalize merge_test",
     "dataset/leaf": "normalize",
     "dataset/libsvm": "test",

@@ -22,6 +22,7 @@ from fedlocal.config.data_function import DataFunction, has_data_function
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.model import find_forward
 from fedlocal.config.named_clients import assume_count, fill_open_settings
+from fedlocal.config.partition import splits_by_client_id
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
 from fedlocal.data.clients import Clients
@@ -31,7 +32,7 @@ from fedlocal.data.folds import Fold, Site, tested_on
 from fedlocal.data.held_out import hold_out
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_evaluation
-from fedlocal.data.loaders.custom import as_dataset, get_origin
+from fedlocal.data.loaders.custom import as_dataset, get_origin, has_optional_ids
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.data.windows.lazy_windows import subset_of
@@ -173,9 +174,10 @@ def _loaded(
         if get_origin(dataset).is_random:
             warn_of_random_evaluation(key)
     public = _is_public(dataset)
-    dataset = dataset if limit is None else limited(dataset, limit, public)
+    cut = partial(limited, by_place=public, by_client=not has_optional_ids(dataset))
+    dataset = dataset if limit is None else cut(dataset, limit)
     dataset = dataset if fraction == 0 else split_validation(dataset, fraction, public)
-    return dataset if train_limit is None else limited(dataset, train_limit, public, True)
+    return dataset if train_limit is None else cut(dataset, train_limit, train_only=True)
 
 
 def _warn_of_overlap(dataset: Dataset, key: str) -> None:
@@ -218,7 +220,14 @@ def _bind_loader(
         for key in (VALIDATION, *chosen):
             arguments.pop(key, None)
     call = partial(instantiate_group, "dataset", arguments)
-    return call, partial(as_dataset, name=group._target_, **options)
+    needs_ids = partial(_needs_client_ids, cfg)
+    return call, partial(as_dataset, name=group._target_, needs_ids=needs_ids, **options)
+
+
+def _needs_client_ids(cfg: DictConfig) -> bool:
+    """Return whether a run holds out a named client, or partitions by client ids."""
+    with assume_count(cfg):
+        return isinstance(part_to_test(cfg), Site) or splits_by_client_id(cfg)
 
 
 def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:
@@ -252,7 +261,10 @@ def _tested_on(
         raise ValueError("folds and held_out cannot be taken from examples on other machines")
     if isinstance(whole.unprepared, Unprepared):
         whole = replace(whole.unprepared, tests=None)
-    rows, by_clients = part.rows(whole, _is_public(whole)), isinstance(part, Fold)
+    by_clients = isinstance(part, Fold)
+    ignores_ids = by_clients and has_optional_ids(whole)
+    source = replace(whole, client_ids=None, client_names=None) if ignores_ids else whole
+    rows = part.rows(source, _is_public(whole))
     if str(group._target_).startswith("fedlocal.") and takes("dataset", group, ROWS):
         with open_dict(group):
             group[ROWS] = rows.tolist()

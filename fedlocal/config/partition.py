@@ -12,11 +12,13 @@ from numpy.typing import NDArray
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.mixed_loaders import check_mixed_loaders
 from fedlocal.config.named_clients import warn_of_other_clients
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.dataset import Dataset, are_masks
+from fedlocal.data.dataset import Dataset, are_masks, get_categories
 from fedlocal.data.flwr_partitioner import BY_OWNER, flwr_partition
 from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.loaders.custom import OpenedDataset
 from fedlocal.data.split_constraints import Ties
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
@@ -38,7 +40,9 @@ RI_SGD, REDUNDANT = "strategies._redundancy.ri_sgd", "partitions.redundant"
 
 
 def labels_of(dataset: Dataset) -> NDArray[np.int64]:
-    """Return the column that schemes split by, [n]: classes, or zeros without classes."""
+    """Return the column that schemes split by, [n]: categories, classes, or else zeros."""
+    if (categories := get_categories(dataset)) is not None:
+        return categories
     if not dataset.has_labels:
         return np.zeros(len(dataset.y_train), dtype=np.int64)
     return dataset.y_train.cpu().numpy()
@@ -68,18 +72,20 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     is_structured = isinstance(dataset.x_train, CollatedInputs) or (
         dataset.num_classes is None and dataset.y_train.dim() > 2
     )
-    if is_structured and not dataset.has_labels and {kind, base} & {*BY_LABEL}:
+    has_labels = dataset.has_labels or get_categories(dataset) is not None
+    if is_structured and not has_labels and {kind, base} & {*BY_LABEL}:
         raise ValueError(
             f"partition={kind} splits by class, but dataset {dataset.name} has no labels 0, 1, ...:"
             " neither an attribute `targets`, nor such a last entry in its examples; partition=iid"
             " and partition=quantity need none"
         )
-    if dataset.has_token_targets and kind in BY_LABEL:
+    if dataset.has_token_targets and not has_labels and kind in BY_LABEL:
         log.warning(
             "partition=%s splits by class, but token windows have no class, so the clients' texts"
             " are close to IID; use partition=natural for the dataset's own clients, or"
-            " partition=iid for equal shares",
+            " partition=iid for equal shares%s",
             kind,
+            "; dataset.label=KEY gives conversations a class" * (dataset.name == "instructions"),
         )
     if kind in BY_LABEL and are_masks(dataset.x_train, dataset.y_train):
         log.warning(
@@ -98,6 +104,8 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
         raise ValueError(
             f"partition{given} needs client ids, and dataset {dataset.name} has none; use"
             " another partition, for example partition=dirichlet, or data with client_ids"
+            + "; return a list of sets, or set that attribute"
+            * isinstance(dataset, OpenedDataset)
         )
     try:
         inspect.signature(scheme).bind(column, cfg.K, seed=seed)
@@ -112,6 +120,7 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
+    check_mixed_loaders(dataset, found)
     warn_of_other_clients(cfg, dataset, _by_client_id(scheme))
     return found if ties is None else _of_examples(found, ties)
 

@@ -327,6 +327,22 @@ class Dataset:
         )
 
 
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class CategorizedDataset(Dataset):
+    """A dataset whose examples may have a category, such as a topic, that is not their target.
+
+    Attributes:
+        categories: The label by which partitions split each training example, int64 [n], or None.
+    """
+
+    categories: NDArray[np.int64] | None = None
+
+
+def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
+    """Return the category of each training example; None if the dataset has none."""
+    return dataset.categories if isinstance(dataset, CategorizedDataset) else None
+
+
 def of_fields(given: object, source: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.stratified_split import select_training
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole, did_you_mean
@@ -137,10 +138,7 @@ def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
         log.warning("the %d test examples of %s are not used", len(dataset.y_test), dataset.name)
     return replace(
         dataset,
-        x_train=subset_of(dataset.x_train, train),
-        y_train=subset_of(dataset.y_train, train),
-        client_ids=None if ids is None else ids[train],
-        ties=None if ties is None else ties.take(train),
+        **select_training(dataset, train),
         x_test=subset_of(dataset.x_train, rows),
         y_test=subset_of(dataset.y_train, rows),
         test_client_ids=ids[rows] if by_clients and ids is not None else None,

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.dataset import Dataset
+from fedlocal.data.dataset import Dataset, get_categories
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import Rows, all_rows, blocks, encode_groups, rows_where
@@ -141,16 +141,24 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         raise ValueError(f"dataset.validation_fraction={fraction} leaves no example to train on")
     return replace(
         dataset,
-        x_train=subset_of(dataset.x_train, train),
-        y_train=subset_of(dataset.y_train, train),
-        client_ids=None if ids is None else ids[train],
-        ties=None if ties is None else ties.take(train),
+        **select_training(dataset, train),
         x_val=subset_of(dataset.x_train, validation),
         y_val=subset_of(dataset.y_train, validation),
         set_aside=(*dataset.set_aside, "validation"),
         # The optimum is valid for the full dataset only.
         optimum=None,
     )
+
+
+def select_training(dataset: Dataset, rows: Rows) -> dict[str, Any]:
+    """Return the fields that have a value per training example, for some of these examples."""
+    columns = {"client_ids": dataset.client_ids, "categories": get_categories(dataset)}
+    return {
+        "x_train": subset_of(dataset.x_train, rows),
+        "y_train": subset_of(dataset.y_train, rows),
+        "ties": None if dataset.ties is None else dataset.ties.take(rows),
+        **{key: column[rows] for key, column in columns.items() if column is not None},
+    }
 
 
 def check_test_fraction(test_fraction: float) -> None:
@@ -160,7 +168,11 @@ def check_test_fraction(test_fraction: float) -> None:
 
 
 def limited(
-    dataset: Dataset, limit: int, by_place: bool = False, train_only: bool = False
+    dataset: Dataset,
+    limit: int,
+    by_place: bool = False,
+    train_only: bool = False,
+    by_client: bool = True,
 ) -> Dataset:
     """Subsample the dataset to this number of examples, the same in every run.
 
@@ -175,6 +187,7 @@ def limited(
         by_place: Whether to ignore classes, so that no label affects which other examples are kept.
         train_only: Whether the limit applies to the train set only; the other sets and all clients
             are then kept.
+        by_client: False chooses the examples as if they had no natural clients.
 
     Raises:
         ValueError: Fewer than 2 examples, or data that are on other machines.
@@ -186,12 +199,13 @@ def limited(
         raise ValueError(f"{key} cannot be taken from examples on other machines")
     owners = {"train": dataset.client_ids, "test": dataset.test_client_ids, "val": None}
     owners = {"train": dataset.client_ids} if train_only else owners
+    owners = owners if by_client else dict.fromkeys(owners)
     sets = {part: y for part in owners if (y := getattr(dataset, f"y_{part}")) is not None}
     total = sum(map(len, sets.values()))
     if limit >= total:
         return dataset
     rng = np.random.default_rng(0)
-    clients = np.unique([] if dataset.client_ids is None else dataset.client_ids)
+    clients = np.unique([] if owners["train"] is None else owners["train"])
     kept = rng.permutation(clients)[: None if train_only else max(1, limit // _OF_EACH)]
     # The optimum is valid for the full dataset only.
     changed: dict[str, Any] = {"optimum": None}
@@ -203,12 +217,13 @@ def limited(
             classes = y.numpy(force=True)
         groups = classes if ids is None else ids
         rows = _some(rows, groups, max(1, round(limit * len(y) / total)), rng)
+        if part == "train":
+            changed |= select_training(dataset, rows)
+            continue
         for name in (f"x_{part}", f"y_{part}"):
             changed[name] = subset_of(getattr(dataset, name), rows)
-        if part == "train" and dataset.ties is not None:
-            changed["ties"] = dataset.ties.take(rows)
-        if ids is not None:
-            changed["client_ids" if part == "train" else "test_client_ids"] = ids[rows]
+        if part == "test" and dataset.test_client_ids is not None:
+            changed["test_client_ids"] = dataset.test_client_ids[rows]
     fewer = f", {len(kept):,} of {len(clients):,} clients" if len(kept) < len(clients) else ""
     used = sum(len(changed[f"y_{part}"]) for part in sets)
     log.warning("%s: %s of %s examples%s", key, f"{used:,}", f"{total:,}", fewer)

@@ -5,6 +5,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
 from fedlocal.models.decoder import GPT
 from tests.support.data.chats import TURNS, chat, save_tokenizer, write
 
@@ -61,3 +63,21 @@ def test_fields_map_the_keys_of_a_file(cli, here):
     keys = "dataset.fields.instruction=question", "dataset.fields.output=answer"
     done = cli(*RUN, *keys, "rounds=1", "K=2")
     assert done.code == 0 and "18 training, 2 test windows" in done.out
+
+
+@pytest.mark.parametrize(
+    "more", ["", "dataset.folds=3 dataset.fold=1 dataset.validation_fraction=0.2 dataset.limit=50"]
+)
+def test_a_label_key_gives_each_client_its_category(here, caplog, more):
+    rows = [chat("q", "abc"[i % 3], topic="xyz"[i % 3]) for i in range(60)]
+    write(here / "a.jsonl", [chat("too long " * 40, "a", topic="x"), *rows])
+    split = "K=3 partition=classes_per_client partition.classes=1 partition.min_size=1"
+    job = build(compose(f"{' '.join(RUN[:-1])} dataset.label=topic {split} {more}").cfg)
+    answers = job.simulation.clients.y
+    assert [len(answers[held].unique(dim=0)) for held in job.partition] == [1, 1, 1]
+    assert len(answers.unique(dim=0)) == 3
+    assert "not read" not in caplog.text and "no class" not in caplog.text
+
+
+def test_a_label_key_must_have_values(cli):
+    assert "dataset.label=topic has no value here" in cli(*RUN, "dataset.label=topic").err

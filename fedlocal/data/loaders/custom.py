@@ -1,34 +1,54 @@
 """Convert the return value of a user's data function to a `Dataset`."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, TensorDataset
-from torch.utils.data import Dataset as Map
+from torch.utils.data import TensorDataset
 
 from fedlocal.data.arrays import as_tensor
-from fedlocal.data.dataset import Dataset, are_masks, are_token_targets, of_fields
+from fedlocal.data.dataset import (
+    CategorizedDataset,
+    Dataset,
+    are_masks,
+    are_token_targets,
+    of_fields,
+)
 from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.lazy.attributes import has_attribute, read_attribute, walk_sets
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.loaders.custom_arrays import PARTS, convert_arrays
+from fedlocal.data.loaders.custom_clients import (
+    Part,
+    find_clients,
+    is_dataset,
+    lists_clients,
+    name_sets,
+)
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.data.target_check import count_classes
+from fedlocal.utils.arrays import IntArray
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class OpenedDataset(Dataset):
-    """The examples of a user's torch `Dataset`s or loaders."""
+class OpenedDataset(CategorizedDataset):
+    """The examples of a user's torch `Dataset`s or loaders.
+
+    Attributes:
+        has_optional_ids: Whether runs with other partitions get these examples without client ids.
+    """
 
     origin: DataOrigin = field(default_factory=DataOrigin)
+    has_optional_ids: bool = field(default=False, kw_only=True)
 
 
 class _CollatedDataset(OpenedDataset):
@@ -81,17 +101,26 @@ def get_origin(dataset: Dataset) -> DataOrigin:
     return dataset.origin if isinstance(dataset, OpenedDataset) else DataOrigin()
 
 
-def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
+def has_optional_ids(dataset: Dataset) -> bool:
+    """Return whether folds and limits must ignore the ids, to be equal under all partitions."""
+    return isinstance(dataset, OpenedDataset) and dataset.has_optional_ids
+
+
+def as_dataset(
+    made: Any, name: str, needs_ids: Callable[[], bool] | None = None, **options: Any
+) -> Dataset:
     """Convert what a loader returns to a `Dataset`.
 
     Args:
         made: A `Dataset`, an object with its fields, or (x_train, y_train) or (x_train, y_train,
             x_test, y_test) of tensors or arrays; or a Dataset of torch or of Hugging Face or a
-            DataLoader, or one for training and one for tests. Inputs are [n, ...];
+            DataLoader, or one for training and one for tests; a list of them in place of the
+            training set, or of both sets, has one for each client. Inputs are [n, ...];
             whole numbers [n] as targets are classes, counted from 0; floats, [n] or [n, d], are
             regression targets. Whole numbers [n, length] as both inputs and targets are tokens of
             one vocabulary, and targets [n, H, W] of images are segmentation masks.
         name: The loader's dotted path; its last part names the dataset.
+        needs_ids: See `find_clients`; None for the data of one site, which has no further clients.
         options: Attributes of `SetOpener`.
 
     Raises:
@@ -102,14 +131,36 @@ def as_dataset(made: Any, name: str, **options: Any) -> Dataset:
     """
     short_name = name.rpartition(".")[2]
     opener = _Opener(**options)
+    if lists_clients(made):
+        _check_client_lists(made, short_name, is_site=needs_ids is None)
     if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
-        dataset = _open_sets(sets, short_name, opener)
+        dataset = _open_sets(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
         dataset = convert_arrays(made, short_name, opener.least_classes)
     else:
         dataset = of_fields(made, name)
     _report_unseen(dataset)
     return dataset
+
+
+def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
+    if is_site:
+        raise ValueError(
+            f"dataset {name}: a site is one client, so its function cannot return a list of sets;"
+            " return one training set or a tuple (training set, test set)"
+        )
+    clients, *tests = made if isinstance(made, tuple) else (made,)
+    are_tests = all(isinstance(one, list) or _is_set(one) for one in tests)
+    if not isinstance(clients, list) or len(tests) > 1 or not are_tests:
+        raise ValueError(
+            f"dataset {name}: return a list with each client's training set, or a tuple of that"
+            " list and either one test set or a list with each client's test set"
+        )
+    if tests and isinstance(tests[0], list) and len(tests[0]) != len(clients):
+        raise ValueError(
+            f"dataset {name}: the lists have {len(clients)} training and {len(tests[0])} test sets;"
+            " give each client a test set, or return one test set without a list"
+        )
 
 
 def _are_unusual_arrays(made: Any, opener: _Opener) -> bool:
@@ -135,47 +186,76 @@ def _report_unseen(dataset: Dataset) -> None:
 
 
 def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
-    """Return a training set and an optional test set; () for other values."""
+    """Return a training set and an optional test set, or lists of them; () for other values."""
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
-    listed = sets[0][:1] if sets and isinstance(sets[0], list) else ()
-    if any(isinstance(one, Map | DataLoader) for one in listed):
-        raise ValueError(
-            "dataset: return one training set or a tuple (training set, test set), each a Dataset"
-            " or a DataLoader; the run splits the training set among the clients"
-        )
     if has_forward and len(sets) == len(PARTS):
         sets = tuple(sets[:2]), tuple(sets[2:])
-    if len(sets) not in (1, 2) or not all(map(_is_set, sets)):
+    if len(sets) not in (1, 2) or not (lists_clients(made) or all(map(_is_set, sets))):
         return ()
     if not has_forward:
         return () if sets[0] is made and isinstance(made, tuple) else sets
-    return [
-        TensorDataset(*map(torch.as_tensor, one)) if isinstance(one, tuple) else one for one in sets
-    ]
+    return [*map(_wrap_arrays, sets)]
 
 
-def _open_sets(sets: Sequence[Any], name: str, opener: _Opener) -> Dataset:
-    keys = (f"the {key} set of dataset {name}" for key in ("train", "test"))
-    named = dict(zip(keys, sets, strict=False))
-    compare_dataset_classes(named)
+def _wrap_arrays(given: Any) -> Any:
+    return TensorDataset(*map(torch.as_tensor, given)) if isinstance(given, tuple) else given
+
+
+def _open_sets(
+    sets: Sequence[Any], name: str, opener: _Opener, needs_ids: Callable[[], bool] | None
+) -> Dataset:
+    named = [name_sets(one, role, name) for one, role in zip(sets, ("train", "test"), strict=False)]
+    compare_dataset_classes(named[0] | named[-1])
     with opener.cleanup:
-        opened = [opener.open_sets(dict([one]), bool(at)) for at, one in enumerate(named.items())]
+        opened = [opener.open_sets(one, bool(at)) for at, one in enumerate(named)]
     roles = zip(("clients", "test"), opened, strict=False)
     lazy = {role: one.lazy for role, one in roles if one.lazy}
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
     are_plain = not any(isinstance(one.x, CollatedInputs) for one in opened)
-    if are_plain and not opener.is_unusual(*opened[0][:2]):
-        warn_of_identifiers(sets[:1], sets[1:])
-        parts = [part for one in opened for part in one[:2]]
-        plain = convert_arrays(parts, name, opener.least_classes)
-        given = {one.name: getattr(plain, one.name) for one in fields(plain)}
-        return OpenedDataset(**given, origin=origin)
-    collate = replace(opener, has_forward=True).open_sets
-    opened = [
-        one if isinstance(one.x, CollatedInputs) else collate({key: _list_sets(given, True)[0]})
-        for one, (key, given) in zip(opened, named.items(), strict=True)
-    ]
-    return _join_collated(opened, name, origin)
+    are_plain = are_plain and not opener.is_unusual(*opened[0][:2])
+    if not are_plain:
+        opened = [_collate_sets(*each, opener) for each in zip(named, opened, strict=True)]
+    parts = [Part(named[at], opened[at], isinstance(one, list)) for at, one in enumerate(sets)]
+    clients = {} if needs_ids is None else find_clients(parts, name, needs_ids)
+    if not are_plain:
+        dataset = _join_collated(opened, name, origin)
+        return replace(dataset, categories=_find_categories(named[0], dataset), **clients)
+    warn_of_identifiers(*([*one.values()] for one in named))
+    plain = convert_arrays([part for one in opened for part in one[:2]], name, opener.least_classes)
+    given = {one.name: getattr(plain, one.name) for one in fields(plain)}
+    return OpenedDataset(**given | clients, origin=origin)
+
+
+def _collate_sets(named: Mapping[str, Any], opened: JoinedSets, opener: _Opener) -> JoinedSets:
+    if isinstance(opened.x, CollatedInputs):
+        return opened
+    wrapped = {key: _wrap_arrays(one) for key, one in named.items()}
+    return replace(opener, has_forward=True).open_sets(wrapped)
+
+
+def _find_categories(named: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
+    """Return the attribute `targets` of Hugging Face sets without a label column, numbered.
+
+    Only partitions get these values. As targets, they would change the model, the validation set
+    and the digest of commands that ran in earlier releases.
+    """
+    sets = named.values()
+    if not any(map(is_hugging_face, walk_sets(sets))) or not has_attribute(sets, "targets"):
+        return None
+    try:
+        listed = read_attribute(named, dataset.x_train, "targets")
+    except ValueError as error:
+        log.warning("partitions ignore the attribute `targets` of %s", error)
+        return None
+    if not dataset.has_labels:
+        return np.unique(listed, return_inverse=True)[1]
+    if listed.tolist() != dataset.y_train.tolist():
+        log.warning(
+            "partitions ignore the attribute `targets` of dataset %s, and take its label column;"
+            " to use the attribute, give that column another name and a plain integer type",
+            dataset.name,
+        )
+    return None
 
 
 def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) -> Dataset:
@@ -191,9 +271,7 @@ def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) 
 
 def _is_set(given: Any) -> bool:
     """Return whether this is a whole set (inputs and targets) rather than one array."""
-    if is_hugging_face(given):
-        return True
     if isinstance(given, tuple):
         arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in given)
         return len(given) == 2 and all(arrays)
-    return isinstance(given, Map | DataLoader)
+    return is_dataset(given)

@@ -22,7 +22,8 @@ def convert_arrays(made: Sequence[Any], name: str, least_classes: int = 0) -> Da
     if len(made) not in (2, 4):
         raise ValueError(
             f"dataset {name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train) or"
-            f" (x_train, y_train, x_test, y_test), got {len(made)} parts"
+            f" (x_train, y_train, x_test, y_test), got {len(made)} parts; for your own clients,"
+            " return a list of torch Datasets"
         )
     x_train, y_train, *rest = (
         as_tensor(part, f"dataset {name}: {key}") for key, part in zip(PARTS, made, strict=False)

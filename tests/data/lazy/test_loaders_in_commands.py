@@ -5,9 +5,7 @@ import json
 import pytest
 from safetensors.torch import load_file
 
-from fedlocal.data.loaders.custom import as_dataset
 from tests.support.flower.saved_models import are_equal, run_flower
-from tests.support.problems import tasks
 
 MINE = """
 import torch
@@ -121,8 +119,3 @@ def test_a_last_entry_that_is_no_label_yields_to_targets_or_warns(cli, lists):
     data = "dataset=own", "dataset._target_=mine.load_numbered", f"+dataset.lists={lists}"
     outcome = cli(*SHORT, *data, "model.forward=mine.classify")
     assert outcome.code == 0 and ("differ from the labels" in outcome.out) != lists
-
-
-def test_a_list_of_clients_is_not_taken_for_a_training_and_a_test_set():
-    with pytest.raises(ValueError, match="the run splits the training set"):
-        as_dataset(tasks.build("two_inputs").split(2), "mine.load")

@@ -36,6 +36,7 @@ def read_conversations(
     required: bool = True,
     fields: Mapping[str, str | None] | None = None,
     reading: int = 2,
+    label: str | None = None,
 ) -> list[Conversation]:
     """Return the examples of a file, and log the keys that are not read.
 
@@ -45,6 +46,7 @@ def read_conversations(
         required: Whether every example must have this key.
         fields: See `fedlocal.data.instructions`.
         reading: See `fedlocal.data.instructions`.
+        label: Key that `read_labels` reads.
 
     Raises:
         ValueError: No example, or a malformed one, named by its line.
@@ -55,22 +57,33 @@ def read_conversations(
         if not any(turn.message["role"] == "assistant" for turn in turns):
             raise FileRefused(f"{place}: no answer; one message needs the role assistant")
         answers = [at for at, turn in enumerate(turns) if turn.is_target]
-        owner = "" if client is None else _owner(place, record, client, required)
+        owner = "" if client is None else _read_name(place, record, client, required)
         found.append(Conversation(place, [turn.message for turn in turns], answers, owner))
     if not found:
         raise FileRefused(f"{path} has no example; each line is one, in JSON")
-    unread = {"keys": reader.unread - {client}, "keys of messages": reader.unread_in_messages}
+    unread = {
+        "keys": reader.unread - {client, label},
+        "keys of messages": reader.unread_in_messages,
+    }
     for what, keys in unread.items():
         if keys:
             log.warning("%s: %s that are not read: %s", path, what, ", ".join(sorted(keys))[:200])
     return found
 
 
-def _owner(place: str, record: dict[str, Any], key: str, required: bool) -> str:
+def read_labels(path: Path, key: str) -> list[str]:
+    """Return each example's value of a key; raise ValueError for an example without one."""
+    records = read_records(path, _DECODER)
+    return [_read_name(place, record, key, True, "label") for place, record in records]
+
+
+def _read_name(
+    place: str, record: dict[str, Any], key: str, required: bool, setting: str = "client"
+) -> str:
     name = as_text(place, key, record.get(key)).strip()
     if required and not name:
         raise FileRefused(
-            f"{place}: dataset.client={key} has no value here; the example {described(record)}"
+            f"{place}: dataset.{setting}={key} has no value here; the example {described(record)}"
         )
     # A table writes 7.0 for 7 once its column has had an empty cell.
     return re.sub(r"^(\d+)\.0$", r"\1", name)

@@ -2,18 +2,19 @@
 
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.data.dataset import NO_TOKEN, Dataset
+from fedlocal.data.dataset import NO_TOKEN, CategorizedDataset, Dataset
 from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.names import numbered_names, unified_names
 from fedlocal.data.loaders.text.chat_forms import USUAL_FIELDS
 from fedlocal.data.loaders.text.chat_template import Chat, chat_of
-from fedlocal.data.loaders.text.conversations import Conversation, read_conversations
+from fedlocal.data.loaders.text.conversations import Conversation, read_conversations, read_labels
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
@@ -28,6 +29,11 @@ log = logging.getLogger(__name__)
 _CONTENT = "JSON lines with messages, or with instruction and output,"
 
 
+@dataclass(frozen=True, eq=False, repr=False)
+class _InstructionDataset(DatasetWithVocabulary, CategorizedDataset):
+    """Conversations with their vocabulary and their categories."""
+
+
 def instructions(
     path: str | Path,
     tokenizer: str | None = None,
@@ -40,6 +46,7 @@ def instructions(
     test_windows: int | None = 256,
     fields: Mapping[str, str | None] | None = USUAL_FIELDS,
     reading: int = 2,
+    label: str | None = None,
 ) -> Dataset:
     """Read conversations for instruction tuning, with the loss on the answers only.
 
@@ -66,6 +73,7 @@ def instructions(
             output, such as {"instruction": "question"}; the others keep their usual keys.
         reading: Loader version. 1 reads as fedlocal 0.4 did, to resume its runs; see
             docs/upgrading.md.
+        label: Key with the category of each example in `path`, for partitions by label.
 
     Returns:
         Inputs and targets, int64 [n, context], padded on the right. A target is the next token if
@@ -86,13 +94,15 @@ def instructions(
             "dataset=instructions needs a tokenizer; give dataset.tokenizer=NAME, such as"
             " distilbert/distilgpt2, or model=causal_lm model.name=NAME"
         )
-    train, tests = _read(path, test, client, fields, reading)
+    train, tests = _read(path, test, client, fields, reading, label)
+    categories = None if label is None else _read_categories(path, label)
     if reading > 1:
         train, tests = _with_unified_names(f"{path}: clients", train, tests)
     names = sorted({one.client for one in train}, key=_numbers_in_order)
     if test is None:
         parts = split_by_place(_owners(train, names), len(train), test_fraction, seed)
         train, tests = ([train[row] for row in rows] for rows in parts)
+        categories = None if categories is None else categories[parts[0]]
     chat = chat_of(tokenizer, template)
     x, y = _rows(path, [*train, *tests], chat, context)
     if (unknown := chat.tokenizer.unk_token_id) not in (None, chat.tokenizer.eos_token_id):
@@ -104,7 +114,7 @@ def instructions(
     if test is not None:
         _check_left(test, np.zeros_like(tested), [""], context)
     tested, size = tested[evenly_spaced(len(tested), test_windows)], len(chat.tokenizer)
-    return DatasetWithVocabulary(
+    return _InstructionDataset(
         "instructions",
         *(x[rows], y[rows], x[tested], y[tested]),
         num_classes=size,
@@ -112,6 +122,7 @@ def instructions(
         client_ids=None if client is None else owners[rows],
         test_client_ids=None if client is None or (owners[tested] < 0).any() else owners[tested],
         client_names=None if client is None else names,
+        categories=None if categories is None else categories[rows],
         learnt=(),
         set_aside=("test",) if test is None else (),
         vocabulary=Vocabulary.of_tokenizer(tokenizer, chat.tokenizer.get_vocab()),
@@ -124,18 +135,25 @@ def _read(
     client: str | None,
     fields: Mapping[str, str | None] | None,
     reading: int,
+    label: str | None,
 ) -> tuple[list[Conversation], list[Conversation]]:
     """Return the examples of both files."""
     file = existing_file(path, "instructions", _CONTENT)
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
-        return read_conversations(file, client, True, fields, reading), []
+        return read_conversations(file, client, True, fields, reading, label), []
     if file.samefile(tested := existing_file(test, "instructions", _CONTENT)):
         raise ValueError(
             f"{test} is both the test file and the training file; give another dataset.test"
         )
-    train = read_conversations(file, client, True, fields, reading)
-    return train, read_conversations(tested, client, False, fields, reading)
+    train = read_conversations(file, client, True, fields, reading, label)
+    return train, read_conversations(tested, client, False, fields, reading, label)
+
+
+def _read_categories(path: str | Path, label: str) -> IntArray:
+    """Return the number of each example's category, [n]."""
+    labels = read_labels(existing_file(path, "instructions", _CONTENT), label)
+    return numbered_names(np.array(labels), f"{path}: {label}")[1]
 
 
 def _with_unified_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:

@@ -1,0 +1,53 @@
+"""Check partitions that give one client the examples of several `DataLoader`s."""
+
+import logging
+from typing import Any
+
+import numpy as np
+
+from fedlocal.config.partitions_used import Partition
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.examples import LazySet
+from fedlocal.data.lazy.inputs import StreamedInputs
+
+log = logging.getLogger(__name__)
+
+
+def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
+    """Warn if a client has examples of loaders with different options.
+
+    Raises:
+        ValueError: One of these loaders has probabilities, which hold only among its own examples.
+    """
+    x = dataset.x_train
+    if not isinstance(x, StreamedInputs) or dataset.here is not None:
+        return
+    examples = x.stream.examples
+    if len(examples.sets) == 1 or not examples.loaders:
+        return
+    advice = "partition=natural without K keeps the loaders apart"
+    differing = set[str]()
+    for client, rows in enumerate(partition):
+        sets = [examples.sets[at] for at in np.unique(examples.find_sets(x.rows[rows]))]
+        weighted = [one for one in sets if one.options and one.options.weights is not None]
+        if weighted and len(sets) > 1:
+            raise ValueError(
+                f"client {client} gets examples of {len(sets)} sets, but the sampler of"
+                f" {weighted[0].name} has probabilities only for its own; {advice}"
+            )
+        first, *others = map(_list_options, sets)
+        differing |= {key for other in others for key in first if other[key] != first[key]}
+    if differing:
+        log.warning(
+            "the partition mixes DataLoaders that differ in %s, and the options of one loader then"
+            " apply to examples of the others; %s",
+            *(", ".join(sorted(differing)), advice),
+        )
+
+
+def _list_options(one: LazySet) -> dict[str, Any]:
+    return {
+        "collate_fn": one.collate,
+        "drop_last": bool(one.options and one.options.drop_last),
+        "draws per example": one.options.epoch_share if one.options else 1.0,
+    }

@@ -1,0 +1,124 @@
+"""Read an attribute with one name per example, such as `client_ids`, through PyTorch's wrappers."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
+from inspect import getattr_static
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import ConcatDataset, DataLoader, Subset
+
+from fedlocal.data.lazy.inputs import StreamedInputs
+
+
+def walk_sets(sets: Iterable[Any]) -> Iterator[Any]:
+    """Yield these sets, and all sets behind their loaders, subsets and concatenations."""
+    for given in sets:
+        yield given
+        yield from walk_sets(_list_parts(given))
+
+
+def has_attribute(sets: Iterable[Any], key: str) -> bool:
+    """Return whether any of these sets, or a set behind them, has the attribute."""
+    return any(_get_attribute(one, key) is not None for one in walk_sets(sets))
+
+
+def read_attribute(named: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any]:
+    """Return the attribute's value for each opened example, as integers or strings, [n].
+
+    Args:
+        named: The user's sets, by their names in messages.
+        x: Their opened inputs, which know the examples that a loader's sampler has selected.
+        key: The name of the attribute.
+
+    Raises:
+        ValueError: A set does not have one integer or string for each example.
+    """
+    reader = _Reader(key)
+    parts = [reader.read(given, name) for name, given in named.items()]
+    opened = x.stream.examples.sets if isinstance(x, StreamedInputs) else ()
+    for at, one in enumerate(opened):
+        if one.options and one.items is not one.options.loader.dataset:
+            parts[at] = parts[at][one.items.indices]
+    return _convert_values(np.concatenate(parts), f"{next(iter(named))}: {key}")
+
+
+class _Reader:
+    """Reads each set once, since many subsets may share it."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self._known = dict[int, NDArray[np.object_]]()
+
+    def read(self, given: Any, name: str) -> NDArray[np.object_]:
+        """Return a value for each example of a set, or of a loader's whole dataset."""
+        if id(given) not in self._known:
+            values = self._collect(given, name)
+            examples: Any = given.dataset if isinstance(given, DataLoader) else given
+            if len(values) != len(examples):
+                raise ValueError(
+                    f"{name}: a {type(examples).__name__} of {len(examples)} examples has"
+                    f" {len(values)} {self._key}; give one per example"
+                )
+            self._known[id(given)] = values
+        return self._known[id(given)]
+
+    def _collect(self, given: Any, name: str) -> NDArray[np.object_]:
+        if (listed := _get_attribute(given, self._key)) is not None:
+            return _list_values(listed, f"{name}: {self._key}")
+        parts = [self.read(part, name) for part in _list_parts(given)]
+        if not parts:
+            raise ValueError(
+                f"{name}: a {type(given).__name__} has no {self._key}, but other parts do; give"
+                " them to all parts"
+            )
+        if isinstance(given, Subset):
+            return parts[0][[*map(int, given.indices)]]
+        return np.concatenate(parts)
+
+
+def _list_parts(given: Any) -> Sequence[Any]:
+    if isinstance(given, Subset | DataLoader):
+        return [given.dataset]
+    return given.datasets if isinstance(given, ConcatDataset) else ()
+
+
+def _get_attribute(given: Any, key: str) -> Any:
+    # A wrapper's `__getattr__` would give the values of the wrapped set, in that set's order.
+    if _list_parts(given) and getattr_static(given, key, None) is None:
+        return None
+    # A `__getattr__` that looks names up in a dict raises KeyError.
+    with suppress(AttributeError, LookupError, NotImplementedError):
+        return getattr(given, key)
+
+
+def _list_values(listed: Any, where: str) -> NDArray[np.object_]:
+    values = _convert_array(listed)
+    if isinstance(values, str | bytes | Mapping | Set | Iterator) or not np.iterable(values):
+        raise ValueError(
+            f"{where} has the type {type(values).__name__}; give a list, an array or a tensor with"
+            " one value per example"
+        )
+    return np.fromiter(map(_convert_array, values), object)
+
+
+def _convert_array(value: Any) -> Any:
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _convert_values(values: NDArray[np.object_], where: str) -> NDArray[Any]:
+    are_texts = isinstance(values[0], str)
+    for row, value in enumerate(values):
+        is_whole = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+        if not (isinstance(value, str) and value.strip() if are_texts else is_whole):
+            raise ValueError(
+                f"{where} must be all integers or all non-empty strings, but example {row} has"
+                f" {value!r:.40}"
+            )
+    try:
+        return values.astype(str if are_texts else np.int64)
+    except OverflowError:
+        # Hashes may exceed int64.
+        return values.astype(str)

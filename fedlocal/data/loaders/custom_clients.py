@@ -1,0 +1,153 @@
+"""Find the clients in the sets of a user's data function: a list of sets, or `client_ids`."""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from torch.utils.data import DataLoader, Dataset
+
+from fedlocal.data.hf_columns import is_hugging_face
+from fedlocal.data.lazy.attributes import has_attribute, read_attribute
+from fedlocal.data.lazy.opening import JoinedSets
+from fedlocal.data.loaders.names import numbered_names
+from fedlocal.utils.arrays import IntArray
+
+log = logging.getLogger(__name__)
+
+_IDS = "client_ids"
+
+
+@dataclass(frozen=True)
+class Part:
+    """The training or the test examples of a data function.
+
+    Attributes:
+        named: The user's sets, by their names in messages.
+        opened: Their examples.
+        is_list: Whether each set belongs to one client.
+    """
+
+    named: Mapping[str, Any]
+    opened: JoinedSets
+    is_list: bool
+
+    @property
+    def has_ids(self) -> bool:
+        """True if any set has `client_ids`."""
+        return has_attribute(self.named.values(), _IDS)
+
+    @property
+    def positions(self) -> IntArray:
+        """The position of each example's set, [n]."""
+        return np.repeat(np.arange(len(self.named)), self.opened.sizes)
+
+
+def is_dataset(given: Any) -> bool:
+    """Return whether this is a `Dataset` of torch or Hugging Face, or a `DataLoader`."""
+    return isinstance(given, Dataset | DataLoader) or is_hugging_face(given)
+
+
+def lists_clients(made: Any) -> bool:
+    """Return whether the result of a data function is or contains a list of datasets."""
+    parts = made if isinstance(made, tuple) else (made,)
+    return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
+
+
+def name_sets(given: Any, role: str, name: str) -> dict[str, Any]:
+    """Return a set, or the sets of a list, by their names in messages.
+
+    Raises:
+        ValueError: An entry of a list is no dataset, or is empty.
+    """
+    if not isinstance(given, list):
+        return {f"the {role} set of dataset {name}": given}
+    named = {f"the {role} set of client {k} of dataset {name}": one for k, one in enumerate(given)}
+    for key, one in named.items():
+        if not is_dataset(one):
+            raise ValueError(f"{key} is a {type(one).__name__}; give a Dataset or a DataLoader")
+        if not isinstance(one, DataLoader) and not one:
+            raise ValueError(f"{key} has no examples; at least 1 is needed")
+    return named
+
+
+def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]) -> dict[str, Any]:
+    """Return the fields of an `OpenedDataset` that describe its clients.
+
+    Args:
+        parts: The training examples, and the test examples if there are any.
+        name: The name of the dataset.
+        needs_ids: Returns whether the run's settings ask for client ids. Only then does the
+            attribute count, because other settings ran without it in earlier releases.
+
+    Raises:
+        ValueError: The run reads ids that are invalid.
+    """
+    train, *tests = parts
+    if train.is_list:
+        if len(train.named) == 2 and not tests and not needs_ids():
+            log.warning(
+                "dataset %s: a list of two sets is two clients, which partition=natural confirms;"
+                " for a training set and a test set, return a tuple",
+                name,
+            )
+        return _describe_listed(parts, name)
+    if not train.has_ids:
+        return {}
+    if not needs_ids():
+        log.warning(
+            "the run ignores the client_ids of dataset %s, and partitions the pooled examples; for"
+            " one client per id, start a run with partition=natural and without K",
+            name,
+        )
+        return {}
+    return _describe_clients(*_number_ids(parts, name), name) | {"has_optional_ids": True}
+
+
+def _number_ids(parts: Sequence[Part], name: str) -> tuple[list[str], list[IntArray]]:
+    """Return the sorted names, and the indices of these names in each part that has ids."""
+    ids = [read_attribute(part.named, part.opened.x, _IDS) for part in parts if part.has_ids]
+    if len({one.dtype.kind for one in ids}) > 1:
+        raise ValueError(
+            f"dataset {name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
+            f" test set such as {ids[1][0].item()!r}; give both as integers or both as strings"
+        )
+    names, numbers = numbered_names(np.concatenate(ids), f"dataset {name}: {_IDS}")
+    return names, np.split(numbers, [len(ids[0])])[: len(ids)]
+
+
+def _describe_listed(parts: Sequence[Part], name: str) -> dict[str, Any]:
+    """Number the clients by position, and name them if each set has one id of its own."""
+    positions = [part.positions for part in parts if part.is_list]
+    if parts[0].has_ids:
+        names, ids = _number_ids(parts, name)
+        firsts = ids[0][np.cumsum([0, *parts[0].opened.sizes[:-1]])]
+        position_of = np.full(len(names), -1)
+        position_of[firsts] = np.arange(len(firsts))
+        if np.array_equal(position_of[ids[0]], positions[0]):
+            owners = [*(position_of[one] for one in ids), *positions[len(ids) :]]
+            return _describe_clients([names[first] for first in firsts], owners, name)
+    if any(part.has_ids for part in parts):
+        log.warning(
+            "the run ignores the client_ids of dataset %s, because its list defines the clients;"
+            " the ids count only if each training set in the list has one id of its own",
+            name,
+        )
+    return _describe_clients(None, positions, name)
+
+
+def _describe_clients(
+    names: Sequence[str] | None, ids: Sequence[IntArray], name: str
+) -> dict[str, Any]:
+    described = {"client_names": names, "client_ids": ids[0]}
+    if len(ids) == 1:
+        return described
+    is_unknown = ~np.isin(ids[1], ids[0])
+    if is_unknown.any():
+        log.warning(
+            "dataset %s: %d of %d test examples have client_ids without training examples, so they"
+            " count only in the global test set",
+            *(name, is_unknown.sum(), len(is_unknown)),
+        )
+    return described | {"test_client_ids": None if is_unknown.all() else ids[1]}
