@@ -1,4 +1,5 @@
 # Federated distillation: clients keep their models, and exchange mean logits by class.
+# Needs no extras.
 #
 #   fedlocal -m strategy=fedavg,examples.fd.FD evaluate.clients=true rounds=10
 

@@ -1,4 +1,5 @@
 # FedAvg with all three hooks of a round, compared with the built-in method.
+# Needs no extras.
 #
 #   fedlocal -m strategy=fedavg,examples.fedavg_method.FedAvg rounds=10
 

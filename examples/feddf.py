@@ -1,4 +1,5 @@
 # FedDF: the server distills the clients' models into the global model, on public data.
+# Needs no extras.
 #
 #   fedlocal -m strategy=fedavg,examples.feddf.FedDF rounds=10 \
 #       dataset.validation_fraction=0.2 +dataset.public_examples=200

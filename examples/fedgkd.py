@@ -1,4 +1,5 @@
 # FedGKD: the mean of the last global models is the clients' teacher.
+# Needs no extras.
 #
 #   fedlocal -m strategy=fedavg,examples.fedgkd.FedGKD rounds=10 \
 #       +per_strategy.examples.fedgkd.FedGKD.strategy.gamma=0.5

@@ -1,4 +1,5 @@
 # HeteroFL: clients train parts of the global model, at three different widths.
+# Needs no extras.
 #
 #   fedlocal strategy=examples.heterofl.HeteroFL rounds=20 \
 #       model=own model._target_=examples.heterofl.Net

@@ -1,5 +1,6 @@
 # Train a CNN on images that stay on disk, with a new random crop at every read.
 # The folder holds train/CLASS/IMAGE and test/CLASS/IMAGE.
+# Needs no extras.
 #
 #   python examples/toy_data.py images
 #   fedlocal dataset=own dataset._target_=examples.image_folder.load dataset.stream=true \

@@ -1,5 +1,6 @@
 # Two sites know different capitals, and train LoRA adapters. This script then asks the tuned model.
 # For pretrained weights, set model.name=distilbert/distilgpt2, lr=0.001 and a new hydra.run.dir.
+# Needs the extra language.
 #
 #   python examples/toy_data.py chats
 #   fedlocal dataset=instructions dataset.path=data/toy/chats/chats.jsonl dataset.client=site \

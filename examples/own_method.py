@@ -2,6 +2,7 @@
 # The last line shrinks the recipe; for the benchmark, replace that line with dataset.root=DIR.
 # The report also quotes the published result, which applies only to the whole benchmark.
 # It calls the client weights of any custom `aggregate` unknown; here they are those of FedAvg.
+# Needs no extras.
 #
 #   fedlocal -m experiment=niid_bench_fashion_mnist seed=0,1,2 \
 #       strategy=fedavg,examples.own_method.Extrapolate \

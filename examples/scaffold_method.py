@@ -1,4 +1,5 @@
 # SCAFFOLD, with state on the clients and the server, compared with the built-in method.
+# Needs no extras.
 #
 #   fedlocal -m strategy=scaffold,examples.scaffold_method.Scaffold rounds=10 \
 #       participation=0.5 strategy.momentum=0.5

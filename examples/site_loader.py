@@ -1,6 +1,7 @@
 # A site's own loader, for scans in train/CLASS/FILE.npy and test/CLASS/FILE.npy.
 # These commands try it in a simulation. To deploy it, copy this file into the node's folder, set
 # SCANS to an absolute path, and put data = "site_loader.py:load" under [node-config] in node.toml.
+# Needs no extras.
 #
 #   python examples/toy_data.py scans
 #   fedlocal dataset=own dataset._target_=examples.site_loader.load K=3 partition=iid rounds=20

@@ -1,6 +1,7 @@
 # Train a Transformers classifier on a CSV file with the columns text and label.
 # For pretrained weights, set both names to distilbert/distilbert-base-uncased, and lr=0.01.
 # Transformers lists the classifier's weights as missing, because that layer is new.
+# Needs the extras language and flwr-datasets.
 #
 #   python examples/toy_data.py reviews
 #   fedlocal dataset=own dataset._target_=examples.text_classifier.load \

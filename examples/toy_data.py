@@ -1,5 +1,7 @@
 """Write small inputs for the examples to data/toy/, so that they need no download."""
 
+# Needs the extra language for chats and reviews.
+
 import argparse
 import json
 from itertools import product

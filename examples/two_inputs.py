@@ -1,4 +1,5 @@
 # A method whose hooks read examples with two inputs from disk.
+# Needs no extras.
 #
 #   python examples/two_inputs.py
 

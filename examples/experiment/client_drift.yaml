@@ -1,6 +1,7 @@
 # @package _global_
 # A sweep over clients, local steps and label skew. Every run takes 200 local steps on digits.
 # Local SGD falls behind when both H and the skew are large; VRL-SGD corrects this client drift.
+# Needs no extras.
 #
 #   fedlocal -m experiment=client_drift 'hydra.searchpath=[file://examples]'
 

@@ -2,6 +2,8 @@
 
 import re
 import shutil
+import sys
+import tomllib
 
 import pandas as pd
 import pytest
@@ -125,6 +127,25 @@ def test_an_example_is_short_listed_and_included(name):
     pages = (path.read_text() for path in ROOT.glob("docs/*.md"))
     (page,) = (page for page in pages if f'--8<-- "examples/{name}"' in page)
     assert f"](../examples/{name})" in page
+
+
+def list_modules(requirements):
+    return {re.split(r"[^\w-]", one)[0].replace("-", "_") for one in requirements}
+
+
+@pytest.mark.parametrize("name", [*NAMES, "toy_data.py"])
+def test_an_example_names_its_extras(name):
+    """A line `# Needs ...` names the extra of each import, or the package if no extra has it."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = {key: list_modules(one) for key, one in project["optional-dependencies"].items()}
+    text = (FOLDER / name).read_text()
+    (line,) = re.findall(r"(?m)^# Needs (.*)", text)
+    named = {*re.findall(r"[\w-]+", line)}
+    installed = list_modules(project["dependencies"]) | sys.stdlib_module_names
+    installed |= {"PIL", "sklearn", "examples", "fedlocal", "partitions", "strategies"}
+    for module in {*re.findall(r"(?m)^ *(?:from|import) (\w+)", text)} - installed:
+        homes = {extra for extra, modules in extras.items() if module in modules}
+        assert named & (homes or {module}), f"{name} imports {module}"
 
 
 def test_every_check_has_its_example():
