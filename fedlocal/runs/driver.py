@@ -15,10 +15,11 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.run_layout import CHECKPOINT
-from fedlocal.utils.run_warnings import record_warning
+from fedlocal.utils.run_warnings import record_warning, show_warnings_once
 from fedlocal.utils.warnings_file import store_warnings
 
 
+@show_warnings_once()
 def drive_run(
     run: ActiveRun,
     callbacks: Sequence[Any],

@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
 from threading import current_thread, main_thread
+from typing import Any, cast
 
 # The category of a message that is not a Python warning.
 LOGGED = "log"
@@ -193,3 +194,25 @@ def suppress_warnings() -> Iterator[None]:
             yield
     finally:
         _is_suppressed.reset(token)
+
+
+@contextmanager
+def show_warnings_once() -> Iterator[None]:
+    """Show each Python warning of a block once; `catch_warnings` clears Python's own record."""
+    show = warnings.showwarning
+    shown = set[tuple[str, Any]]()
+    is_active = True
+
+    def show_new(message: Warning | str, category: type[Warning], *place: Any) -> None:
+        if not is_active or (str(message), category) not in shown:
+            shown.add((str(message), category))
+            show(message, category, *place)
+
+    warnings.showwarning = cast(Any, show_new)
+    try:
+        yield
+    finally:
+        is_active = False
+        # A library, or another job of a stack, may have set a function that calls this one.
+        if warnings.showwarning is show_new:
+            warnings.showwarning = show

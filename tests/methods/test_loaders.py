@@ -1,6 +1,7 @@
 """`client.dataset`, `client.loader()` and `client.count_steps()`, and hooks that bypass them."""
 
 import pickle
+import warnings
 from dataclasses import dataclass
 from functools import partial
 
@@ -397,3 +398,13 @@ class WithHooks(nn.Sequential):
 def test_ignored_hooks_of_a_model_are_named(method, forward, named, caplog):
     run(method, WithHooks(*create_mlp()), rounds=1, forward=forward)
     assert caplog.text.count(f"does not call the model's {named}:") == 1
+
+
+def test_trials_and_rounds_each_show_a_warning_of_the_model_once():
+    def forward(model, batch):
+        warnings.warn("no trainer", stacklevel=1)
+        return model(batch[0]), batch[1]
+
+    with warnings.catch_warnings(record=True, action="default") as caught:
+        run(fedavg(0.1, 2), forward=forward)
+    assert len(caught) == 2
