@@ -54,7 +54,6 @@ def _list_needs(method: Algorithm, data: RunData) -> dict[str, bool]:
             method.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
         ),
         "privacy=example": isinstance(method.privacy, ExamplePrivacy),
-        "accumulate": method.steps.accumulate > 1,
         f"this method's class prototypes ({mixing})": hooks.exchanges is not None,
         f"training on the server ({mixing})": hooks.learns_from is not None,
     }

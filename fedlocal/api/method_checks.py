@@ -7,7 +7,7 @@ from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
-from fedlocal.methods.method import Method, sends_updates
+from fedlocal.methods.method import Method, overrides, sends_updates
 from fedlocal.methods.protocol import changes_updates
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.rounds.extensions.deadline import Deadline
@@ -126,7 +126,7 @@ def _list_given_settings(
         "mixing": algorithm.mixing is not None,
         "sampling": type(algorithm.sampling) not in _SAMPLINGS,
         "companion": algorithm.companion is not None or "companion" in algorithm.protocol.refused,
-        "accumulate": steps.accumulate > 1,
+        "accumulate": steps.accumulate > 1 and overrides(method, "train"),
         "precision": steps.precision != "full",
         "model.personal": options.personal,
         "model.buffers": options.buffers != "average",

@@ -28,12 +28,17 @@ from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
+from fedlocal.methods.hooks import HOOKS
 from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
+from fedlocal.objective.checks.dry_run import deep_copy
+from fedlocal.objective.checks.micro_batch_check import check_micro_batches
 from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.dense_targets import dense_targets
+from fedlocal.objective.network.frozen import can_copy
 from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
+from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.evaluations.client_scores import evaluated_clients
@@ -52,6 +57,8 @@ from fedlocal.vectors.global_rng import seed_globals
 
 # Hooks that may change how the model meets its batches and targets.
 _HOOKS_OF_TASK = ("train", "evaluate", "setup_server", "setup_client")
+# Enough for two micro-batches of different sizes.
+_TRIAL_EXAMPLES = 3
 
 
 @torch.inference_mode(False)
@@ -71,6 +78,7 @@ def prepare_method(
     check_settings_apply(method, problem, algorithm, environment, observation)
     if method.epochs is None:
         check_whole("period (H)", method.period, 1)
+    problem = _protect_quantized(problem, method)
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
     first = create_model(as_dtype(environment.dtype), 0)
     like = find_like(first, pick_device(environment.device))
@@ -93,6 +101,7 @@ def prepare_method(
     if not has_hooks:
         warn_of_lost_modes(first, lambda: create_model(like.dtype, 0).train())
     task, loss = try_task(first, sources, data, problem, observation, has_hooks, is_method=True)
+    task = replace(task, micro_batches=algorithm.steps.accumulate)
     augment = algorithm.steps.augment
     sim = MethodSimulation(
         method=method,
@@ -133,10 +142,36 @@ def prepare_method(
         link=create_link(protocol, first, like, seed),
         decision=ScoringTrial(first, loss, task, sources, data).decide(observation.scoring),
     )
+    _check_accumulation(sim)
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))
     sim = bind_fitted_clock(sim)
     return _resolve_goal(add_poison(sim), observation.checkpoint or Checkpointing())
+
+
+def _protect_quantized(problem: Problem, method: Method) -> Problem:
+    """Return the problem with a copy of the caller's quantized model, if a hook may write to it."""
+    model = problem.model
+    if not (isinstance(model, nn.Module) and problem.copies_frozen and overrides(method, *HOOKS)):
+        return problem
+    quantized = [*filter(is_quantized, model.parameters())]
+    if not (quantized and can_copy(quantized)):
+        return problem
+    others = (one for one in model.parameters() if not is_quantized(one))
+    return replace(problem, model=deep_copy(model, shared=others))
+
+
+def _check_accumulation(sim: MethodSimulation) -> None:
+    """Try micro-batches on the first client in this process; see `check_micro_batches`."""
+    task = sim.data.task
+    client = next(iter(sim.clients.present), None)
+    if task.micro_batches == 1 or client is None:
+        return
+    rows = sim.clients.examples(client)[: min(_TRIAL_EXAMPLES, int(sim.data.widths[client]))]
+    read = partial(sim.data.source.read, rows.astype(np.int64))
+    model = sim.create_model(client)
+    model.train()
+    check_micro_batches(model, task, sim.loss, read, task.micro_batches)
 
 
 def _place_public(given: Any, like: Tensor, source: Source) -> Any:
@@ -165,7 +200,7 @@ def _create_model(
     check_model(model)
     module = cast(nn.Module, model)
     if device.type == "cpu":
-        check_model_fits(sum(one.nbytes for one in module.parameters()))
+        check_model_fits(sum(one.nbytes for one in module.parameters() if not is_quantized(one)))
     placed = place_model(module, device, dtype)
     freeze(placed, problem.options.frozen)
     placed.zero_grad()

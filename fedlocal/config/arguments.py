@@ -31,7 +31,12 @@ OF_EVERY_DATASET = {
     "workers": int,
 }
 # Keys of the group model that apply to any model, unless its function takes them itself.
-OF_EVERY_MODEL = {"frozen_dtype": str | None, "gradient_checkpointing": bool, "forward": str | None}
+OF_EVERY_MODEL = {
+    "frozen_dtype": str | None,
+    "gradient_checkpointing": bool,
+    "forward": str | None,
+    "adapter_only": bool,
+}
 # Groups that may have several options in a run.
 OF_SEVERAL = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.

@@ -34,7 +34,9 @@ from fedlocal.models.image_input import ImageInput
 from fedlocal.objective import Loss
 from fedlocal.objective.losses import BinaryCrossEntropy
 from fedlocal.objective.network.memory_options import apply_memory_options
+from fedlocal.objective.network.quantized import find_quantized_layers, guard_loading
 from fedlocal.objective.options import ModelOptions
+from fedlocal.runs.results.adapter_only import check_whole_model, request_adapter_only
 from fedlocal.utils.model_size import refusing_huge_models
 from fedlocal.utils.reading import parsing, regular_file
 from fedlocal.utils.run_layout import PREPARATION
@@ -102,6 +104,8 @@ def model_of(
     elif str(cfg.model._target_).startswith("fedlocal.models."):
         _check_word_vectors(cfg, dataset)
     options = {key: one for key, one in _select_shared_options(cfg).items() if key != "forward"}
+    if options.pop("adapter_only", False):
+        request_adapter_only(model)
     return apply_memory_options(model, cfg.model.frozen, **options)
 
 
@@ -183,6 +187,7 @@ def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
     weights, preparation = cfg.model.initial_weights, dataset.preparation
     if weights is None:
         return
+    check_whole_model(Path(weights))
     check_vocabulary(regular_file(Path(weights)), dataset)
     stored = Path(weights).parent / PREPARATION
     if preparation is None or not stored.exists():
@@ -208,6 +213,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
         FileNotFoundError: Nothing at `path`.
         ValueError: The file is damaged, or its tensors have other names or shapes.
     """
+    check_whole_model(path)
     safe = regular_file(path).suffix == ".safetensors"
     advice = (
         "write the weights with torch.save(model.state_dict(), FILE), or name the file"
@@ -226,6 +232,10 @@ def load_weights(model: nn.Module, path: Path) -> None:
                 f"model.initial_weights={path} has {_described(name, forms)}, and the model has"
                 f" {_described(name, wanted)}; use the file of a run with the same model and data"
             )
+    for layer in find_quantized_layers(model).values():
+        # Only an 8-bit layer that has not been called can load another base.
+        if getattr(layer.weight, "SCB", None) is None:
+            guard_loading(layer)
     model.load_state_dict(given)
 
 

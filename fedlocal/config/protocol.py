@@ -26,7 +26,7 @@ _FREE = (
     "dataset.stream", "dataset.workers",
     "device", "deterministic", "accumulate", "runtime", "clock", "tracking", "checkpoint",
     "metrics", "diagnostics", "evaluate.batch_size", "evaluate.train_examples", "baselines",
-    "experiment", "hydra", PUBLISHED, OPEN,
+    "model.adapter_only", "experiment", "hydra", PUBLISHED, OPEN,
 )  # fmt: skip
 # Keys by which `dataset=npz` differs from the loader of the same images.
 _OF_NPZ = ("dataset._target_", "dataset.reading", "dataset.num_classes", "dataset.task")

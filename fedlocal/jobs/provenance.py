@@ -46,7 +46,7 @@ CHECKSUM = "sha256"
 # processes that read the data.
 FREE = (
     "rounds", "steps", "evaluate", "goal", "tracking", "checkpoint", "spill", "callbacks", "name",
-    "baselines", "dataset.workers", "stop_at_steps", "scoring",
+    "baselines", "dataset.workers", "stop_at_steps", "scoring", "model.adapter_only",
 )  # fmt: skip
 # Exceptions to `FREE`, which change the training examples or the columns of metrics.
 BOUND = ("evaluate.clients", "evaluate.client_fraction", "evaluate.fine_tune_steps")

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from fedlocal.methods.averaging import average_replies
 from fedlocal.methods.optimizers import create_optimizer, fill_gradients
@@ -13,6 +13,8 @@ from fedlocal.methods.participants import Client, Server, find_client_schedule
 from fedlocal.methods.rate_reads import read_attribute
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
+from fedlocal.objective.network.quantized import omit_quantized
+from fedlocal.objective.steps.micro_batches import backward_in_parts
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.user_code import register_method
@@ -93,7 +95,7 @@ class Method:
             server: The server, before this round's `aggregate`.
             client_id: The receiver.
         """
-        return None if server.model is None else server.model.state_dict()
+        return None if server.model is None else _read_weights(self, server.model)
 
     def train(self, client: Client, message: Any) -> Any:
         """Train one client, and return its reply.
@@ -121,7 +123,7 @@ class Method:
             with schedule.activate():
                 optimizer = create_optimizer(model.parameters(), self.lr)
                 _take_steps(client, optimizer, schedule.drawer.task)
-        return None if message is None else model.state_dict()
+        return None if message is None else _read_weights(self, model)
 
     def aggregate(self, server: Server, replies: Iterable[tuple[int, Any]]) -> None:
         """Update `server.model` and `server.state` in place.
@@ -157,16 +159,33 @@ class Method:
         return evaluate_batches(model, batches)
 
 
+def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
+    """Return a `state_dict`; receivers copy it, so only custom hooks get the quantized entries."""
+    is_read = overrides(method, "broadcast", "train", "aggregate")
+    return model.state_dict() if is_read else omit_quantized(model)
+
+
+def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
+    """Give the client's model the gradients of a batch, and return its loss."""
+    if task.micro_batches == 1:
+        loss = call_widened(client.loss, *task.run(client.model, batch))
+        loss.backward()
+        return loss.detach()
+
+    def compute_loss(part: Any) -> Tensor:
+        return call_widened(client.loss, *task.compute_tensors(client.model, part))
+
+    return backward_in_parts(compute_loss, batch, task.micro_batches, client.model.parameters())
+
+
 def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
     """Take a step on each batch of a client, and log the mean loss."""
     losses = []
     for batch in client.batches():
         optimizer.zero_grad()
-        loss = call_widened(client.loss, *task.run(client.model, batch))
-        loss.backward()
+        losses.append(_compute_gradients(client, task, batch))
         fill_gradients(optimizer)
         optimizer.step()
-        losses.append(loss.detach())
     client.log(loss=torch.stack(losses).mean())
 
 

@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.module_structure import Structure, outline_module
 from fedlocal.methods.packing import are_equal, can_pack
+from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized
+from fedlocal.objective.network.quantized_base import QuantizedBase
 
 Values = dict[str, Any]
 
@@ -30,7 +32,8 @@ class ModuleValues:
             name: same.get(id(one)) or Structure(one) for name, one in named
         }
         self._module, self._outline = module, outline_module(module)
-        self._memory = {name: (tensor, tensor.data) for name, tensor in list_tensors(module)}
+        self._memory = {name: (tensor, tensor.data) for name, tensor in _list_writable(module)}
+        self._base = QuantizedBase(module)
         self._shapes = _collect_shapes(module)
 
     def read(self, path: str) -> Values:
@@ -38,17 +41,19 @@ class ModuleValues:
 
         Raises:
             MethodError: The module has other parameters than it had; `path` is its name.
+            HookError: A quantized parameter has changed. These parameters are not returned.
         """
         self._check_shapes(_collect_shapes(self._module), path)
+        self._base.check(path)
         attributes = {
             name: {k: v for k, v in part.find_changes().items() if _can_store(v, part.owner)}
             for name, part in self._parts.items()
         }
-        parameters = dict(self._module.named_parameters())
+        parameters = dict(_list_unquantized(self._module))
         buffers = [name for name, _ in self._module.named_buffers()]
         new = {*buffers} - self._memory.keys()
         return {
-            "tensors": {name: tensor.detach() for name, tensor in list_tensors(self._module)},
+            "tensors": {name: tensor.detach() for name, tensor in _list_writable(self._module)},
             "buffers": buffers,
             "not persistent": sorted(new - self._module.state_dict().keys()) if new else [],
             "trained": {name: one.requires_grad for name, one in parameters.items()},
@@ -64,10 +69,14 @@ class ModuleValues:
         Raises:
             MethodError: The values belong to another architecture.
         """
-        tensors, trained = values["tensors"], values["trained"]
+        # States from before version 0.8 list the quantized parameters.
+        tensors = {n: one for n, one in values["tensors"].items() if n not in self._base.parameters}
+        trained = {name: one for name, one in values["trained"].items() if name in tensors}
         self._check_shapes({name: tensors[name].shape for name in trained}, path)
         for part in self._parts.values():
             part.restore()
+        self._base.restore()
+        self._base.check(path)
         for name, is_trained in trained.items():
             parameter, memory = self._memory[name]
             parameter.grad = None
@@ -163,12 +172,24 @@ def _is_value(value: Any) -> bool:
 
 
 def _collect_shapes(module: nn.Module) -> dict[str, torch.Size]:
-    return {name: parameter.shape for name, parameter in module.named_parameters()}
+    return {name: parameter.shape for name, parameter in _list_unquantized(module)}
+
+
+def _list_unquantized(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+    return ((name, one) for name, one in module.named_parameters() if not is_quantized(one))
 
 
 def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """Yield the parameters, the dense buffers, and the dense tensors in attributes."""
-    yield from module.named_parameters()
+    yield from _list_writable(module)
+    yield from ((name, one) for name, one in module.named_parameters() if is_quantized(one))
+    for path, state in find_8_bit_states(module).items():
+        if state.CB is not None:
+            yield f"{path}.CB", state.CB
+
+
+def _list_writable(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    yield from _list_unquantized(module)
     attributes = (
         (f"{name}.{key}".lstrip("."), value)
         for name, layer in module.named_modules()

@@ -7,6 +7,18 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from fedlocal.utils.hook_error import HookError
+
+MIXED_RESULTS = (
+    "forward returns the loss in some calls and (output, target) in others; return the same kind of"
+    " result in train and eval mode. With the loss, a fedlocal.ModelMetric can give other scores"
+)
+
+
+def is_own_loss(output: Any, targets: Any) -> bool:
+    """Return whether a result of `Task.run` stands for a loss that `forward` has computed."""
+    return getattr(output, "shape", None) == () and getattr(targets, "shape", None) == (0,)
+
 
 def widen(value: Any) -> Any:
     """Convert a floating-point tensor of fewer than 32 bits to float32; keep any other value.
@@ -20,6 +32,15 @@ def widen(value: Any) -> Any:
 
 def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
     """Call a loss or a metric on a model's output, in float32 if the output has fewer bits."""
+    try:
+        return _call_in_float32(function, output, *others)
+    except Exception as error:
+        if others and is_own_loss(output, others[0]):
+            raise HookError(MIXED_RESULTS) from error
+        raise
+
+
+def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
     if (widened := widen(output)) is output:
         return function(output, *others)
     arguments = [*map(widen, others)]

@@ -24,6 +24,7 @@ from fedlocal.report.checkpoint_model import export_checkpoint
 from fedlocal.report.new_inputs import NewInputs, read_inputs, read_preprocessing
 from fedlocal.report.new_outputs import compute_outputs
 from fedlocal.report.runs import read_runs
+from fedlocal.runs.results.adapter_only import check_whole_model
 from fedlocal.runs.results.client_names import read_client_names
 from fedlocal.runs.results.method_files import get_client_file
 from fedlocal.runs.results.site_folder import read_site_model
@@ -137,6 +138,8 @@ def _choose_model(
     client: int | None,
 ) -> nn.Module:
     """Return the global model or a client's; `suffix` chooses the round."""
+    check_whole_model(get_client_file(files, client or 0, suffix).with_suffix(""))
+    check_whole_model(files / insert_suffix(MODEL, suffix))
     # Folders of earlier versions do not say what clients have of their own.
     is_global = client is None and summary.get("own_models") == "beside"
     if get_client_file(files, 0, suffix).exists() and not is_global:

@@ -21,6 +21,7 @@ from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import keep_legacy_behavior, restore_legacy_clock
 from fedlocal.runs.checkpoints.model_corrections import correct_progress
+from fedlocal.runs.checkpoints.quantized_corrections import describe_8_bit_correction
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.run_result import consensus_model, result_of
@@ -88,6 +89,7 @@ class SlotTrainer(Trainer):
         progress = Progress(state, [], []) if stored is None else add_new_columns(sim, stored)
         progress, corrections = correct_progress(sim, progress._replace(state=state), version)
         warnings += describe_batch_correction(sim, version, state.round_index)
+        warnings += describe_8_bit_correction(sim, version, state.round_index)
         return ActiveRun(SlotTrainer(sim), progress, warnings + corrections)
 
     @property

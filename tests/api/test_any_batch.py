@@ -142,7 +142,6 @@ def test_a_hugging_face_dataset_keeps_its_mask_or_says_how(kind, caplog):
         ({"augment": CropFlip(1)}, "augment"),
         ({"attack": LabelFlip(clients=[0])}, "attack=LabelFlip"),
         ({"privacy": fedlocal.ExamplePrivacy()}, "privacy=example"),
-        ({"accumulate": 2}, "accumulate"),
     ],
 )
 def test_settings_that_need_plain_pairs_are_refused_by_name(options, name):

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import warnings
+from copy import deepcopy
 from importlib.metadata import distribution
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -375,6 +376,11 @@ def counted():
     assert value._version == before + 1
 
 
+def check_shared_storages() -> None:
+    value = torch.ones(2)
+    assert deepcopy(value.data, torch_private.share_storages([value])).is_set_to(value)
+
+
 def parsed() -> None:
     from hydra.core.override_parser.overrides_parser import OverridesParser
     from hydra.core.override_parser.types import ChoiceSweep, Override
@@ -438,6 +444,7 @@ CHECKS = {
     "ArgumentParser._check_help": lazy_help,
     "torch._C._functorch.maybe_current_level": at_work,
     "Tensor._version": counted,
+    "UntypedStorage._cdata": check_shared_storages,
     "torch.utils._python_dispatch.TorchDispatchMode": dispatched,
     "TorchDispatchMode._should_skip_dynamo": skipped,
     "torch._dynamo.compiled_autograd._disable": switched_off,

@@ -111,7 +111,6 @@ def test_a_member_without_effect_gets_a_warning(members, message):
     [
         {"privacy": fedlocal.ClientPrivacy(clip=1, noise=1)},
         {"mixing": TrimmedMean()},
-        {"accumulate": 2},
         {"precision": "bf16"},
         {"personal": ["0"]},
         {"l2": 0.1},

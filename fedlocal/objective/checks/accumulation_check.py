@@ -1,24 +1,29 @@
 """Check that gradient accumulation gives the same step as the whole batch."""
 
-import logging
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy.sources import Source
 from fedlocal.data.target_check import blocks_of
+from fedlocal.objective.checks.micro_batch_check import (
+    NO_MEAN,
+    PERTURBATION,
+    check_micro_batches,
+    refuse_accumulation,
+    warn_of_other_draws,
+)
 from fedlocal.objective.checks.rowwise_check import KEY, are_close
+from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.evaluation_state import copy_modules
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
+from fedlocal.objective.steps.micro_batches import REMEDY
 from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.vectors.trees import leaves
-
-log = logging.getLogger(__name__)
-
-# Standard deviation of the noise added to the parameters: initially all outputs may be equal.
-PERTURBATION = 0.02
 
 
 def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
@@ -30,18 +35,17 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
         own: The initial personal parameters and buffers.
         rows: Indices of the examples on which the gradients are compared, [B].
     """
-    given = f"accumulate={objective.accumulate}"
+    parts = objective.accumulate
     if reason := why_not_accumulated(objective, x, own, rows):
-        raise ValueError(
-            f"{given} cannot reproduce the full-batch step with gradient accumulation: {reason}"
-        )
-    if objective.random[0]:
-        unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
-        log.warning(
-            "%s draws different random numbers (for example in dropout) than the whole batch"
-            " would: the steps are equal in distribution only%s",
-            *(given, unchecked * objective.random[1]),
-        )
+        raise refuse_accumulation(parts, reason)
+    if objective.task is not None:
+        # Examples of different clients may have no common collation.
+        source = Source(objective.x, objective.y, objective.scale)
+        start = min(int(rows[0]), len(objective.x) - len(rows))
+        read = partial(source.read, select_batch(source, len(rows), start))
+        check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
+    elif objective.random[0]:
+        warn_of_other_draws(parts, is_checked=not objective.random[1])
 
 
 def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
@@ -51,8 +55,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
             " place of BatchNorm, or buffers=frozen"
         )
-    remedy = "; remove accumulate, and lower batch_size to save memory"
-    remedy *= objective.accumulate > 1
+    remedy = REMEDY if objective.accumulate > 1 else ""
     if objective.in_context is not None:
         return f"the loss reads more than outputs and targets{remedy}"
     if _smooths_zero_weight_targets(objective):
@@ -62,10 +65,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
     if not objective.rowwise:
         return f"an output depends on the other examples, as with BatchNorm{remedy}"
     if not _parts_agree(objective, x, own, rows):
-        return (
-            "the loss is not a mean over the targets that are not ignored, or the model mixes"
-            f" examples in train mode{remedy}"
-        )
+        return NO_MEAN + remedy
     return ""
 
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from fedlocal.objective.checks.dry_run import KEY
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.frozen import WriteBarrier, find_frozen, share_frozen
+from fedlocal.objective.network.quantized import alias_quantized
 from fedlocal.objective.objective import Objective
 from fedlocal.utils.torch_private import has_forward_hook
 from fedlocal.vectors.trees import ParamSpec, Tree, leaves, tree_map
@@ -71,7 +72,8 @@ def has_only_known_code(model: nn.Module) -> bool:
 
 def copy_modules(model: nn.Module) -> nn.Module:
     """Return a copy of a model that shares only its parameters; `forward` may write to buffers."""
-    copied = deepcopy(model, {id(parameter): parameter for parameter in model.parameters()})
+    memo = {id(parameter): parameter for parameter in model.parameters()}
+    copied = deepcopy(model, memo | alias_quantized(model.parameters()))
     with training_mode(copied):
         return copied
 

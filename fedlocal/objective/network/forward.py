@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
+from fedlocal.objective.widening import MIXED_RESULTS, is_own_loss
 from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.global_rng import follow_torch_seed
 
@@ -32,6 +33,7 @@ class Task:
         check: Raises ValueError for the output and targets of a collated batch; None checks none.
         logit_count: The largest number of logits of one example; 0 if it is unknown.
         is_random: Whether two calls in eval mode gave different outputs for one batch.
+        micro_batches: The setting `accumulate`, for the default `Method.train`.
     """
 
     forward: ForwardFunction | None = None
@@ -42,11 +44,12 @@ class Task:
     check: Callable[[Tensor, Tensor], None] | None = None
     logit_count: int = 0
     is_random: bool = False
+    micro_batches: int = 1
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Return the output and the targets; a scalar loss is an output with empty targets."""
         output, targets = self._call(model, batch)
-        if self.check is not None:
+        if self.check is not None and not is_own_loss(output, targets):
             try:
                 self.check(output, targets)
             except ValueError as error:
@@ -94,7 +97,7 @@ class Task:
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
     """Return the output: the loss of a run whose `forward` computes it."""
     if output.dim():
-        raise HookError("forward returns the loss for some batches; let it do so in both modes")
+        raise HookError(MIXED_RESULTS)
     return output
 
 
@@ -121,7 +124,17 @@ def _pass_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
         return model(**inputs[0]), targets
     is_nested = len(inputs) == 1 and type(inputs[0]) in (tuple, list)
     is_text = is_nested and all(isinstance(one, str) for one in inputs[0])
-    return model(*(inputs[0] if is_nested and not is_text else inputs)), targets
+    if not is_nested or is_text:
+        return model(*inputs), targets
+    try:
+        return model(*inputs[0]), targets
+    except TypeError as error:
+        if "positional argument" not in str(error):
+            raise
+        raise HookError(
+            f"the {len(inputs[0])} parts of the input are passed as separate arguments, and"
+            f" {error}; to pass them in another way, {GIVE_FORWARD}"
+        ) from error
 
 
 @contextmanager

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedlocal.objective.network.quantized import alias_quantized, is_quantized
 from fedlocal.utils.device import device_memory
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.torch_private import OperationMode, writes
@@ -31,7 +32,9 @@ def alias_parameters(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
 
     Freezing, casting or moving a new parameter leaves the original as it is; writing does not.
     """
-    return {id(p): nn.Parameter(p.data, p.requires_grad) for p in parameters if _can_share(p)}
+    shared = [*filter(_can_share, parameters)]
+    plain = {id(p): nn.Parameter(p.data, p.requires_grad) for p in shared if not is_quantized(p)}
+    return plain | alias_quantized(shared)
 
 
 def share_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
@@ -41,8 +44,13 @@ def share_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
 
 
 def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
-    """Give a model its own copy of the frozen parameters that it shares, if `can_copy` them."""
-    addresses = {one.data_ptr() for one in original.parameters() if _can_share(one)}
+    """Give a model its own copy of the frozen parameters that it shares, if `can_copy` them.
+
+    Quantized parameters stay shared.
+    """
+    addresses = {
+        p.data_ptr() for p in original.parameters() if _can_share(p) and not is_quantized(p)
+    }
     shared = [one for one in find_frozen(model).values() if one.data_ptr() in addresses]
     for parameter in shared if can_copy(shared) else ():
         parameter.data = parameter.data.clone()
@@ -60,8 +68,8 @@ def can_copy(parameters: Collection[Tensor]) -> bool:
 
 
 def _can_share(parameter: nn.Parameter) -> bool:
-    # A subclass, such as a quantized parameter, has attributes that only its own copy keeps.
-    is_subclass = nn.Parameter in type(parameter).__mro__[1:]
+    # An unknown subclass may have attributes that only its own copy keeps.
+    is_subclass = nn.Parameter in type(parameter).__mro__[1:] and not is_quantized(parameter)
     is_dense = parameter.layout == torch.strided and not parameter.is_quantized
     return is_dense and not is_subclass and not parameter.is_inference()
 

@@ -11,6 +11,7 @@ from torch import nn
 from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.network.frozen import alias_parameters, find_frozen, split_into_blocks
 from fedlocal.objective.network.model import check_model, freeze
+from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.objective.network.recomputation import (
     RecomputingForward,
     disable_caches,
@@ -62,7 +63,9 @@ def apply_memory_options(
 
 
 def describe_memory_options(model: nn.Module) -> str:
-    """Return which of the settings acts on a model, as a clause; "" for neither."""
+    """Return how a model saves memory, as a clause; "" if it does not."""
+    if any(map(is_quantized, model.parameters())):
+        return "the model is quantized to save memory"
     if RecomputingForward.find_all(model):
         return "gradient_checkpointing is set to save memory"
     return "frozen_dtype is set to save memory" if UpcastingForward.find_all(model) else ""
@@ -79,7 +82,9 @@ def enable_checkpointing(model: nn.Module) -> None:
 
 
 def _store_frozen(model: nn.Module, storage: torch.dtype) -> nn.Module:
-    frozen = [one for one in find_frozen(model).values() if one.is_floating_point()]
+    frozen = [
+        p for p in find_frozen(model).values() if p.is_floating_point() and not is_quantized(p)
+    ]
     if not frozen:
         log.warning(
             "frozen_dtype has no effect: the model has no frozen parameters; name some in"

@@ -19,6 +19,7 @@ from fedlocal.objective.network.frozen import (
     split_into_blocks,
 )
 from fedlocal.objective.network.hub_kernels import without_hub_kernels
+from fedlocal.objective.network.quantized import alias_quantized, is_quantized, prepare_quantized
 from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
 from fedlocal.objective.network.upcasting import UpcastingForward, list_stored
 from fedlocal.objective.precision import DTYPES
@@ -104,7 +105,7 @@ def check_parameters(model: nn.Module) -> None:
                 " keep real and imaginary part as [..., 2] and use torch.view_as_complex in forward"
             )
         # A frozen parameter may hold -inf, as attention masks do, but not NaN.
-        blocks = split_into_blocks(p)
+        blocks = () if is_quantized(p) else split_into_blocks(p)
         if any((~one.isfinite() if p.requires_grad else one.isnan()).any() for one in blocks):
             raise ValueError(
                 f"the parameter {name} holds NaN or inf before the first round; initialize it, or"
@@ -149,26 +150,29 @@ def place_model(
 ) -> nn.Module:
     """Return an uncompiled copy of the model on a device and in a dtype; see `cast`.
 
-    The copy shares the memory of those parameters `shared` that have this device and dtype.
+    The copy shares the memory of those parameters `shared` that have this device and dtype, and
+    that of the quantized parameters on this device.
 
     Raises:
         ValueError: A tensor is in float64, and the device has none.
     """
+    shared = {*shared, *filter(is_quantized, model.parameters())}
     copied = cast(without_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype)
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
             f"the device {device} has no float64; run with dtype=float32 or device=cpu"
         )
-    return copied.to(device)
+    return prepare_quantized(copied.to(device))
 
 
 def separate_parameters(model: nn.Module) -> nn.Module:
-    """Return a copy that shares only frozen parameters, and only if they are large.
+    """Return a copy that shares only frozen parameters, and only if they are large or quantized.
 
     A parameter that is stored in 16 bits but no longer frozen gets the dtype of the trained ones.
     """
-    shared = find_frozen(model).values() if count_frozen_bytes(model) > _COPIED_BYTES else ()
+    is_large = count_frozen_bytes(model) > _COPIED_BYTES
+    shared = [one for one in find_frozen(model).values() if is_large or is_quantized(one)]
     thawed = ((one, dtype) for one, dtype in list_stored(model) if one.requires_grad)
     widened = {id(one): nn.Parameter(one.detach().to(dtype)) for one, dtype in thawed}
     return deepcopy(model, alias_parameters(shared) | widened)
@@ -177,12 +181,13 @@ def separate_parameters(model: nn.Module) -> nn.Module:
 def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
     """Cast a model's floating-point tensors to a dtype, and complex tensors to its precision.
 
-    Parameters that are stored in `frozen_dtype` stay in it. `model.to(dtype)` would cast them, and
-    drop the imaginary parts.
+    Parameters that are quantized or stored in `frozen_dtype` keep their dtype. `model.to(dtype)`
+    would cast them, and drop the imaginary parts.
     """
     if dtype is None:
         return model
     stored = {id(parameter) for parameter, _ in list_stored(model)}
+    stored |= {id(parameter) for parameter in model.parameters() if is_quantized(parameter)}
     tensors = [one for one in chain(model.parameters(), model.buffers()) if id(one) not in stored]
     if not stored and not any(tensor.is_complex() for tensor in tensors):
         return model.to(dtype)
@@ -248,7 +253,7 @@ def set_train_mode(model: nn.Module, still: Sequence[str]) -> nn.Module:
 def share_tensors(model: nn.Module) -> nn.Module:
     """Return a copy of the modules that shares their tensors."""
     tensors = chain(model.parameters(), model.buffers())
-    return deepcopy(model, {id(t): t for t in tensors})
+    return deepcopy(model, {id(t): t for t in tensors} | alias_quantized(model.parameters()))
 
 
 def _describe_untrainable_model(model: nn.Module) -> str:

@@ -84,13 +84,13 @@ def accumulate_gradients(
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
 
-    first, *others = enumerate(_slices(examples.size, parts))
+    first, *others = enumerate(split_evenly(examples.size, parts))
     total = share(*first)
     for part in others:
         total = tree_map(torch.add, total, share(*part))
     return like(total, map(Tensor.to, leaves(total), dtypes))
 
 
-def _slices(count: int, parts: int) -> Iterator[slice]:
+def split_evenly(count: int, parts: int) -> Iterator[slice]:
     """Yield consecutive parts whose sizes differ by at most one."""
     return (slice(at * count // parts, (at + 1) * count // parts) for at in range(parts))

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -36,6 +37,7 @@ from fedlocal.objective.steps.differentiation import (
     is_traced,
     is_transformed,
 )
+from fedlocal.objective.steps.micro_batches import backward_in_parts
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.torch_private import in_transform
@@ -51,6 +53,7 @@ class BatchLoss:
     Attributes:
         penalizes_shared: Whether the l2 term covers the shared vector as well as the personal one.
         seeds_generators: Whether torch's generators are seeded for the forward and backward pass.
+        parts: Number of micro-batches into which the task's batches are split.
     """
 
     model: nn.Module
@@ -64,6 +67,7 @@ class BatchLoss:
     unkeyed: str
     trimming: Trimming | None
     task: Task | None
+    parts: int
 
     @cached_property
     def _tensors(self) -> ModelTensors:
@@ -92,6 +96,8 @@ class BatchLoss:
         return get_writes(self.model).needs_watch and not in_transform() and not is_traced(x)
 
     def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
+        if self.parts > 1:
+            return self._differentiate_in_parts(point, *rest[1:])
         inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
         gradient = differentiate_by_transform if inside else differentiate_by_autograd
         if not self.seeds_generators:
@@ -99,6 +105,24 @@ class BatchLoss:
         # The backward pass may draw random numbers too.
         with select_random_source(rest[-1].key, None, self.unkeyed, self.trimming):
             return gradient(self._value, point, rest)
+
+    @torch.enable_grad()
+    def _differentiate_in_parts(
+        self, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
+    ) -> StepGradient:
+        """Accumulate the gradient of a task, which has neither changing buffers nor a context."""
+        at = tree_map(lambda one: one.detach().requires_grad_(), point)
+
+        def compute_loss(part: Any) -> Tensor:
+            done, wanted = self._forward(at[0], LocalParts(at[1], ()), part, observed=False)
+            return call_widened(self.loss, done.output, wanted)
+
+        with select_random_source(batch.key, None, self.unkeyed, self.trimming):
+            whole = read_batch(inputs, targets)
+            loss = backward_in_parts(compute_loss, whole, self.parts, leaves(at))
+        shared, personal = tree_map(lambda t: torch.zeros_like(t) if t.grad is None else t.grad, at)
+        grad = StepGradient(shared, personal, loss, ())
+        return add_l2_gradient(grad, self.l2, point) if self.l2 else grad
 
     def _differentiate_watched(self, point: Point, rest: Tree) -> StepGradient:
         with watch_constants(self.model, self._tensors), watch_attributes(self.model):
@@ -126,7 +150,9 @@ class BatchLoss:
         """Return the loss plus the l2 term [], and a pair of the loss [] and the new buffers."""
         x, personal = point
         own = LocalParts(personal, buffers)
-        done, targets = self._forward(x, own, inputs, targets, observed=batch.known != ())
+        done, targets = self._forward(
+            x, own, read_batch(inputs, targets), observed=batch.known != ()
+        )
         after = () if buffers == () else self.layout.buffers.flat(self._tensors.now(), x)
         if batch.known == ():
             loss = call_widened(self._masked_loss, done.output, targets, batch.mask)
@@ -137,11 +163,11 @@ class BatchLoss:
         return loss + penalty, (loss.detach(), after)
 
     def _forward(
-        self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, observed: bool
+        self, x: Tensor, own: LocalParts, batch: Any, observed: bool
     ) -> tuple[ForwardPass, Tensor]:
         """Return a pass in train mode and its targets; if `observed`, record each layer."""
-        lowered, device = self.precision == "bf16", inputs.device.type
-        batch, autocast = read_batch(inputs, targets), nullcontext()
+        lowered, device = self.precision == "bf16", x.device.type
+        autocast = nullcontext()
         self._tensors.put(self.layout.tensors_by_name(x, own))
         if lowered or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
@@ -163,7 +189,7 @@ class BatchLoss:
                 # The other model also runs in train mode, with the same random numbers.
                 source = select_random_source(batch.key, None, self.unkeyed, self.trimming)
                 with torch.no_grad(), self._tensors.restore_after(), source:
-                    return self._forward(x, own, inputs, targets, observed=True)[0]
+                    return self._forward(x, own, read_batch(inputs, targets), observed=True)[0]
 
             return OtherModel(self.layout.trained(x, own.personal), run)
 

@@ -21,7 +21,7 @@ from fedlocal.utils.flat_config import chooses_gpu
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
 
 # Neither the destination of metrics nor checkpoints change a run's numbers.
-IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines")
+IRRELEVANT = ("seed", "tracking", "checkpoint", "baselines", "model.adapter_only")
 FOLD = "dataset.fold"
 # Runs that differ in these keys use different examples, so their metrics are not comparable.
 OF_DATA = ("dataset", "dataset._target_", "dataset.path")
@@ -318,4 +318,5 @@ def _is_relevant(key: str, run: FinishedRun) -> bool:
     if has_no_effect(run, key) or key == f"partition.{FORMER_CLIENT_TESTS}":
         return False
     # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
-    return key.split(".")[0] not in IRRELEVANT and (key != FOLD or run.repeat.fold < 0)
+    is_relevant = key not in IRRELEVANT and key.split(".")[0] not in IRRELEVANT
+    return is_relevant and (key != FOLD or run.repeat.fold < 0)

@@ -127,6 +127,7 @@ def _describe_method(sim: MethodSimulation, model: str) -> dict[str, str]:
         **{name: getattr(sim, name) for name in ("participation", "seed", "clock", "faults")},
         "guard": sim.guard.mode,
         **sim.protocol.list_changes(),
+        **({"accumulate": data.task.micro_batches} if data.task.micro_batches > 1 else {}),
     }
     return {
         "strategy": describe_value(type(method)),

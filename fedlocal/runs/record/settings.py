@@ -99,6 +99,7 @@ def _list_method_settings(sim: MethodSimulation) -> dict[str, Any]:
         "dtype": sim.like.dtype,
         "batch_size": sim.data.batch_size,
         "augment": sim.data.augment,
+        "accumulate": sim.data.task.micro_batches,
         "keeps_models": sim.keeps_models,
         "loader_batch_sizes": sizes,
         **{

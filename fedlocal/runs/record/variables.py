@@ -19,6 +19,7 @@ IGNORED = {
     "inplace",
     "gradient_checkpointing",
     "use_cache",
+    "support_avx512bf16_for_cpu",
     "transformers_version",
 }
 _PLACE = re.compile(r"[/\\]|^(cpu|cuda|mps|xpu)(:\d+)?$")

@@ -6,13 +6,18 @@ from pathlib import Path
 
 from torch import Tensor, nn
 
-from fedlocal.runs.results.pretrained import CLIENTS, has_stored_base, save_pretrained
+from fedlocal.runs.results.adapter_only import saves_adapter_only
+from fedlocal.runs.results.pretrained import CLIENTS, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_suffix
 
 
 def save_method_models(
-    model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path, suffix: str
+    model: nn.Module | None,
+    client_models: Iterable[nn.Module],
+    folder: Path,
+    suffix: str,
+    adapter_only: bool = False,
 ) -> None:
     """Write the global model, if there is one, and a file for each client's own model.
 
@@ -20,12 +25,17 @@ def save_method_models(
     """
     (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
     if model is not None:
-        _save_model(model, folder / insert_suffix(MODEL, suffix), folder / f"{ADAPTER}{suffix}")
+        _save_model(
+            model,
+            folder / insert_suffix(MODEL, suffix),
+            folder / f"{ADAPTER}{suffix}",
+            adapter_only,
+        )
     place = folder / insert_suffix(CLIENT_MODELS, suffix)
     shutil.rmtree(place, ignore_errors=True)
     for client, own in enumerate(client_models):
         place.mkdir(exist_ok=True)
-        _save_model(own, get_client_file(folder, client, suffix), place / str(client))
+        _save_model(own, get_client_file(folder, client, suffix), place / str(client), adapter_only)
 
 
 def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
@@ -49,9 +59,11 @@ def list_trained_names(model: nn.Module) -> list[str]:
     return [name for name, one in model.named_parameters() if one.requires_grad]
 
 
-def _save_model(model: nn.Module, file: Path, adapter_folder: Path) -> None:
-    if has_stored_base(model):
-        _export(model, adapter_folder)
+def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool) -> None:
+    statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
+    trained = list_trained_names(model) + statistics
+    if saves_adapter_only(model, trained, adapter_only):
+        save_pretrained(model, trained, {}, adapter_folder, omits_base=True)
     else:
         save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
 

@@ -17,6 +17,7 @@ from fedlocal.methods.evaluation import find_direction
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.setup_objects import SetupObjects
 from fedlocal.methods.simulation import MethodSimulation, MethodState
+from fedlocal.objective.network.quantized import alias_quantized
 from fedlocal.rounds.directions import DECLARED, beyond_names
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
@@ -123,10 +124,12 @@ class MethodResult(Result):
         declared = {DECLARED: clients.directions} if clients.directions else {}
         return summary | {"num_parameters": len(self.params) or clients.size} | declared
 
-    def save_files(self, folder: Path) -> None:
+    def save_files(self, folder: Path, adapter_only: bool = False) -> None:
         for result, suffix in ((self, ""), (self.best, ".best")):
             if isinstance(result, MethodResult):
-                save_method_models(result.model, result.clients.list_models(), folder, suffix)
+                save_method_models(
+                    result.model, result.clients.list_models(), folder, suffix, adapter_only
+                )
         save_tables(self.ledger, self.client_scores, folder)
 
     def save_pretrained(self, folder: str | Path) -> Path:
@@ -183,6 +186,7 @@ def _copy(value: Any) -> Any:
     """Return a deep copy, also of pruned layers and of optimizers that skip their constructor."""
     parts, memo = SetupObjects([("", value)]).by_path.values(), dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
+    memo |= alias_quantized(parts)
     bare = [o for o in parts if isinstance(o, torch.optim.Optimizer) and not hasattr(o, "defaults")]
     memo |= {id(one): object.__new__(type(one)) for one in bare}
     for one in bare:

@@ -4,11 +4,12 @@ import logging
 import shutil
 from pathlib import Path
 
+from fedlocal.runs.results.adapter_only import saves_adapter_only
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
 from fedlocal.runs.results.own_models import (
     with_tied_names,
 )
-from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, has_stored_base, save_pretrained
+from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.runs.results.row_files import save_rows
 from fedlocal.runs.results.save_warnings import (
@@ -22,14 +23,18 @@ log = logging.getLogger(__name__)
 
 
 def save_models(
-    models: TrainedModels, folder: Path, suffix: str, guarantee: Guarantee | None = None
+    models: TrainedModels,
+    folder: Path,
+    suffix: str,
+    guarantee: Guarantee | None = None,
+    adapter_only: bool = False,
 ) -> None:
     """Write the global model or its adapters, and the clients' personal tensors.
 
     `suffix` is added to the file names: "" or ".best".
     """
-    if has_stored_base(models.model):
-        export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee)
+    if saves_adapter_only(models.model, _list_trained(models), adapter_only):
+        export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee, omits_base=True)
         (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
     else:
         path, tensors = folder / insert_suffix(MODEL, suffix), models.model.state_dict()
@@ -44,18 +49,26 @@ def save_models(
 
 
 def export_pretrained(
-    models: TrainedModels, folder: Path, guarantee: Guarantee | None = None
+    models: TrainedModels,
+    folder: Path,
+    guarantee: Guarantee | None = None,
+    omits_base: bool = False,
 ) -> Path:
     """Write the global model and the clients' adapters; see `Result.save_pretrained`."""
-    trained = {name for spec in models.layout for name in spec.names} - models.layout.shared.held
-    save_pretrained(models.model, sorted(trained), models.merged, folder, guarantee)
+    save_pretrained(
+        models.model, _list_trained(models), models.merged, folder, guarantee, omits_base
+    )
     if has_adapters(models.model):
         shutil.rmtree(folder / CLIENTS, ignore_errors=True)
         for client, model in enumerate(models.load_each()):
-            save_pretrained(
-                model, (), models.merged, folder / CLIENTS / str(client), guarantee and UNPROTECTED
-            )
+            place = folder / CLIENTS / str(client)
+            save_pretrained(model, (), models.merged, place, guarantee and UNPROTECTED, omits_base)
     if models.kind in ("parts", "instead"):
         where = f"are in {folder / CLIENTS}" if (folder / CLIENTS).is_dir() else "are not saved"
         log.warning("%s has no client's trained model; the personalized models %s", folder, where)
     return folder
+
+
+def _list_trained(models: TrainedModels) -> list[str]:
+    names = {name for spec in models.layout for name in spec.names}
+    return sorted(names - models.layout.shared.held)

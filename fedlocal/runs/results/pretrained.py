@@ -46,6 +46,7 @@ def save_pretrained(
     changes: Mapping[str, Tensor],
     folder: Path,
     guarantee: Guarantee | None = None,
+    omits_base: bool = False,
 ) -> None:
     """Save a model's adapters or, if it has no adapters, the Transformers model in it.
 
@@ -55,6 +56,7 @@ def save_pretrained(
         changes: See `merged_changes`.
         folder: The output directory, which is created if needed.
         guarantee: Epsilon and delta of a private run's model.
+        omits_base: Whether to leave out frozen embeddings that peft would add to the adapters.
 
     Raises:
         ValueError: The model contains no such model, or several.
@@ -62,8 +64,9 @@ def save_pretrained(
     model = _convert_changes_to_adapters(model, changes) if changes else model
     inner = _find_pretrained_module(model)
     is_peft = hasattr(inner, "peft_config")
+    omits_base = omits_base or has_stored_base(model)
     # peft's default, "auto", asks the Hugging Face Hub whether the vocabulary has grown.
-    options = {"save_embedding_layers": False} if is_peft and has_stored_base(model) else {}
+    options = {"save_embedding_layers": False} if is_peft and omits_base else {}
     folder.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=folder, prefix=DRAFT) as draft:
         inner.save_pretrained(draft, **options)
@@ -74,9 +77,7 @@ def save_pretrained(
             if path.is_dir():
                 shutil.rmtree(folder / path.name, ignore_errors=True)
             path.replace(folder / path.name)
-    _warn_of_unsaved_tensors(
-        model, _collect_adapter_tensors(inner) if is_peft else inner.state_dict(), trained, folder
-    )
+    _warn_of_unsaved_tensors(model, trained, folder)
     if changes:
         size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))
         log.warning(
@@ -139,12 +140,17 @@ def _collect_adapter_tensors(model: Any) -> dict[str, Tensor]:
     return {f"{at}.{name}": t for at, named in enumerate(each) for name, t in named.items()}
 
 
-def _warn_of_unsaved_tensors(
-    model: nn.Module, saved: Mapping[str, Tensor], trained: Collection[str], folder: Path
-) -> None:
-    """Warn if the run has changed a tensor that is not among those saved."""
-    places, tensors = {tensor.data_ptr() for tensor in saved.values()}, model.state_dict()
-    if lost := [n for n in trained if n in tensors and tensors[n].data_ptr() not in places]:
+def list_unsaved_tensors(model: nn.Module, trained: Collection[str]) -> list[str]:
+    """Return the names of the trained tensors that `save_pretrained` leaves out."""
+    inner = _find_pretrained_module(model)
+    saved = _collect_adapter_tensors(inner) if hasattr(inner, "peft_config") else inner.state_dict()
+    places = {tensor.data_ptr() for tensor in saved.values()}
+    tensors = model.state_dict()
+    return [name for name in trained if name in tensors and tensors[name].data_ptr() not in places]
+
+
+def _warn_of_unsaved_tensors(model: nn.Module, trained: Collection[str], folder: Path) -> None:
+    if lost := list_unsaved_tensors(model, trained):
         log.warning(
             "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
             " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"

@@ -254,11 +254,17 @@ class Result:
             **({"own_models": self.own_models} if self.own_models else {}),
         }
 
-    def save_files(self, folder: Path) -> None:
-        """Write models, `ledger.npz`, and `clients.csv` where clients were evaluated."""
+    def save_files(self, folder: Path, adapter_only: bool = False) -> None:
+        """Write models, `ledger.npz`, and `clients.csv` of evaluated clients; see `save`."""
         for result, suffix in ((self, ""), (self.best, ".best")):
             if result is not None:
-                save_models(result._check_models(), folder, suffix, get_guarantee(self.privacy))
+                save_models(
+                    result._check_models(),
+                    folder,
+                    suffix,
+                    get_guarantee(self.privacy),
+                    adapter_only,
+                )
         save_tables(self.ledger, self.client_scores, folder)
         warn_of_earlier_scores(self.history)
         if self.companion is not None and self._models.keeps_parts:
@@ -283,11 +289,19 @@ class Result:
         """
         return export_pretrained(self._check_models(), Path(folder), get_guarantee(self.privacy))
 
-    def save(self, folder: str | Path, **settings: bool | int | float | str) -> Path:
+    def save(
+        self,
+        folder: str | Path,
+        *,
+        adapter_only: bool = False,
+        **settings: bool | int | float | str,
+    ) -> Path:
         """Write a run folder that `fedlocal-report` can read, replacing an earlier saved result.
 
         Args:
             folder: The output directory, which is created if it does not exist.
+            adapter_only: Whether to write a peft model's `adapter/` in place of
+                `model.safetensors`. Load it with `peft.PeftModel.from_pretrained(base, path)`.
             settings: Values that identify the run in tables and plots, for example
                 strategy="vrl_sgd", H=10.
 
@@ -297,7 +311,7 @@ class Result:
         folder = Path(folder)
         clear_run_folder(folder, _get_module(self))
         with collect_warnings(WarningLog(vars(self).get("stored_warnings"))) as collected:
-            self.save_files(folder)
+            self.save_files(folder, adapter_only)
         write_warnings(folder, collected.messages, is_private=bool(self.privacy))
         if record := vars(self).get("record"):
             save_record(folder, RunRecord(**record))

@@ -25,6 +25,8 @@ from fedlocal.utils.run_layout import (
     CLIENT_SCORES,
     LEDGER,
     METRICS_CSV,
+    MODEL,
+    SUMMARY,
     insert_suffix,
 )
 
@@ -37,10 +39,14 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
     """
     check_python_folder(folder)
     folder.mkdir(parents=True, exist_ok=True)
+    # Next to a whole model, an adapter is the user's own export.
+    had_adapter_only = (folder / SUMMARY).exists() and not (folder / MODEL).exists()
     for name in OPTIONAL:
         (folder / name).unlink(missing_ok=True)
     for suffix in ("", ".best"):
         shutil.rmtree(folder / insert_suffix(CLIENT_MODELS, suffix), ignore_errors=True)
+        if had_adapter_only:
+            shutil.rmtree(folder / f"{ADAPTER}{suffix}", ignore_errors=True)
     if has_stored_base(model):
         shutil.rmtree(folder / f"{ADAPTER}.best", ignore_errors=True)
 

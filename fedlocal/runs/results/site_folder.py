@@ -8,8 +8,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from fedlocal.runs.results.adapter_only import saves_adapter_only
 from fedlocal.runs.results.model_privacy import Guarantee
-from fedlocal.runs.results.pretrained import has_stored_base, save_pretrained
+from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import write_checksums
@@ -62,8 +63,8 @@ def write_site_model(
         guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    if has_stored_base(model):
-        save_pretrained(model, trained, merged, folder / ADAPTER, guarantee)
+    if saves_adapter_only(model, trained):
+        save_pretrained(model, trained, merged, folder / ADAPTER, guarantee, omits_base=True)
     else:
         # `get_extra_state` adds other values.
         tensors = {k: one for k, one in model.state_dict().items() if isinstance(one, Tensor)}

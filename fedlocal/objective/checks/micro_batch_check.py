@@ -1,0 +1,157 @@
+"""Check gradient accumulation on a batch of any structure, for both kinds of method."""
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.layout import is_resized
+from fedlocal.objective.network.forward import Task, call_model
+from fedlocal.objective.network.quantized import find_quantized_layers
+from fedlocal.objective.network.writes import are_identical
+from fedlocal.objective.precision import comparable
+from fedlocal.objective.randomness.seeded_random import seed_generators
+from fedlocal.objective.steps.loss_means import MeanTracker
+from fedlocal.objective.steps.micro_batches import REMEDY, backward_in_parts
+from fedlocal.objective.widening import call_widened, widen
+from fedlocal.vectors.global_rng import seed_globals
+from fedlocal.vectors.trial_noise import draw_noise
+
+log = logging.getLogger(__name__)
+
+# Standard deviation of the noise added to the parameters: initially all outputs may be equal.
+PERTURBATION = 0.02
+NO_MEAN = (
+    "the loss is not a mean over the targets that are not ignored, or the model mixes examples in"
+    " train mode"
+)
+
+
+def refuse_accumulation(parts: int, reason: str) -> ValueError:
+    """Return the error for micro-batches that would change the step."""
+    return ValueError(
+        f"accumulate={parts} cannot reproduce the full-batch step with gradient accumulation:"
+        f" {reason}"
+    )
+
+
+def warn_of_other_draws(parts: int, is_checked: bool) -> None:
+    """Warn that micro-batches get other random numbers than their batch."""
+    unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
+    log.warning(
+        "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
+        " would: the steps are equal in distribution only%s",
+        parts,
+        "" if is_checked else unchecked,
+    )
+
+
+@comparable()
+@torch.enable_grad()
+def check_micro_batches(
+    model: nn.Module, task: Task, loss: Callable[..., Tensor], read: Callable[[], Any], parts: int
+) -> None:
+    """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
+
+    Args:
+        model: The model in train mode; it is not changed.
+        task: Calls the model.
+        loss: The loss.
+        read: Returns the same small batch in every call.
+        parts: The setting `accumulate`.
+    """
+    trial = _Trial(deep_copy(model), task, loss, read)
+    try:
+        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=trial.trained[0].device)):
+            _check_trial(trial, parts)
+    except torch.OutOfMemoryError:
+        log.warning("accumulate=%d was not checked: the memory is too small for its trial", parts)
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """A copy of a model, and the arguments of `check_micro_batches`."""
+
+    model: nn.Module
+    task: Task
+    loss: Callable[..., Tensor]
+    read: Callable[[], Any]
+
+    @property
+    def trained(self) -> list[nn.Parameter]:
+        return [one for one in self.model.parameters() if one.requires_grad]
+
+    def compute_loss(self, batch: Any) -> Tensor:
+        return call_widened(self.loss, *call_model(self.task, self.model, batch))
+
+    def is_random(self) -> bool:
+        return not are_identical(*(self.compute_loss(self.read()).detach() for _ in range(2)))
+
+    def shows_mean(self) -> bool:
+        batch = self.read()
+        with MeanTracker() as tracker:
+            loss = self.compute_loss(batch)
+        return bool(tracker.get_means(loss))
+
+    def compute_gradient(self, parts: int) -> Tensor:
+        self.model.zero_grad()
+        backward_in_parts(self.compute_loss, self.read(), parts, self.trained)
+        grads = (torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self.trained)
+        return torch.cat([widen(one).flatten() for one in grads])
+
+
+def _check_trial(trial: _Trial, parts: int) -> None:
+    generator = torch.Generator().manual_seed(KEY)
+    for parameter in trial.trained:
+        parameter.data.add_(draw_noise(parameter.data, generator), alpha=PERTURBATION)
+    before = {name: one.clone() for name, one in trial.model.named_buffers()}
+    is_random = trial.is_random()
+    for name, buffer in trial.model.named_buffers():
+        old = before.get(name, buffer)
+        if not (is_resized(old, buffer) or are_identical(old, buffer)):
+            raise refuse_accumulation(parts, f"each micro-batch would change {name}{REMEDY}")
+    if is_random:
+        trial.model.eval()
+        # In eval mode, 8-bit layers round their inputs, and cuDNN's RNNs have no backward pass.
+        for layer in find_quantized_layers(trial.model).values():
+            layer.train()
+        for layer in trial.model.modules():
+            if isinstance(layer, nn.RNNBase):
+                layer.train().dropout = 0.0
+    is_checked = not (is_random and trial.is_random())
+    if is_checked and not _gradients_agree(trial):
+        raise refuse_accumulation(parts, NO_MEAN + REMEDY)
+    if is_random:
+        warn_of_other_draws(parts, is_checked)
+    if not trial.shows_mean():
+        log.warning(
+            "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"
+            " by their examples; that changes the step if their numbers of targets differ",
+            parts,
+        )
+
+
+def _gradients_agree(trial: _Trial) -> bool:
+    with _RoundingLog() as rounding:
+        whole = trial.compute_gradient(1)
+    error = (trial.compute_gradient(2) - whole).norm()
+    return not error > rounding.epsilon**0.5 * whole.norm()
+
+
+class _RoundingLog(TorchFunctionMode):
+    """Finds the machine epsilon of the coarsest dtype in a computation."""
+
+    epsilon = 0.0
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and result.is_floating_point():
+            self.epsilon = max(self.epsilon, torch.finfo(result.dtype).eps)
+        return result

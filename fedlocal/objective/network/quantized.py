@@ -1,0 +1,141 @@
+"""Share the quantized weights of bitsandbytes between copies of a model, without importing it.
+
+A quantized parameter holds integer codes, and has their scales in attributes. The first call of an
+8-bit layer moves these attributes to the layer's `state`, so two copies of a layer may share the
+memory of a parameter, but never the object.
+"""
+
+from collections.abc import Iterable, Iterator
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedlocal.data.lazy.structures import iterate_values
+from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.torch_private import share_storages
+
+# Attribute of a module that has the hook of `guard_loading`.
+_IS_GUARDED = "_fedlocal_guards_loading"
+
+
+def is_quantized(tensor: Any) -> bool:
+    """Return whether a value is a frozen parameter that bitsandbytes has quantized."""
+    if type(tensor) is nn.Parameter or not isinstance(tensor, nn.Parameter):
+        return False
+    has_8_bits = "SCB" in vars(tensor) and tensor.dtype == torch.int8
+    return not tensor.requires_grad and (has_8_bits or vars(tensor).get("quant_state") is not None)
+
+
+def find_quantized_layers(model: nn.Module) -> dict[str, Any]:
+    """Return the layers with a quantized weight, by name."""
+    return {
+        name.rpartition(".")[0]: model.get_submodule(name.rpartition(".")[0])
+        for name, one in model.named_parameters()
+        if is_quantized(one) and name.rpartition(".")[2] == "weight"
+    }
+
+
+def find_8_bit_states(model: nn.Module) -> dict[str, Any]:
+    """Return the objects in which 8-bit layers keep their codes and scales, by path."""
+    return {
+        f"{name}.state".lstrip("."): layer.state
+        for name, layer in find_quantized_layers(model).items()
+        if hasattr(layer, "init_8bit_state")
+    }
+
+
+def list_held_tensors(parameter: Tensor) -> list[Tensor]:
+    """Return a quantized parameter and the tensors in its attributes."""
+    values = [one for one in vars(parameter).values() if not isinstance(one, nn.Module)]
+    return [parameter, *(one for one in iterate_values(values) if isinstance(one, Tensor))]
+
+
+def alias_quantized(tensors: Iterable[Any]) -> dict[Any, Any]:
+    """Return a memo with which `deepcopy` shares the memory of those that are quantized."""
+    parameters = [*filter(is_quantized, tensors)]
+    memo = share_storages(held for one in parameters for held in list_held_tensors(one))
+    for parameter in parameters:
+        alias = memo[id(parameter)] = parameter.data.as_subclass(type(parameter))
+        for key, value in vars(parameter).items():
+            # A parameter needs its layer only while it is being quantized.
+            vars(alias)[key] = None if isinstance(value, nn.Module) else deepcopy(value, memo)
+    # `deepcopy` keeps originals alive under the memo's id, which is free again after a merge.
+    originals = memo.pop(id(memo), [])
+    return memo | {id(originals): originals}
+
+
+def prepare_quantized(model: nn.Module) -> nn.Module:
+    """Bring a model's quantized layers into a form that no call changes; return the model."""
+    for layer in find_quantized_layers(model).values():
+        if hasattr(layer, "init_8bit_state"):
+            _move_scales(layer)
+        if hasattr(layer, "support_avx512bf16_for_cpu"):
+            # An evaluation would repack the weight in a format that has no backward pass.
+            layer.support_avx512bf16_for_cpu = False
+        guard_loading(layer)
+        # This hook precedes that of bitsandbytes, which refuses an averaged `weight_format`.
+        guard_loading(model)
+    return model
+
+
+def _move_scales(layer: Any) -> None:
+    if layer.weight.CB is not None:
+        layer.init_8bit_state()
+    if layer.state.SCB is not None:
+        # Moving a model leaves both on the previous device.
+        layer.state.CB = layer.weight.data
+        layer.state.SCB = layer.state.SCB.to(layer.weight.device)
+
+
+def guard_loading(module: nn.Module) -> None:
+    """Let a module load a `state_dict` that repeats or omits its quantized entries.
+
+    Without this hook, a 4-bit layer refuses its own `state_dict`, and so does an 8-bit layer that
+    has been called.
+    """
+    if not vars(module).get(_IS_GUARDED):
+        vars(module)[_IS_GUARDED] = True
+        module.register_load_state_dict_pre_hook(_skip_quantized)
+
+
+def omit_quantized(model: nn.Module) -> dict[str, Any]:
+    """Return a model's `state_dict` without the codes and scales of its quantized layers."""
+    entries = model.state_dict()
+    for name, layer in find_quantized_layers(model).items():
+        for key, _ in _list_quantized_entries(layer):
+            entries.pop(f"{name}.{key}".lstrip("."), None)
+    return entries
+
+
+def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    for key, tensor in layer.state_dict().items():
+        if key.partition(".")[0] in ("weight", "weight_format", "SCB"):
+            yield key, tensor
+
+
+def _skip_quantized(module: nn.Module, entries: dict[str, Any], prefix: str, *_: Any) -> None:
+    for name, layer in find_quantized_layers(module).items():
+        _skip_entries(layer, entries, prefix + f"{name}.".lstrip("."))
+
+
+def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> None:
+    for key, own in _list_quantized_entries(layer):
+        if not _is_repeated(entries.pop(prefix + key, own), own):
+            raise HookError(
+                f"load_state_dict got other values for {prefix}{key}, but a quantized layer cannot"
+                " change; load only the trained tensors, or build the model from that base"
+            )
+    entries[f"{prefix}weight"] = layer.weight
+
+
+def _is_repeated(given: Tensor, own: Tensor) -> bool:
+    """Return whether a tensor is the layer's own, or a mean of its copies, which may round."""
+    given = given.detach().to(own.device)
+    if given.is_set_to(own) or given.equal(own):
+        return True
+    truncation = 0 if own.is_floating_point() else 1
+    return given.shape == own.shape and torch.allclose(
+        given.float(), own.float(), rtol=1e-4, atol=truncation, equal_nan=True
+    )

@@ -1,0 +1,43 @@
+"""Keep the quantized layers of a `fedlocal.Method`'s models constant, without a second copy."""
+
+from torch import nn
+
+from fedlocal.objective.network.frozen import sum_bits
+from fedlocal.objective.network.quantized import find_8_bit_states, is_quantized, list_held_tensors
+from fedlocal.utils.hook_error import HookError
+
+
+class QuantizedBase:
+    """The quantized parameters of a module, whose memory all models of a run share.
+
+    Attributes:
+        parameters: The parameters, by name.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self.parameters = {n: one for n, one in module.named_parameters() if is_quantized(one)}
+        self._memory = [(one, one.data) for one in self.parameters.values()]
+        self._states = [(one, dict(vars(one))) for one in find_8_bit_states(module).values()]
+        self._checksums = {name: self._compute_checksums(name) for name in self.parameters}
+
+    def restore(self) -> None:
+        """Undo assignments, such as those with which peft merges an adapter."""
+        for parameter, memory in self._memory:
+            parameter.data = memory
+        for state, attributes in self._states:
+            vars(state).clear()
+            vars(state).update(attributes)
+
+    def check(self, path: str) -> None:
+        """Raise HookError if a parameter has other values; `path` is the module's name."""
+        for name, checksums in self._checksums.items():
+            if self._compute_checksums(name) != checksums:
+                raise HookError(
+                    f"a hook has changed the quantized parameter {name} of {path}, which all models"
+                    " of the run share; write only to trained tensors, or use load_state_dict()"
+                )
+
+    def _compute_checksums(self, name: str) -> list[int]:
+        held = list_held_tensors(self._module.get_parameter(name))
+        return [sum_bits(one.detach()) for one in held]

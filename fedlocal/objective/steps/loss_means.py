@@ -1,0 +1,107 @@
+"""Find the numbers of targets by which a loss divides, even if a model computes it itself."""
+
+from inspect import signature
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.nn import functional as F
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+from fedlocal.utils.hook_error import HookError
+
+_DIVISIONS = ("div", "div_", "divide", "true_divide", "__truediv__", "__itruediv__")
+# Functions that keep a divisor from being 0, and conversions of their results.
+_GUARDS = ("clamp", "clamp_min", "clip", "max", "maximum", "where", "float", "to")
+
+
+class Mean(NamedTuple):
+    """A mean within a loss. value: Its result, []. divisor: The total weight of its targets."""
+
+    value: Tensor
+    divisor: float
+
+
+class MeanTracker(TorchFunctionMode):
+    """Follows each mean through the differentiable scalars that are computed from it.
+
+    >>> import torch
+    >>> logits = torch.zeros(3, 2, requires_grad=True)
+    >>> with MeanTracker() as tracker:
+    ...     loss = F.cross_entropy(logits, torch.tensor([0, -100, 1])) / 5 + logits.mean()
+    >>> [mean.divisor for mean in tracker.get_means(loss)]
+    [10.0, 6.0]
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._means = WeakIdKeyDictionary()
+        self._guarded_zeros = WeakIdKeyDictionary()
+
+    def get_means(self, loss: Tensor) -> list[Mean]:
+        """Return the means on which a loss depends."""
+        return self._means.get(loss) or []
+
+    def __torch_function__(
+        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and result.dim() <= 1:
+            self._record(func, args, kwargs or {}, result)
+        return result
+
+    def _record(self, func: Any, args: Any, kwargs: dict[str, Any], result: Tensor) -> None:
+        groups = (one if isinstance(one, list | tuple) else [one] for one in args)
+        tensors = [one for group in groups for one in group if isinstance(one, Tensor)]
+        if not result.requires_grad:
+            is_guard = result.dim() == 0 and getattr(func, "__name__", "") in _GUARDS
+            if is_guard and any(map(self._is_zero, tensors[func.__name__ == "where" :])):
+                self._guarded_zeros[result] = True
+        elif earlier := {id(mean): mean for one in tensors for mean in self.get_means(one)}:
+            means = [*earlier.values()]
+            if result.dim() == 0 and getattr(func, "__name__", "") in _DIVISIONS and len(args) > 1:
+                factor = float(self._find_divisor(func, args, kwargs))
+                means = [Mean(mean.value, mean.divisor * factor) for mean in means]
+            self._means[result] = means
+        elif result.dim() == 0 and tensors:
+            if (divisor := self._find_divisor(func, args, kwargs)) is not None:
+                self._means[result] = [Mean(result.detach().clone(), float(divisor))]
+
+    def _is_zero(self, tensor: Tensor) -> bool:
+        return tensor in self._guarded_zeros or (tensor.dim() == 0 and not tensor)
+
+    def _find_divisor(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        """Return the divisor of a call that gives a scalar; None if the call takes no mean."""
+        name = getattr(func, "__name__", "")
+        reduction = kwargs.get("reduction")
+        if name in _DIVISIONS and len(args) > 1:
+            if not isinstance(args[1], Tensor):
+                return args[1]
+            return 0 if args[1] in self._guarded_zeros else args[1].detach()
+        if func in (F.cross_entropy, F.nll_loss) and reduction == "mean":
+            return _count_classes(signature(func).bind(*args, **kwargs).arguments)
+        if name == "nanmean":
+            return (~args[0].isnan()).sum()
+        if func is F.ctc_loss and reduction == "mean":
+            return args[0].shape[1]
+        if reduction == "batchmean":
+            return len(args[0])
+        is_mean = reduction == "mean" or (name == "mean" and args[0].dim())
+        return args[0].numel() if is_mean else None
+
+
+def _count_classes(arguments: dict[str, Any]) -> Any:
+    """Return the divisor of torch's cross-entropy with these arguments."""
+    targets = arguments["target"]
+    if targets.is_floating_point():
+        return targets.numel() // targets.shape[min(1, targets.dim() - 1)]
+    kept = targets[targets != arguments["ignore_index"]]
+    if arguments["weight"] is None:
+        return len(kept)
+    weights = arguments["weight"][kept]
+    if arguments.get("label_smoothing") and not weights.all():
+        raise HookError(
+            "accumulate cannot weight micro-batches: label_smoothing gives a loss to targets whose"
+            " class has the weight 0; remove accumulate, or ignore these targets"
+        )
+    return weights.sum()

@@ -1,0 +1,118 @@
+"""Gradient accumulation for a batch of any structure, for both kinds of method.
+
+A batch is split after its collation, so that padding and random masks are those of the whole batch.
+Each micro-batch is weighted by the number by which its loss has divided.
+"""
+
+from collections import UserDict
+from collections.abc import Callable, Iterable, Sequence
+from copy import copy
+from math import isclose
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.objective.steps.accumulation import split_evenly
+from fedlocal.objective.steps.loss_means import Mean, MeanTracker
+from fedlocal.utils.hook_error import HookError
+
+REMEDY = "; remove accumulate, and lower batch_size to save memory"
+_PLAIN = str | bytes | int | float | None
+
+
+def backward_in_parts(
+    compute_loss: Callable[[Any], Tensor], batch: Any, parts: int, trained: Iterable[Tensor]
+) -> Tensor:
+    """Give tensors the gradients of a batch's loss, and return that loss, [].
+
+    Args:
+        compute_loss: Returns the mean loss of a micro-batch.
+        batch: The collated batch.
+        parts: Number of micro-batches; capped at the number of examples.
+        trained: The tensors, which must have no gradients yet.
+
+    Raises:
+        HookError: The batch cannot be split, or no weights give the loss of the whole batch.
+    """
+    size = _count_examples(batch)
+    means = list[list[Mean]]()
+    losses = list[Tensor]()
+    loss = torch.zeros(())
+    unit = total = 0.0
+    for rows in split_evenly(size, min(parts, size)):
+        part = _map_columns(lambda column, rows=rows: column[rows], batch)
+        with MeanTracker() as tracker:
+            loss = compute_loss(part)
+        means.append(tracker.get_means(loss))
+        weight = means[-1][0].divisor if means[-1] else rows.stop - rows.start
+        # A mean over no target may be NaN.
+        if weight:
+            # The total is not known yet. An estimate keeps gradients of 16 bits in their range.
+            unit = unit or weight * parts
+            total += weight / unit
+            loss = loss * (weight / unit)
+            losses.append(loss.detach())
+            if loss.requires_grad:
+                loss.backward()
+        # This frees the graph of a micro-batch without targets.
+        loss = loss.detach()
+    _check_divisors(means)
+    for tensor in trained:
+        if tensor.grad is not None:
+            tensor.grad.div_(total)
+    return torch.stack(losses).sum() / total if losses else loss
+
+
+def _count_examples(batch: Any) -> int:
+    sizes = set[int]()
+    _map_columns(lambda column: sizes.add(len(column)), batch)
+    if len(sizes) != 1:
+        raise HookError(
+            "accumulate splits the first dimension of a batch's entries, but their lengths are"
+            f" {sorted(sizes)}{REMEDY}"
+        )
+    return sizes.pop()
+
+
+def _map_columns(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply a function to each array of a batch, and to each list of strings or numbers."""
+    if isinstance(value, _PLAIN):
+        return value
+    if isinstance(value, Tensor | np.ndarray):
+        return function(value) if value.ndim else value
+    if isinstance(value, dict | UserDict):
+        mapped = copy(value)
+        for key, part in value.items():
+            mapped[key] = _map_columns(function, part)
+        return mapped
+    if not isinstance(value, tuple | list) or hasattr(value, "to"):
+        raise HookError(f"accumulate cannot split a batch with a {type(value).__name__}{REMEDY}")
+    if value and all(isinstance(one, _PLAIN) for one in value):
+        return function(value)
+    parts = [_map_columns(function, part) for part in value]
+    return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
+
+
+def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
+    """Raise HookError unless one weight for each micro-batch suits all means in its loss."""
+    terms = [*zip(*means, strict=False)]
+    is_regular = len({*map(len, means)}) == 1
+    if not (is_regular and all(_suits_weights(term, terms[0]) for term in terms[1:])):
+        divisors = [[mean.divisor for mean in part] for part in means]
+        raise HookError(
+            "accumulate needs one weight for each micro-batch, but their losses combine means over"
+            f" {divisors} targets{REMEDY}"
+        )
+
+
+def _suits_weights(term: Sequence[Mean], first: Sequence[Mean]) -> bool:
+    """Return whether a term divides in proportion to the first one, or is a constant penalty."""
+    total = sum(mean.divisor for mean in term)
+    first_total = sum(mean.divisor for mean in first)
+    is_proportional = (first_total != 0 or total == 0) and all(
+        isclose(mean.divisor * first_total, other.divisor * total, rel_tol=1e-6)
+        for mean, other in zip(term, first, strict=True)
+    )
+    return is_proportional or all(mean == term[0] for mean in term)

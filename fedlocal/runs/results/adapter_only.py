@@ -1,0 +1,71 @@
+"""Decide whether a run folder holds a model's adapters in place of all its tensors."""
+
+import logging
+from collections.abc import Collection
+from pathlib import Path
+
+from torch import nn
+
+from fedlocal.runs.results.pretrained import has_stored_base, list_unsaved_tensors
+from fedlocal.utils.run_layout import ADAPTER
+
+log = logging.getLogger(__name__)
+
+# Attribute of a peft model under `model.adapter_only=true`; copies of the model keep it.
+_ATTRIBUTE = "_fedlocal_adapter_only"
+_NO_EFFECT = "adapter_only has no effect, and the whole model is saved: %s"
+_NO_PEFT = "the model must contain exactly one peft model"
+
+
+def request_adapter_only(model: nn.Module) -> None:
+    """Apply `model.adapter_only=true` to a model and its later copies."""
+    if (peft := _find_peft_model(model)) is None:
+        log.warning(_NO_EFFECT, _NO_PEFT)
+    else:
+        vars(peft)[_ATTRIBUTE] = True
+
+
+def saves_adapter_only(
+    model: nn.Module, trained: Collection[str], is_requested: bool = False
+) -> bool:
+    """Return whether to save only the adapters; warn of a request that would lose trained tensors.
+
+    Args:
+        model: The model.
+        trained: Names of the tensors that the run has changed.
+        is_requested: The argument `adapter_only` of `Result.save`.
+    """
+    if has_stored_base(model):
+        return True
+    if not (is_requested or any(_ATTRIBUTE in vars(one) for one in model.modules())):
+        return False
+    if _find_peft_model(model) is None:
+        log.warning(_NO_EFFECT, _NO_PEFT)
+        return False
+    if lost := list_unsaved_tensors(model, trained):
+        reason = f"the adapter lacks the trained {lost[0]}; list its layer in modules_to_save"
+        log.warning(_NO_EFFECT, reason)
+    return not lost
+
+
+def check_whole_model(path: Path) -> None:
+    """Raise ValueError for an adapter, or for a model file in whose place a run saved one."""
+    places = [path, path / ADAPTER]
+    if path.name.startswith("adapter_"):
+        places.append(path.parent)
+    elif path.name.startswith("model.") and not path.exists():
+        places.append(path.with_name(path.stem.replace("model", ADAPTER)))
+    for place in places:
+        if (place / "adapter_config.json").is_file():
+            raise ValueError(
+                f"{place} holds an adapter without its base model; load it with"
+                f" peft.PeftModel.from_pretrained(base, {str(place)!r}), and add is_trainable=True"
+                " to train it further"
+            )
+
+
+def _find_peft_model(model: nn.Module) -> nn.Module | None:
+    """Return the peft model, unless there is none or a pretrained model lies outside it."""
+    found = [one for one in model.modules() if hasattr(one, "save_pretrained")]
+    is_single = found and hasattr(found[0], "peft_config") and {*found} <= {*found[0].modules()}
+    return found[0] if is_single else None

@@ -1,0 +1,127 @@
+"""Gradient accumulation with `forward` takes the step of the whole batch."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader, default_collate
+
+import fedlocal
+from strategies import fedavg
+
+BOTH = pytest.mark.parametrize("kind", [fedavg, fedlocal.Method])
+WEIGHTS = torch.arange(1.0, 6.0).double()
+
+
+def draw_examples():
+    generator = torch.Generator().manual_seed(0)
+    for count in (6, 2, 4, 0, 0, 1, 5):
+        tokens, labels = torch.randint(5, (2, 6), generator=generator)
+        labels[count:] = -100
+        yield {"tokens": tokens, "labels": labels, "name": str(count)}
+
+
+def run(kind, forward, accumulate, layer=None, collate=None, **options):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(5, 4), layer or nn.Tanh(), nn.Linear(4, 5)).double()
+    loader = DataLoader([*draw_examples()], 7, collate_fn=collate)
+    options |= {"forward": forward, "accumulate": accumulate, "device": "cpu"}
+    return fedlocal.simulate(model, [loader], kind(0.5, 3), 1, **options)
+
+
+def return_pair(model, batch):
+    assert len(batch["name"]) == len(batch["tokens"])
+    return model(batch["tokens"]), batch["labels"]
+
+
+def shift(model, batch, **options):
+    logits, labels = return_pair(model, batch)
+    return F.cross_entropy(logits[:, :-1].mT, labels[:, 1:], **options)
+
+
+def weight_classes(model, batch):
+    return shift(model, batch, weight=WEIGHTS) / 2 + model[2].weight.square().mean()
+
+
+def divide_by_mask(model, batch):
+    count = (batch["labels"][:, 1:] >= 0).sum()
+    return shift(model, batch, reduction="none").sum() / 2 / count.clamp(min=1)
+
+
+def regress_selected(model, batch):
+    logits, labels = return_pair(model, batch)
+    return F.mse_loss(logits[labels >= 0][:, 0], labels[labels >= 0].double())
+
+
+def add_two_means(model, batch):
+    logits = model(batch["tokens"])
+    return logits[:, 0].cos().sum() / len(logits) + logits.sin().mean()
+
+
+@BOTH
+@pytest.mark.parametrize(
+    "forward", [return_pair, shift, weight_classes, divide_by_mask, regress_selected, add_two_means]
+)
+def test_the_step_is_that_of_the_whole_batch(kind, forward, caplog):
+    sizes = []
+
+    def observe(model, batch):
+        sizes.extend([len(batch["tokens"])] * model.training)
+        return forward(model, batch)
+
+    whole = run(kind, forward, 1)
+    for parts, expected in ((3, [2, 2, 3]), (9, [1] * 7)):
+        split = run(kind, observe, parts)
+        torch.testing.assert_close(split.params, whole.params, rtol=0, atol=1e-13)
+        assert sizes[-3 * len(expected) :] == 3 * expected
+        losses = {key: one for key, one in whole.history[-1].items() if "loss" in key}
+        assert {key: split.history[-1][key] for key in losses} == pytest.approx(losses)
+    assert "accumulate" not in caplog.text
+
+
+def test_penalties_clipping_and_personal_layers_act_once():
+    options = {"l2": 0.1, "clip_norm": 0.3, "personal": ["2"]}
+    whole, split = (run(fedavg, shift, parts, **options).client_model(0) for parts in (1, 3))
+    torch.testing.assert_close(split.state_dict(), whole.state_dict(), rtol=0, atol=1e-13)
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("forward", "options", "message"),
+    [
+        (lambda m, b: shift(m, b, reduction="sum"), {}, "the loss is not a mean"),
+        (lambda m, b: shift(m, b) + add_two_means(m, b), {}, "losses combine means over"),
+        (shift, {"layer": nn.BatchNorm1d(6)}, "each micro-batch would change 1.running_mean"),
+        (shift, {"collate": lambda b: default_collate(b) | {"w": WEIGHTS}}, r"are \[3, 5\]"),
+        (shift, {"collate": lambda b: default_collate(b) | {"w": {1}}}, "batch with a set"),
+    ],
+)
+def test_another_step_is_refused(kind, forward, options, message):
+    with pytest.raises(ValueError, match=message):
+        run(kind, forward, 2, **options)
+
+
+@BOTH
+def test_dropout_is_checked_and_named(kind, caplog):
+    run(kind, shift, 2, nn.Dropout())
+    assert "equal in distribution only\n" in caplog.text
+
+
+def test_a_hidden_divisor_is_named(caplog):
+    run(fedavg, lambda m, b: shift(m, b, reduction="sum") * (1 / len(b["name"])), 2)
+    assert "cannot see by which number the loss divides" in caplog.text
+
+
+def test_a_custom_train_hook_refuses_the_setting():
+    class Mine(fedlocal.Method):
+        def train(self, client, message):
+            return message
+
+    with pytest.raises(ValueError, match=r"accumulate cannot apply .* Mine: its train hook"):
+        run(Mine, shift, 2)
+
+
+def test_a_method_resumes_only_with_the_same_setting(tmp_path):
+    run(fedlocal.Method, shift, 2, resume=tmp_path)
+    with pytest.raises(ValueError, match="accumulate: 2 -> 3"):
+        run(fedlocal.Method, shift, 3, resume=tmp_path)
