@@ -4,6 +4,7 @@ A batch is split after its collation, so that padding and random masks are those
 Each micro-batch is weighted by the number by which its loss has divided.
 """
 
+import logging
 from collections import UserDict
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
@@ -17,6 +18,9 @@ from torch import Tensor
 from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.loss_means import Mean, MeanTracker
 from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.run_warnings import log_once
+
+log = logging.getLogger(__name__)
 
 REMEDY = "; remove accumulate, and lower batch_size to save memory"
 _PLAIN = str | bytes | int | float | None
@@ -59,6 +63,7 @@ def backward_in_parts(
         # This frees the graph of a micro-batch without targets.
         loss = loss.detach()
     _check_divisors(means)
+    _warn_of_hidden_zero([part[0] for part in means if part], size)
     for tensor in trained:
         if tensor.grad is not None:
             tensor.grad.div_(total)
@@ -104,6 +109,17 @@ def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
         raise HookError(
             "accumulate needs one weight for each micro-batch, but their losses combine means over"
             f" {divisors} targets{REMEDY}"
+        )
+
+
+def _warn_of_hidden_zero(means: Sequence[Mean], examples: int) -> None:
+    """Warn of a micro-batch that seems to have no target, although its loss has divided by 1."""
+    has_mask = sum(mean.divisor for mean in means) != examples
+    if has_mask and any(mean.divisor == 1 and not mean.value for mean in means):
+        log_once(
+            log,
+            "accumulate counts one target in a micro-batch whose loss is 0; if your loss divides"
+            " by max(count, 1), the steps are too short, so write count.clamp(min=1)",
         )
 
 

@@ -7,6 +7,8 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, default_collate
 
 import fedlocal
+from fedlocal.objective.steps.micro_batches import backward_in_parts
+from fedlocal.utils.run_warnings import collect_warnings
 from strategies import fedavg
 
 BOTH = pytest.mark.parametrize("kind", [fedavg, fedlocal.Method])
@@ -125,3 +127,12 @@ def test_a_method_resumes_only_with_the_same_setting(tmp_path):
     run(fedlocal.Method, shift, 2, resume=tmp_path)
     with pytest.raises(ValueError, match="accumulate: 2 -> 3"):
         run(fedlocal.Method, shift, 3, resume=tmp_path)
+
+
+@pytest.mark.parametrize(("guard", "warns"), [(max, True), (torch.clamp, False)])
+def test_a_divisor_that_hides_an_empty_micro_batch_is_named(guard, warns):
+    weight = torch.ones((), requires_grad=True)
+    masks = torch.tensor([[1, 1], [0, 0]])
+    with collect_warnings() as collected:
+        backward_in_parts(lambda m: (weight * m).sum() / guard(m.sum(), 1), masks, 2, [weight])
+    assert bool(collected.messages) == warns == bool(weight.grad != 1)
