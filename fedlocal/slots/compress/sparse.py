@@ -149,6 +149,19 @@ def keep_largest(v: Tensor, ranked: Tensor, k: int) -> Sparse:
     return Sparse(v.gather(0, indices), indices)
 
 
+def keep_largest_in_order(v: Tensor, k: int) -> Sparse:
+    """Return the k largest entries of v [P]; in float64, in the same order on every device.
+
+    Torch leaves the order of an unsorted top-k to the device. Only float64 takes the CPU's order,
+    which costs a copy to the host: in other dtypes, rounding changes the order anyway.
+    """
+    ranked = break_ties(v, k, fixes_order=True)
+    if v.is_cpu or v.dtype != torch.float64:
+        return keep_largest(v, ranked, k)
+    indices = ranked.abs().cpu().topk(k, sorted=False).indices.to(v.device)
+    return Sparse(v.gather(0, indices), indices)
+
+
 def break_ties(v: Tensor, k: int, fixes_order: bool = False) -> Tensor:
     """Return a tensor whose k largest magnitudes along the last axis do not depend on rounding.
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Identity
 from fedlocal.slots.compress.quantise import QSGD, Natural, ScaledSign, TernGrad
-from fedlocal.slots.compress.sparse import Sparse, Sparsifier, TopK, break_ties, keep_largest
+from fedlocal.slots.compress.sparse import Sparse, Sparsifier, TopK, keep_largest_in_order
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.spelling import accept_field_aliases
@@ -210,8 +210,7 @@ class QuantisedTopK(Compressor):
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[SparseCodes, Tree]:
         if type(self.sparsifier) is TopK and self.noise_size(len(v)):
             # The order of the kept values decides which noise each of them gets.
-            k = self.sparsifier.kept(len(v))
-            sparse = keep_largest(v, break_ties(v, k, fixes_order=True), k)
+            sparse = keep_largest_in_order(v, self.sparsifier.kept(len(v)))
         else:
             sparse, _ = self.sparsifier.encode(v, (), noise)
         codes, _ = self.quantiser.encode(sparse.values, (), noise)
