@@ -11,6 +11,7 @@ from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.accumulation_check import why_not_accumulated
+from fedlocal.objective.checks.trial_memory import limit_gradient_trial, run_check
 from fedlocal.objective.steps.accumulation import is_split
 from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
@@ -108,4 +109,10 @@ def _why_not_split(sim: Simulation) -> str:
             " micro-batches"
         )
     rows = torch.arange(_TRIAL_WINDOWS, device=sim.start.device) % len(objective.y)
-    return why_not_accumulated(objective, sim.start, sim.own, rows)
+    return run_check(
+        "that micro-batches give the gradient of the whole batch; this is assumed",
+        lambda size: why_not_accumulated(objective, sim.start, sim.own, rows[:size]),
+        min(_TRIAL_WINDOWS, limit_gradient_trial(int(sim.widths.max()))),
+        least=2,
+        fallback="",
+    )

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from math import prod
 
 import numpy as np
@@ -15,6 +16,7 @@ from fedlocal.objective import Loss
 from fedlocal.objective.checks.dry_run import KEY, deep_copy
 from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.checks.trial_examples import trim_examples
+from fedlocal.objective.checks.trial_memory import limit_forward_trial, run_check, suppress_failure
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.decision import Decision
@@ -71,9 +73,18 @@ class ScoringTrial:
             if stated != Scoring():
                 log.warning("scoring has no effect, because forward returns only the loss")
             return Decision()
+        return run_check(
+            "of what outputs and targets mean; state it with scoring=",
+            partial(self._infer_decision, stated),
+            size=2,
+            least=min(2, self.data.batch_size or 2),
+            fallback=Decision(stated, is_open=True),
+        )
+
+    def _infer_decision(self, stated: Scoring, size: int) -> Decision:
         device = self.sources["clients"].y.device
         with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
-            if (evidence := self._collect_evidence()) is None:
+            if (evidence := self._collect_evidence(size)) is None:
                 return Decision(stated, is_open=True)
             decision = infer_scoring(stated, evidence)
             decision = replace(decision, corrects_0_7=differs_from_0_7(decision, evidence))
@@ -84,14 +95,16 @@ class ScoringTrial:
             log.warning("%s", conflict)
         return decision
 
-    def _collect_evidence(self) -> Evidence | None:
+    def _collect_evidence(self, smallest: int) -> Evidence | None:
         """Return None if the model cannot be called here, or only by a method's hooks."""
         if self.task is not None and self.task.output is None:
             return None
         model = deep_copy(self.model).eval()
         start = int(self._select_rows().get("clients", [0])[0])
         # A model or a collate function may refuse a batch that is smaller than the run's.
-        for size in (2, self.data.batch_size or self.data.evaluate.batch_size):
+        batch = self.data.batch_size or self.data.evaluate.batch_size
+        bounded = min(batch, limit_forward_trial(self.data.evaluate.batch_size))
+        for size in dict.fromkeys((smallest, bounded, batch)):
             if (pair := self._run_batch(model, "clients", start, size)) is not None:
                 break
         else:
@@ -114,13 +127,13 @@ class ScoringTrial:
     ) -> tuple[Tensor, Tensor] | None:
         """Return the output and the targets of a batch; None if they cannot be computed."""
         source = self.sources[name]
-        try:
+        # The other trials and the rounds report the errors of user code.
+        with suppress_failure():
             batch = source.read(select_batch(source, size, start))
             if self.trimming is not None:
                 batch = trim_examples(self.trimming, *batch)
             return (self.task or Task()).compute_tensors(model, batch)
-        except Exception:  # The other trials and the rounds report the errors of user code.
-            return None
+        return None
 
     def _select_rows(self) -> dict[str, IntArray | range]:
         """Return the rows of each set that are on this machine."""

@@ -35,13 +35,18 @@ def check_shifted(model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, 
     for role, (x, y) in sets.items():
         if role == "client_test" or not is_mean_over_tokens(loss, y):
             continue
-        name, copied = role.replace("clients", "training"), _copied_share(x, y)
+        if x.dim() != 2 or x.shape != y.shape or x.is_floating_point() or not len(x):
+            continue
+        rows = torch.from_numpy(np.unique(np.linspace(0, len(x) - 1, _SAMPLE).astype(int)))
+        sample = x[rows.to(x.device)].cpu(), y[rows.to(y.device)].cpu()
+        name = role.replace("clients", "training")
+        copied = _copied_share(*sample)
         if copied and is_causal:
             raise ValueError(
                 f"the {name} targets are copies of the input tokens, which the model would learn to"
                 f" repeat; {_ADVICE}"
             )
-        if copied > 0.5:
+        if copied > 0.5 or _are_all_copied(*sample):
             log.warning(
                 "the %s targets equal the input tokens; for a language model, %s", name, _ADVICE
             )
@@ -49,11 +54,15 @@ def check_shifted(model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, 
 
 def _copied_share(x: Tensor, y: Tensor) -> float:
     """Return the share of sequences whose targets are their inputs; negative ones do not count."""
-    if x.dim() != 2 or x.shape != y.shape or x.is_floating_point() or not len(x):
-        return 0.0
-    rows = torch.from_numpy(np.unique(np.linspace(0, len(x) - 1, _SAMPLE).astype(int)))
-    x, y = x[rows.to(x.device)].cpu(), y[rows.to(y.device)].cpu()
     ignored = y < 0
     is_equal = ((y == x) | ignored).all(1)
     is_next = ((y[:, :-1] == x[:, 1:]) | ignored[:, :-1]).all(1)
     return float((is_equal & ~is_next & ((~ignored).sum(1) >= _FEWEST_TARGETS)).float().mean())
+
+
+def _are_all_copied(x: Tensor, y: Tensor) -> bool:
+    """Return whether all targets are their inputs, however few of them each sequence has."""
+    counted = y >= 0
+    is_next = (y[:, :-1] == x[:, 1:])[counted[:, :-1]]
+    is_shifted = len(is_next) > 0 and is_next.all()
+    return bool(counted.sum() >= _FEWEST_TARGETS and (y == x)[counted].all() and not is_shifted)

@@ -4,6 +4,7 @@ Built-in methods on plain pairs make the same choice and checks inside of `objec
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,6 +17,7 @@ from fedlocal.api.definition import Observation, Problem
 from fedlocal.api.run_data import RunData
 from fedlocal.api.shift_check import check_shifted
 from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.sources import Source
 from fedlocal.objective import Loss
 from fedlocal.objective.checks.default_loss import (
@@ -34,6 +36,12 @@ from fedlocal.objective.checks.set_sample import (
     select_batch,
 )
 from fedlocal.objective.checks.target_checks import check_known_targets
+from fedlocal.objective.checks.trial_memory import (
+    limit_forward_trial,
+    raise_if_out_of_memory,
+    retry_smaller,
+    run_check,
+)
 from fedlocal.objective.class_criteria import NLL, NOTHING, CrossEntropy
 from fedlocal.objective.context_argument import without_context
 from fedlocal.objective.criteria import Criterion, place_loss
@@ -87,23 +95,59 @@ def try_task(
         return replace(task, targets=y, has_labels=True), default if given is None else given
     # Hooks may split a batch that would not fit into memory.
     size = SMALL_BATCH if has_hooks else data.batch_size or data.evaluate.batch_size
-    trial = _Trial(task, deep_copy(model).eval(), sets, size, has_hooks)
+    # Evaluations keep the batches of a loader.
+    limit = max(
+        [min(size, limit_forward_trial(data.evaluate.batch_size)), *_list_loader_sizes(sets)]
+    )
+    untried = _Trial(task, model, sets, size, limit, has_hooks)
+    squares_bits = is_method and not has_hooks and "clients" in data.origin.lazy
+
+    def run(limit: int) -> tuple[Task, Loss] | None:
+        trial = replace(untried, model=deep_copy(model).eval(), limit=limit)
+        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
+            return _fit_task(trial, given, data, observation, squares_bits)
+
+    try:
+        if has_hooks:
+            found = run_check("of the model's outputs and the targets", run, limit)
+        else:
+            found = retry_smaller(run, limit, min(2, size))
+    except ValueError:
+        # A model or a loss may refuse a batch that is smaller than the run's.
+        with suppress(MemoryError):
+            if limit < size and (whole := retry_smaller(run, size, least=size)):
+                return whole
+        raise
+    if found is not None:
+        return found
+    _check_balanced(given, has_labels=False)
     with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
-        if (train := trial.try_set("clients")) is None:
-            _check_balanced(given, has_labels=False)
-            return task, trial.guess_loss() if given is None else given
-        if train.output.dim() == 0:
-            _check_scalar(given, observation)
-            trial.check_sets(train, take_scalar_loss)
-            task = replace(task, logit_count=trial.logit_count)
-            return replace(task, output=train.output, targets=train.targets), take_scalar_loss
-        if given is None and is_method and not has_hooks and "clients" in data.origin.lazy:
-            given = _choose_loss_for_bits(train)
-        loss = trial.fit_loss(given, train)
-        # The examples of clients on other machines are placeholders.
-        starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
-        source = [*sets.values()][-1] if data.clients.here == () else sets["clients"]
-        task = probe_outputs(task, trial.model, source, min(starts, default=0))
+        return task, untried.guess_loss() if given is None else given
+
+
+def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
+    streams = (one.x.stream for one in sets.values() if isinstance(one.x, StreamedInputs))
+    return [one.options.batch_size for each in streams for one in each.examples.sets if one.options]
+
+
+def _fit_task(
+    trial: "_Trial", given: Loss | None, data: RunData, observation: Observation, squares_bits: bool
+) -> tuple[Task, Loss] | None:
+    """Return the result of `try_task`; None if only the user's hooks can run the batches."""
+    if (train := trial.try_set("clients")) is None:
+        return None
+    if train.output.dim() == 0:
+        _check_scalar(given, observation)
+        trial.check_sets(train, take_scalar_loss)
+        task = replace(trial.task, logit_count=trial.logit_count)
+        return replace(task, output=train.output, targets=train.targets), take_scalar_loss
+    if given is None and squares_bits:
+        given = _choose_loss_for_bits(train)
+    loss = trial.fit_loss(given, train)
+    # The examples of clients on other machines are placeholders.
+    starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
+    source = [*trial.sets.values()][-1] if data.clients.here == () else trial.sets["clients"]
+    task = probe_outputs(trial.task, trial.model, source, min(starts, default=0))
     task = replace(
         task,
         output=widen(train.output[:1]).clone(),
@@ -117,12 +161,16 @@ def try_task(
 
 @dataclass
 class _Trial:
-    """A copy of a model in eval mode, and the sets on which it is tried in batches of `size`."""
+    """A copy of a model in eval mode, and the sets on which it is tried in batches of `size`.
+
+    The model gets at most `limit` examples of a batch at once.
+    """
 
     task: Task
     model: nn.Module
     sets: Mapping[str, Source]
     size: int
+    limit: int
     has_hooks: bool
     logit_count: int = 0
 
@@ -130,12 +178,14 @@ class _Trial:
         """Return the sample of a set; None if only the user's hooks can run its batches."""
         is_guess = self.has_hooks and self.task.forward is None
         try:
-            sample = sample_set(self.task, self.model, self.sets[name], self.size)
+            sample = sample_set(self.task, self.model, self.sets[name], self.size, self.limit)
         except ModelFailure as error:
             if is_guess:
                 return None
             raise _name_set(name, error) from error.__cause__
-        count = count_logits(self.task, self.model, self.sets[name], self.size, sample.output)
+        count = count_logits(
+            self.task, self.model, self.sets[name], self.size, self.limit, sample.output
+        )
         self.logit_count = max(self.logit_count, count)
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
@@ -145,6 +195,7 @@ class _Trial:
         try:
             self.check_sets(train, loss)
         except ValueError as error:
+            raise_if_out_of_memory(error)
             is_numeric = given is None and loss is cross_entropy and train.first.is_floating_point()
             if not self.has_hooks:
                 advice = "; or choose a loss for such targets with loss=" * is_numeric

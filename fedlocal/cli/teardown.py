@@ -4,6 +4,7 @@ Python first joins its threads and runs all exit handlers, as usual. Only finali
 the shortcut is not taken with a user's module or an open file, whose finalizers may save data.
 """
 
+import ctypes
 import gc
 import os
 import sys
@@ -22,6 +23,7 @@ def skip_teardown() -> None:
     import psutil
 
     program = sys.modules["__main__"]
+    flush_c_streams = ctypes.CDLL("ucrtbase" if sys.platform == "win32" else None).fflush
 
     def exit_early(*_: object) -> None:
         if not sys.is_finalizing():
@@ -36,6 +38,7 @@ def skip_teardown() -> None:
             if all(one.fd in (1, 2) or getattr(one, "mode", "") == "r" for one in files):
                 for stream in filter(None, (sys.stdout, sys.stderr, sys.__stdout__)):
                     stream.flush()
+                flush_c_streams(None)
                 os._exit(0)
 
     # Python collects garbage after its exit handlers, and before it destroys any module.

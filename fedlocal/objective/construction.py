@@ -3,6 +3,7 @@
 import logging
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -17,39 +18,49 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.checks.accumulation_check import check_accumulation
+from fedlocal.objective.checks.alignment import find_aligned, set_aligned
 from fedlocal.objective.checks.batch_checks import (
     check_real_buffers,
     check_test_examples,
     inspect_context_loss,
     inspect_training,
+    list_running_statistics,
 )
 from fedlocal.objective.checks.default_loss import choose_loss, fit_class_axis
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.gradient_check import check_gradient
 from fedlocal.objective.checks.layer_keywords import check_keywords
 from fedlocal.objective.checks.model_traits import check_frozen_unchanged
-from fedlocal.objective.checks.rowwise_check import is_rowwise, is_separable, set_separable
+from fedlocal.objective.checks.rowwise_check import (
+    ROWWISE_SUBJECT,
+    WIDTHS,
+    is_rowwise,
+    is_separable,
+    set_separable,
+)
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
+    choose_sizes,
     first_examples,
     limit_probe,
     probe_inputs,
     spread_examples,
-    trial_size,
     trim_examples,
 )
+from fedlocal.objective.checks.trial_memory import cover_examples, retry_smaller, run_check
 from fedlocal.objective.checks.trimming_check import trimming_of
 from fedlocal.objective.class_means import with_class_means
 from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
 from fedlocal.objective.criteria import place_loss
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.layout import BATCH_NORMS, Layout
+from fedlocal.objective.layout import Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.attributes import omit_metric_state, restore_attributes
 from fedlocal.objective.network.evaluation_state import (
     alias_to_vector,
     check_mode_switch,
+    has_only_known_code,
     isolate_evaluations,
 )
 from fedlocal.objective.network.forward import Task
@@ -67,7 +78,6 @@ from fedlocal.objective.network.model import (
     split_parameters,
 )
 from fedlocal.objective.network.upcasting import list_stored
-from fedlocal.objective.network.variables import select_foreign
 from fedlocal.objective.network.writes import set_writes, warn_of_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
@@ -115,12 +125,14 @@ def objective_of(
     adapters: Adapters | None = None,
     copies_frozen: bool = False,
     task: Task | None = None,
+    evaluation_size: int = max(WIDTHS),
 ) -> BuiltObjective:
     """Build the objective: copy the model to the device, flatten its tensors, and run one batch.
 
     If `loss` is None, it is chosen from the targets: see `choose_loss`. If clients exchange class
     prototypes (`exchanged`) instead of parameters, all of the model's parameters are personal. See
     `Problem` for `copies_frozen`. With a `task`, its trial has already fitted the loss.
+    `evaluation_size` is the batch size of evaluations.
 
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
@@ -129,9 +141,9 @@ def objective_of(
     if copies_frozen and not any(True for _ in list_stored(model)):
         unshare_frozen(model, given)
     batch = int(clients.widths(batch_size).max())
-    checksums, count = compute_checksums(model), trial_size(steps.accumulate, model)
-    if task is None and (loss is None or not select_foreign([loss])):
-        count = trial_size(steps.accumulate, model, batch)
+    checksums = compute_checksums(model)
+    sizes = choose_sizes(model, loss, batch, steps.accumulate, task is not None)
+    check = partial(run_check, size=sizes.gradient, least=sizes.least)
     shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)
     named = dict(model.named_parameters())
@@ -164,18 +176,14 @@ def objective_of(
         ids = torch.from_numpy(rows).to(x.device)
         return trim_examples(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
 
-    def tried(rows: IntArray) -> tuple[Tensor, Tensor]:
-        return examples(rows[:count])
-
     steps.augment.check(examples(np.arange(1))[0])
-    few = np.arange(min(len(x), count))
+    few = np.arange(min(len(x), sizes.forward))
     output = None
     if task is not None:
-        count = min(count, batch)
-        few = first_examples(clients, int(clients.sizes.argmax()), count)
+        few = first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
     else:
-        with torch.no_grad():
-            output = DryRun(deep_copy(model).eval(), cross_entropy, *examples(few)).output()
+        compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(few)))
+        output = retry_smaller(compute, len(few), sizes.least)
         if placed is None or (placed is cross_entropy and y.dim() > 2):
             placed = (choose_loss if placed is None else fit_class_axis)(output, y)
             y = y[:, None] if placed is squared_error and y.dim() == 1 else y
@@ -186,21 +194,30 @@ def objective_of(
         with torch.no_grad():
             check_all_targets(criterion, first, y, output)
     del output
+    first = first.select(slice(sizes.covered))
     traits, writes, still = inspect_training(
-        model, criterion, clients, batch_size, tried, options.buffers, task
+        model, criterion, clients, batch_size, examples, options.buffers, task, sizes
     )
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
     check_real_buffers(traits.changed, model)
-    check_keywords(first, options)
+    check("of frozen and personal layers", lambda size: check_keywords(first.split(size), options))
+    if not like.is_cpu and (task is not None or not has_only_known_code(model)):
+        aligned = check("of memory alignment", lambda size: find_aligned(first.select(slice(size))))
+        # A write to a copy would be lost.
+        set_aligned(model, {*(aligned or ())} - {*writes.parameters})
     rowwise = separable = task is not None and task.is_rowwise
     if task is None:
-        probe = limit_probe(probe_inputs(clients, examples), model)
-        rowwise = not traits.random[1] and is_rowwise(deep_copy(model).eval(), probe)
-        separable = rowwise or is_separable(deep_copy(model).eval(), probe)
+        # Gradient accumulation splits the batches of local steps, too.
+        largest = max(evaluation_size, batch) if steps.accumulate > 1 else evaluation_size
+        probe = probe_inputs(clients, examples, limit_probe(model, largest))
+        rowwise, separable = _probe_batches(model, probe, traits.random[1])
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
-        in_context = with_class_means(model, placed, exchanged, *examples(few))
+        add_means = partial(with_class_means, model, placed, exchanged)
+        in_context = retry_smaller(
+            lambda size: add_means(*examples(few[:size])), len(few), sizes.least
+        )
         shared, personal = split_parameters(model, shared.names + personal.names)
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
@@ -237,25 +254,45 @@ def objective_of(
     objective = objective if task else isolate_evaluations(objective, initial, own, inputs)
     start = BuiltObjective(objective, initial, own)
     with restore_attributes(model) if writes.attributes else nullcontext():
-        check_gradient(*start, rows)
+        check(
+            "that all parameters get their gradients",
+            partial(_check_gradients, start, rows[: sizes.covered]),
+        )
     if state := omit_metric_state(model, writes.attributes):
         warn_of_attribute(state[0])
     if steps.accumulate > 1:
         start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
-        check_accumulation(
-            *start, torch.from_numpy(spread_examples(clients, len(few))).to(x.device)
-        )
+        subject = "that accumulate gives the gradient of the whole batch"
+        run_check(subject, partial(_check_micro_batches, start, clients), len(few), least=2)
     if objective.in_context is None:
         return start
-    return start._replace(objective=inspect_context_loss(*start, *examples(few)))
+    return start._replace(objective=inspect_context_loss(*start, first, sizes))
 
 
-def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
-    """Return the names of the buffers that the BatchNorm layers in train mode update."""
-    owners = {
-        name: model.get_submodule(name.rpartition(".")[0]) for name, _ in model.named_buffers()
-    }
-    return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
+def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
+    model = deep_copy(dry_run.model).eval()
+    with torch.no_grad():
+        return replace(dry_run, model=model).select(slice(size)).output()
+
+
+def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[bool, bool]:
+    """Return the results of `is_rowwise` and `is_separable`."""
+
+    def probe(size: int) -> tuple[bool, bool]:
+        rowwise = not is_random and is_rowwise(deep_copy(model).eval(), inputs[:size])
+        return rowwise, rowwise or is_separable(deep_copy(model).eval(), inputs[:size])
+
+    return run_check(ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True))
+
+
+def _check_gradients(start: BuiltObjective, rows: Tensor, size: int) -> None:
+    for batch in cover_examples(len(rows), size):
+        check_gradient(*start, rows[batch])
+
+
+def _check_micro_batches(start: BuiltObjective, clients: Clients, size: int) -> None:
+    rows = torch.from_numpy(spread_examples(clients, size))
+    check_accumulation(*start, rows.to(start.shared.device))
 
 
 def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:

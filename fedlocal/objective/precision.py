@@ -1,7 +1,8 @@
 """Mixed precision of local steps, and the full precision that comparisons use."""
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from inspect import signature
 from typing import Any, Literal, get_args
 
 import torch
@@ -18,6 +19,8 @@ _ALL: Any = torch.backends
 _BACKENDS = _ALL, _ALL.cudnn
 _PRODUCTS = _ALL.cuda.matmul, _ALL.mkldnn.matmul
 _LAYERS = _ALL.cudnn.conv, _ALL.cudnn.rnn, _ALL.mkldnn.conv, _ALL.mkldnn.rnn
+# Arguments with which `cudnn.flags` changes nothing; they differ between versions of torch.
+_UNCHANGED_FLAGS = dict.fromkeys(signature(_ALL.cudnn.flags).parameters)
 
 
 def check_precision(precision: str, dtype: torch.dtype) -> None:
@@ -50,9 +53,28 @@ def comparable() -> Iterator[None]:
     products if the user allows it, but not in every algorithm.
     """
     with ExitStack() as undo:
+        undo.enter_context(_disable_legacy_tf32())
         undo.enter_context(_fp32_precision("ieee", *_BACKENDS, *_PRODUCTS, *_LAYERS))
         if torch.get_float32_matmul_precision() != "highest":
             undo.enter_context(_matmul_precision("highest"))
+        yield
+
+
+@contextmanager
+def _disable_legacy_tf32() -> Iterator[None]:
+    """Turn off `cudnn.allow_tf32`, which must agree with `fp32_precision`; restore it afterwards.
+
+    Otherwise torch refuses to read that flag, and a model that uses `cudnn.flags` fails.
+    """
+    with ExitStack() as undo:
+        # The program's own settings may disagree already.
+        with suppress(RuntimeError):
+            if _ALL.cudnn.allow_tf32:
+                # Unlike an assignment, this also restores which settings inherit their values.
+                undo.enter_context(_ALL.cudnn.flags(**_UNCHANGED_FLAGS | {"allow_tf32": False}))
+                # It reads the flag again at its end, when the layers may inherit TF32.
+                for owner in (_ALL.cudnn.conv, _ALL.cudnn.rnn):
+                    undo.callback(setattr, owner, "fp32_precision", "ieee")
         yield
 
 

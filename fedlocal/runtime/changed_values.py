@@ -14,8 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective import Loss, Objective
-from fedlocal.objective.checks.rowwise_check import are_close
+from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_examples import first_examples
+from fedlocal.objective.checks.trial_memory import cover_examples, limit_gradient_trial, run_check
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.precision import comparable
@@ -29,6 +30,7 @@ from fedlocal.vectors.trees import Tree, leaves
 PROBED = 8
 MOVED = 0.1
 KEY = 20_261_130
+_SUBJECT = "that on_round leaves the local step unchanged; local steps are not traced"
 
 
 class Changes:
@@ -54,7 +56,14 @@ class Changes:
             torch.tensor(rows, device=sim.start.device),
             key=torch.tensor(KEY, device=sim.start.device) if any(sim.objective.random) else (),
         )
-        self._probed = self._probe(self._present())
+        batch = int(sim.widths.max())
+        self._size = min(len(rows), limit_gradient_trial(batch))
+        self._probed = run_check(_SUBJECT, self._probe_first, self._size, min(2, batch), [])
+
+    def _probe_first(self, size: int) -> list[Tensor]:
+        """Return the reference, and keep its batch size for all later probes."""
+        self._size = size
+        return self._probe(self._present())
 
     def check(self, runner: Runner) -> None:
         """Compare the gradient: a change stops tracing and padding in the runner.
@@ -65,18 +74,32 @@ class Changes:
             RuntimeError: The loss is a module and has changed; the run computes with a copy of it.
         """
         self._check_settings()
-        if self._followed or self._is_called(runner) or self._is_unchanged(self._present()):
+        if self._followed or self._is_called(runner):
             return
-        if isinstance(self._loss, nn.Module) and self._is_unchanged(
-            replace(self._sim.objective, precision="full")
+        reason = "there is not enough memory to detect changes between rounds"
+        if self._probed:
+            reason = run_check(_SUBJECT, lambda _: self._describe_change(), fallback=reason)
+        if reason:
+            self._followed = True
+            runner.stop_tracing(reason)
+
+    def _describe_change(self) -> str:
+        """Return why the step differs from the reference; "" if it does not."""
+        found = self._probe(self._present())
+        if all(map(are_close, found, self._probed)):
+            return ""
+        if (
+            isinstance(self._loss, nn.Module)
+            and self._reproduces(replace(self._sim.objective, precision="full"), self._probed)
+            # A change repeats, unlike the rounding of sums in varying order.
+            and self._reproduces(self._present(), found)
         ):
             raise RuntimeError(
                 "the loss has changed during the run, but the run uses a copy of the loss module;"
                 " to change a loss between rounds, pass a function or an object that is not a"
                 " module"
             )
-        self._followed = True
-        runner.stop_tracing("a Python value that the local step reads changed between rounds")
+        return "a Python value that the local step reads changed between rounds"
 
     def _is_called(self, runner: Runner) -> bool:
         """Return whether each step calls the user's objects, and so sees any change to them."""
@@ -113,18 +136,30 @@ class Changes:
             if objective.trimming is not None:
                 # Such a loss has no class weights, which would need all targets.
                 x, y = objective.examples(self._batch)
-            loss.fit(objective.output(self._sim.start, self._sim.own, x), y)
+            with torch.no_grad():
+                loss.fit(objective.output(self._sim.start, self._sim.own, x[: self._size]), y)
         return objective.with_loss(loss)
 
-    def _is_unchanged(self, objective: Objective) -> bool:
-        return all(map(are_close, self._probe(objective), self._probed))
+    def _reproduces(self, objective: Objective, expected: list[Tensor]) -> bool:
+        return all(map(are_close, self._probe(objective), expected))
 
     @comparable()
     @torch.no_grad()
     def _probe(self, objective: Objective) -> list[Tensor]:
+        """Return the sums of `_probe_batch` over batches that hold all probed examples."""
+        rows = self._batch.indices
+        first, *others = cover_examples(len(rows), self._size)
+        sums = self._probe_batch(objective, rows[first])
+        for part in others:
+            pairs = zip(sums, self._probe_batch(objective, rows[part]), strict=True)
+            # A batch whose targets are all ignored must not hide the others.
+            sums = [total.nan_to_num() + term.nan_to_num() for total, term in pairs]
+        return sums
+
+    def _probe_batch(self, objective: Objective, rows: Tensor) -> list[Tensor]:
         sim, point = self._sim, self._sim.start + self._moved
         known = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
-        batch = self._batch._replace(known=known)
+        batch = self._batch._replace(indices=rows, known=known)
         found = objective.gradient(point, sim.own, batch)
         with sim.watch.trial(reports=False):
             step = self._step(

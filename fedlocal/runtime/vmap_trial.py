@@ -71,6 +71,7 @@ def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str)
     for row, expected in enumerate(alone):
         ours = take(together, row)
         pairs = zip(leaves(tuple(ours)), leaves(tuple(expected)), strict=True)
+        # A coarser dtype inside the model widens no tolerance here: a failure costs only time.
         if not all(_near(one, other, precision) for one, other in pairs):
             return "torch.vmap gives a different gradient than the model without vmap"
     return ""

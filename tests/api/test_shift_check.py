@@ -59,3 +59,11 @@ def test_a_loss_that_shifts_by_itself_and_repeated_tokens_run(caplog):
     assert simulate(small_gpt(), [COPIED] * 2, loss=shifting).is_finished
     assert simulate(small_gpt(), [SHIFTED, (constant, constant)]).is_finished
     assert "input tokens" not in caplog.text
+
+
+@pytest.mark.parametrize("answer", [1, 2])
+@pytest.mark.parametrize(("pair", "warns"), [(COPIED, True), (SHIFTED, False)])
+def test_short_answers_are_counted_together(caplog, answer, pair, warns):
+    targets = pair[1].masked_fill(torch.arange(8) < 8 - answer, -100)
+    simulate(nn.Embedding(50, 50), [(pair[0], targets)], loss=CrossEntropy(ignore_index=-100))
+    assert ("equal the input tokens" in caplog.text) == warns

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from tests.support.paths import ROOT
+
 # Stands in for the installed script, and for a library with a finalizer and an exit handler.
 SCRIPT = """
 import atexit, os, sys
@@ -32,7 +34,7 @@ def run_script(tmp_path):
         before += f"__file__ = os.path.join(sysconfig.get_path('scripts'), {name!r})"
         code = SCRIPT.format(before=before, after=after)
         # The suite's startup module would count as a user's.
-        env = os.environ | {"PYTHONUNBUFFERED": "", "PYTHONPATH": ""}
+        env = os.environ | {"PYTHONUNBUFFERED": "", "PYTHONPATH": str(ROOT)}
         done = subprocess.run(
             [sys.executable, "-c", code], cwd=tmp_path, env=env, capture_output=True, text=True
         )
@@ -45,6 +47,13 @@ def run_script(tmp_path):
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems report no modes of open files")
 def test_the_command_runs_exit_handlers_and_flushes_but_skips_finalizers(run_script):
     assert run_script() == (0, "")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems report no modes of open files")
+def test_the_buffers_of_c_libraries_are_flushed(run_script):
+    before = "import ctypes; c = ctypes.CDLL(None); c.fdopen.restype = ctypes.c_void_p\n"
+    before += "c.fputs(b'from C', ctypes.c_void_p(c.fdopen(2, b'w')))"
+    assert run_script(before=before) == (0, "from C")
 
 
 def test_an_unclosed_file_is_written(run_script, tmp_path):

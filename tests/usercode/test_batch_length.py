@@ -75,16 +75,17 @@ def test_diagnostics_are_those_of_all_examples(limit):
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_losses_do_not_depend_on_the_batch_of_evaluations(limit):
+def test_a_set_is_scored_whole_if_its_batches_would_be_centred(limit):
     test = (torch.randn(90, 4).double(), torch.randint(0, 3, (90,)))
-    rows = [
-        run(limit, "loop", test=test, evaluate=Evaluate(batch_size=size)).history[-1]
-        for size in (1, 10, 35, 500)
-    ]
-    for name in ("train_loss", "test_loss", "test_accuracy"):
-        assert len({row[name] for row in rows}) == 1 or [row[name] for row in rows] == (
-            pytest.approx([rows[-1][name]] * len(rows), rel=1e-12)
-        )
+    model = Centred(limit).double()
+    train = tuple(map(torch.cat, zip(*RAGGED, strict=True)))
+    for size in (1, 10, 35, 500):
+        result = run(limit, "loop", test=test, evaluate=Evaluate(batch_size=size))
+        nn.utils.vector_to_parameters(result.params, model.parameters())
+        for name, (x, y) in {"train_loss": train, "test_loss": test}.items():
+            batches = [x] if max(8, size) > limit else x.split(size)
+            expected = F.cross_entropy(torch.cat([*map(model, batches)]), y).item()
+            assert result.history[-1][name] == pytest.approx(expected, rel=1e-12)
 
 
 class Squeezed(nn.Module):

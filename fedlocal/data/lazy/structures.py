@@ -4,6 +4,7 @@ import hashlib
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
+from dataclasses import fields, is_dataclass
 from inspect import ismodule
 from os.path import isabs
 from typing import Any
@@ -43,15 +44,32 @@ def map_arrays(function: Callable[[Any], Any], value: Any) -> Any:
 
 
 def place_batch(batch: Any, like: Tensor) -> Any:
-    """Return a batch on the device of `like`, with its floating-point tensors in that dtype."""
+    """Return a batch on the device of `like`, with its floating-point tensors in that dtype.
+
+    The tensors in a dataclass keep their dtypes.
+    """
 
     def place(value: Any) -> Any:
         if isinstance(value, Tensor) and value.is_floating_point():
             return value.to(like.device, like.dtype)
-        # Batches of other libraries, such as graphs, move themselves.
-        return value.to(like.device) if hasattr(value, "to") else value
+        return _move_value(value, like.device)
 
     return map_arrays(place, batch)
+
+
+def _move_value(value: Any, device: torch.device) -> Any:
+    # Batches of other libraries, such as graphs, move themselves.
+    if hasattr(value, "to"):
+        return value.to(device)
+    if device.type == "cpu" or not is_dataclass(value) or isinstance(value, type):
+        return value
+    moved = copy(value)
+    names = {field.name for field in fields(value) if hasattr(value, field.name)}
+    for name in names.union(getattr(value, "__dict__", ())):
+        part = map_arrays(lambda one: _move_value(one, device), getattr(value, name))
+        # The dataclass may be frozen.
+        object.__setattr__(moved, name, part)
+    return moved
 
 
 def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:

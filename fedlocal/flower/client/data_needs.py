@@ -4,7 +4,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.loaders import LoaderClients
 from fedlocal.flower.refusals import Refused
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.objective.construction import list_running_statistics
+from fedlocal.objective.checks.batch_checks import list_running_statistics
 from fedlocal.rounds.simulation import Simulation
 
 

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from fedlocal.objective.checks.tolerances import list_tensors
 from fedlocal.objective.network.attributes import is_library
 from fedlocal.utils.torch_private import OperationMode, writes
 
@@ -96,6 +97,4 @@ def _list_written(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
 
 def list_storages(value: Any) -> list[Any]:
     """Return the storages of a tensor, or of the tensors in nested lists."""
-    if isinstance(value, list | tuple):
-        return [storage for item in value for storage in list_storages(item)]
-    return [find_storage(value)] if isinstance(value, Tensor) else []
+    return [*map(find_storage, list_tensors(value))]

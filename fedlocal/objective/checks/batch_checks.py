@@ -1,8 +1,10 @@
 """Dry runs of a model and its loss on the clients' batches and on a test set."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -11,18 +13,21 @@ from torch import Tensor, nn
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.model_traits import Traits, inspect
+from fedlocal.objective.checks.model_traits import DetachedLoss, Traits, inspect
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
+    TrialSizes,
     draw_stand_ins,
     first_examples,
     trial_size,
     trim_examples,
 )
-from fedlocal.objective.checks.write_trial import find_writes
+from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, run_check
+from fedlocal.objective.checks.write_trial import assume_writes, find_writes, merge_writes
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.loss_context import layers_of, loss_in_trials
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.model import set_train_mode
@@ -30,6 +35,9 @@ from fedlocal.objective.network.writes import Writes
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers
 from fedlocal.utils.arrays import IntArray
+
+# Eager steps with seeded generators are right whatever a model draws.
+_UNKNOWN_TRAITS = Traits((), (True, True), "forward")
 
 
 def inspect_training(
@@ -40,6 +48,7 @@ def inspect_training(
     pool: Callable[[IntArray], tuple[Tensor, Tensor]],
     buffers: Buffers,
     task: Task | None,
+    sizes: TrialSizes,
 ) -> tuple[Traits, Writes, tuple[str, ...]]:
     """Return the model's traits and writes, and the names of its modules that stay in eval mode."""
     here = clients.present
@@ -49,12 +58,19 @@ def inspect_training(
         if len(here)
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )
-    given, still = pool(rows) if len(here) else draw_stand_ins(*pool(rows)), ()
+    tried = pool(rows[: sizes.covered])
+    dry_run = DryRun(model, loss, *(tried if len(here) else draw_stand_ins(*tried)), task)
+    still = ()
 
     def try_model() -> tuple[Traits, Writes]:
-        traits = inspect(set_train_mode(model, still), loss, *given, task)
-        writes = find_writes(DryRun(model, loss, *given, task), traits.changed)
-        return traits._replace(changed=writes.buffers), writes
+        statistics = list_running_statistics(set_train_mode(model, still))
+        return run_check(
+            "of the model's state and random numbers; clients train eagerly, one at a time",
+            partial(_find_traits_and_writes, dry_run),
+            sizes.gradient,
+            sizes.least,
+            fallback=(_UNKNOWN_TRAITS._replace(changed=statistics), assume_writes(statistics)),
+        )
 
     traits, writes = try_model()
     if buffers == "frozen" and traits.changed:
@@ -68,10 +84,52 @@ def inspect_training(
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
         rows = first_examples(clients, smallest, widths.min())
-        _check_smallest_batch(
-            DryRun(set_train_mode(model, still), loss, *pool(rows), task), smallest
+        small = DryRun(set_train_mode(model, still), loss, *pool(rows[: sizes.gradient]), task)
+        run_check(
+            "of the smallest batch",
+            lambda size: _check_smallest_batch(small.select(slice(size)), smallest),
+            len(small.inputs),
+            sizes.least,
         )
     return traits, writes, still
+
+
+def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
+    """Return the names of the buffers that the BatchNorm layers in train mode update."""
+    owners = {
+        name: model.get_submodule(name.rpartition(".")[0]) for name, _ in model.named_buffers()
+    }
+    return tuple(n for n, one in owners.items() if isinstance(one, BATCH_NORMS) and one.training)
+
+
+def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[Traits, Writes]:
+    traits = _find_traits(dry_run, size)
+    found = [find_writes(one, traits.changed) for one in dry_run.split(size)]
+    writes = merge_writes(found, dry_run.model)
+    return traits._replace(changed=writes.buffers), writes
+
+
+def _find_traits(dry_run: DryRun, size: int) -> Traits:
+    """Return the traits that a model shows on any of the batches of this size."""
+    found = list[Traits]()
+    for one in dry_run.split(size):
+        # A loss of pairs may be constant on a small batch, so only all examples can refuse it.
+        with suppress(DetachedLoss):
+            found.append(_inspect_batch(one))
+    if not found:
+        try:
+            return _inspect_batch(dry_run)
+        except DetachedLoss as error:
+            raise ValueError(str(error)) from None
+    return Traits(
+        changed=tuple(dict.fromkeys(name for one in found for name in one.changed)),
+        random=(any(one.random[0] for one in found), any(one.random[1] for one in found)),
+        unkeyed=next((one.unkeyed for one in found if one.unkeyed), ""),
+    )
+
+
+def _inspect_batch(dry_run: DryRun) -> Traits:
+    return inspect(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
 
 
 def _check_smallest_batch(dry_run: DryRun, client: int) -> None:
@@ -101,7 +159,7 @@ def check_real_buffers(changed: tuple[str, ...], model: nn.Module) -> None:
 
 
 def inspect_context_loss(
-    objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor
+    objective: Objective, x: Tensor, own: LocalParts, dry_run: DryRun, sizes: TrialSizes
 ) -> Objective:
     """Call the loss with a `LossContext`, and record whether it draws random numbers.
 
@@ -113,7 +171,13 @@ def inspect_context_loss(
     with layers_of(objective.model) as layers:
         parameters = objective.layout.trained(x, own.personal)
         loss = loss_in_trials(objective.in_context, known, layers, parameters)
-        traits = inspect(objective.model, loss, inputs, targets, objective.task)
+        traits = run_check(
+            "of the loss with its context; clients train eagerly, one at a time",
+            partial(_find_traits, replace(dry_run, loss=loss)),
+            sizes.gradient,
+            sizes.least,
+            fallback=_UNKNOWN_TRAITS,
+        )
     random = objective.random[0] or traits.random[0], objective.random[1]
     unkeyed = objective.unkeyed or traits.unkeyed
     return replace(objective, random=random, unkeyed=unkeyed)
@@ -121,14 +185,21 @@ def inspect_context_loss(
 
 def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -> None:
     """Raise ValueError, with the set's name, unless the model and the loss accept its examples."""
+    count = trial_size(objective.accumulate, objective.evaluated)
+    run_check(
+        f"of the set {name}", partial(_try_test_examples, objective, x, y, name), count, least=2
+    )
+
+
+def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, count: int) -> None:
     loss, model = objective.loss, deep_copy(objective.evaluated)
-    count = trial_size(objective.accumulate, model)
     first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
     try:
         with torch.no_grad():
             # Use a copy: balanced class weights must stay those of the training examples.
             check_all_targets(deepcopy(loss) if isinstance(loss, Criterion) else loss, dry_run, y)
-        dry_run.trial()
+        dry_run.trial(needs_gradients=False)
     except ValueError as error:
-        raise ValueError(f"{name}: {error}") from error
+        raise_if_out_of_memory(error)
+        raise ValueError(f"{name}: {error}") from error.__cause__

@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from traceback import walk_tb
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.arrays import short
 from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
+from fedlocal.objective.checks.trial_memory import cover_examples
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import squared_error
@@ -64,6 +65,14 @@ class DryRun:
         """The size of a smaller batch; a `collate_fn` that mixes pairs keeps an even one."""
         return max(2, len(self.inputs) - (1 if self.task is None else 2))
 
+    def select(self, rows: slice) -> "DryRun":
+        """Return the dry run on some of its examples."""
+        return replace(self, inputs=self.inputs[rows], targets=self.targets[rows])
+
+    def split(self, size: int) -> list["DryRun"]:
+        """Return dry runs on batches of at most `size` that hold all examples."""
+        return [*map(self.select, cover_examples(len(self.inputs), size))]
+
     def gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
         """Compute the gradient of each trained parameter, None where the loss has none."""
         trained = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
@@ -71,10 +80,14 @@ class DryRun:
             found = torch.autograd.grad(loss, [*trained.values()], allow_unused=True)
         return dict(zip(trained, found, strict=True))
 
-    def trial(self) -> Trial:
+    def trial(self, needs_gradients: bool = True) -> Trial:
         """Call model and loss; random numbers are the same in every call."""
         key, batch = torch.tensor(KEY, device=self.inputs.device), self.read()
-        with torch.enable_grad(), seed_generators(key), DrawingFunctions(key.device) as drawing:
+        with (
+            torch.set_grad_enabled(needs_gradients),
+            seed_generators(key),
+            DrawingFunctions(key.device) as drawing,
+        ):
             output, targets = self.call(batch)
             return Trial(output, self.compute_loss(output, targets), drawing.found)
 
@@ -121,6 +134,8 @@ class DryRun:
                 "; batches need 2 examples or more: use a larger batch_size and clients with more"
                 " examples, or a model without batch normalization"
             )
+        if "1D CPU int64 tensor" in reason:
+            return "; all tensors of a batch are on the run's device: pass lengths.cpu()"
         if HALF.search(reason) and any(p.element_size() == 2 for p in self.model.parameters()):
             return "; to compute in float32 with frozen parameters of 16 bits, set frozen_dtype"
         if not self.inputs.is_floating_point():

@@ -8,18 +8,22 @@ would silently keep its initial value.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 
+from fedlocal.objective.checks.access_log import AccessLog, find_storage
 from fedlocal.objective.checks.dry_run import KEY, NOT_IN_PLACE, deep_copy
+from fedlocal.objective.checks.tolerances import observe_precision
+from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.forward import call_model, read_batch
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.widening import call_widened
-from fedlocal.vectors.trees import Tree, assign
+from fedlocal.vectors.trees import Tree, assign, tree_map
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
@@ -71,13 +75,33 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         return
     theirs = {name: grad for name, grad in theirs.items() if grad.numel()}
     scale = max((float(grad.abs().max()) for grad in theirs.values()), default=0.0)
-    for name, grad in theirs.items():
-        if float((found[name] - grad).abs_().max()) > torch.finfo(x.dtype).eps ** 0.5 * scale:
+    errors = {name: float((found[name] - grad).abs_().max()) for name, grad in theirs.items()}
+    epsilon = torch.finfo(x.dtype).eps
+    if max(errors.values(), default=0.0) > epsilon**0.5 * scale:
+        del ours, theirs, found, grads
+        epsilon = max(epsilon, _find_epsilon(objective, x, other_parts, Batch(rows, key=key)))
+    for name, error in errors.items():
+        if error > epsilon**0.5 * scale:
             raise ValueError(
                 f"the gradient for {name} is not the one that backward() gives: forward reads this"
                 " parameter without going through its module's attribute, for example by a Python"
                 " list of parameters; use the attribute itself, or nn.ParameterList"
             )
+
+
+def _find_epsilon(objective: Objective, x: Tensor, parts: LocalParts, batch: Batch) -> float:
+    """Return the epsilon of a gradient's coarsest dtype; 0 if it reads a replaced parameter.
+
+    The tolerance of 16 bits would hide such a parameter if its gradient is small.
+    """
+    replaced = {find_storage(one) for one in objective.model.parameters() if one.requires_grad}
+    # The model's own parameters may be views of x.
+    x, parts = tree_map(torch.clone, (x, parts))
+    compute = partial(objective.gradient, x, parts, batch)
+    accesses = AccessLog(())
+    with suppress_failure(), accesses:
+        compute()
+    return observe_precision(compute).epsilon if replaced.isdisjoint(accesses.read) else 0.0
 
 
 @contextmanager
@@ -109,9 +133,11 @@ def _compute_reference_gradients(
     layout = objective.layout
     inputs, targets = objective.examples(Batch(rows))
     with torch.enable_grad(), objective.drawn_from(key, inputs):
-        call_widened(
+        loss = call_widened(
             objective.loss, *call_model(objective.task, model, read_batch(inputs, targets))
-        ).backward()
+        )
+        if loss.requires_grad:
+            loss.backward()
     trained = {*layout.shared.names, *layout.personal.names} - layout.shared.held
     return {
         name: torch.zeros_like(p) if p.grad is None else p.grad

@@ -8,13 +8,14 @@ import logging
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
 from fedlocal.objective.layout import WORDS, matching_names
 from fedlocal.objective.network.model import first_names, select_parameters
 from fedlocal.objective.options import ModelOptions
@@ -27,18 +28,19 @@ _NORM_CLASS = re.compile(r"Norm(Act)?(\dd)?$")
 _SHOWN = 4
 
 
-def check_keywords(dry_run: DryRun, options: ModelOptions) -> None:
+def check_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
     """Warn about each keyword in `frozen` or `personal` that selects the wrong layers.
 
     Args:
-        dry_run: The model, which is not changed, with a loss and a batch.
+        dry_runs: The model, which is not changed, with a loss and each of the batches.
         options: The options with the `frozen` and `personal` patterns.
     """
-    find_heads = cache(partial(_output_parameters, dry_run))
+    model = dry_runs[0].model
+    find_heads = cache(lambda: [name for one in dry_runs for name in _output_parameters(one)])
     for key, patterns in (("frozen", options.frozen), ("personal", options.personal)):
         for word in filter(WORDS.__contains__, patterns):
-            if not matching_names(word, first_names(dry_run.model)):
-                _check_keyword(dry_run.model, key, patterns, word, find_heads)
+            if not matching_names(word, first_names(model)):
+                _check_keyword(model, key, patterns, word, find_heads)
 
 
 def _check_keyword(
@@ -81,7 +83,8 @@ def _output_parameters(dry_run: DryRun) -> list[str]:
     cut = replace(dry_run, model=model)
     try:
         gradients = cut.gradients(cut.trial().loss)
-    except ValueError:
+    except ValueError as error:
+        raise_if_out_of_memory(error)
         # The model needs the graph of its inputs, for example to differentiate by them.
         return []
     return [name for name, gradient in gradients.items() if gradient is not None]

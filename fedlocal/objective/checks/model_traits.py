@@ -23,6 +23,7 @@ from fedlocal.objective.checks.dry_run import (
     deep_copy,
     explain_failure,
 )
+from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.checks.varying_sums import varies_by_rounding
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.forward import Task
@@ -53,6 +54,10 @@ class Traits(NamedTuple):
     changed: tuple[str, ...]
     random: tuple[bool, bool]
     unkeyed: str
+
+
+class DetachedLoss(ValueError):
+    """The loss of a batch has no gradient."""
 
 
 def inspect(
@@ -109,7 +114,7 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     check_frozen_unchanged(trained.model, checksums)
     _check_parameters_unchanged(trained.model, before)
     if not first.loss.requires_grad:
-        raise ValueError(
+        raise DetachedLoss(
             "the loss does not depend on the model's trained parameters: its output is"
             " detached, rounded, or made by argmax; nothing would be trained"
         )
@@ -127,8 +132,7 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     if dry_run.task is not None:
         # Other batches may take other branches, and eager steps can draw as a plain loop does.
         return Traits(changed, (True, True), "forward")
-    evaluated = replace(dry_run, model=deep_copy(model).eval())
-    second = evaluated.trial()
+    second = _try_evaluation(replace(dry_run, model=deep_copy(model).eval()))
     with (
         torch.no_grad(),
         explain_failure("the loss fails in evaluations, which run without gradients"),
@@ -138,6 +142,13 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     others += ["the backward pass"] if later.found else []
     random = bool(first.drawn) or later.found, bool(second.drawn)
     return Traits(changed, random, next(iter(others), ""))
+
+
+def _try_evaluation(dry_run: DryRun) -> Trial:
+    """Return a trial without gradients if possible: eval mode turns off gradient checkpointing."""
+    with suppress_failure():
+        return dry_run.trial(needs_gradients=False)
+    return dry_run.trial()
 
 
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
@@ -151,8 +162,7 @@ def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     GPU, outcomes that are not identical may differ by the rounding of atomic additions.
     """
     # Try another batch size too: targets [8] may fit an output [8, 8] by chance, but [7] do not.
-    count = dry_run.other_size
-    other = replace(dry_run, inputs=dry_run.inputs[:count], targets=dry_run.targets[:count])
+    other = dry_run.select(slice(dry_run.other_size))
     batches = (dry_run, dry_run, other, dry_run)
     first, second, _, third = (_repeat_trial(each, before) for each in batches)
     if all(all(map(are_identical, first[:2], again[:2])) for again in (second, third)):

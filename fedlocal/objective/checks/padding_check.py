@@ -17,7 +17,8 @@ from torch.nn import functional as F
 
 from fedlocal.data.target_check import contains
 from fedlocal.objective.accuracy import ignored_target
-from fedlocal.objective.checks.rowwise_check import are_close
+from fedlocal.objective.checks.tolerances import are_close
+from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.losses import (
     MAE,
@@ -117,6 +118,21 @@ def padding_is_exact(
         torch.arange(width, device=x.device) < real,
         key=torch.tensor(KEY, device=x.device) if objective.random[0] else (),
     )
+    # A smaller batch would prove nothing about a model that reads the size of its batch.
+    return run_check(
+        "that batches of different sizes may be padded; they are not padded",
+        lambda _: _keeps_gradient(objective, x, own, batch, real),
+        fallback=False,
+    )
+
+
+def _keeps_gradient(
+    objective: Objective, x: Tensor, own: LocalParts, batch: Batch, real: int
+) -> bool:
+    """Return whether a padded batch has the gradient of its first `real` examples.
+
+    The tolerance of a coarser dtype could hide the effect of padding, which saves only time.
+    """
     moved = PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     full = replace(objective, precision="full")
     padded = full.gradient(x + moved, own, batch)

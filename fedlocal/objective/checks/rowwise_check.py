@@ -6,12 +6,14 @@ dataset at once: an output that depends on the rest of its batch is well defined
 
 import random
 from collections.abc import Callable
-from math import isfinite
+from functools import partial
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding, observe_precision
+from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, suppress_failure
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.vectors.global_rng import seed_globals
@@ -24,6 +26,7 @@ WIDTHS = (1, SMALL_BATCH, 128)
 MAX_BYTES = 16 << 20
 MAX_OUTPUT_BYTES = 256 << 20
 KEY = 20_261_129
+ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
 _ATTRIBUTE = "_fedlocal_separable"
 
 
@@ -49,10 +52,19 @@ def is_rowwise(
         fitting = max(SMALL_BATCH, MAX_OUTPUT_BYTES // max(1, apart[:1].nbytes))
         widths = [min(width, fitting) for width in widths]
         together = [call(inputs[:width].clone())[: len(few)] for width in widths]
-    except (RuntimeError, ValueError, IndexError):
+    except (RuntimeError, ValueError, IndexError) as error:
+        raise_if_out_of_memory(error)
         # A batch of another size fails, or its output has another number of dimensions.
         return False
-    return all(are_close(apart[: len(outputs)], outputs) for outputs in together)
+    expected = [apart[: len(outputs)] for outputs in together]
+    if all(map(are_close, expected, together)):
+        return True
+    if len(few) < 2 or not differ_by_rounding(expected, together, lambda: call(few.clone())):
+        return False
+    # A coarse dtype's tolerance may hide a weak dependence, which batches of one size still show.
+    with suppress_failure():
+        return not mixes_examples(model, inputs[: max(widths)], call, apart.device)
+    return False
 
 
 @torch.no_grad()
@@ -70,7 +82,8 @@ def is_separable(model: nn.Module, inputs: Tensor) -> bool:
                 return is_rowwise(model, inputs)
             accepts_one = model(few[:1].clone()).shape == output[:1].shape
             return accepts_one and not mixes_examples(model, few, model, inputs.device)
-        except Exception:
+        except Exception as error:
+            raise_if_out_of_memory(error)
             # A model may refuse a single example in any way.
             return False
 
@@ -101,9 +114,22 @@ def mixes_examples(
     for place, half in enumerate(halves):
         doubled, other_draws = call_seeded(half, half)
         is_comparable = other_draws == draws and doubled.shape == whole.shape
-        if is_comparable and not are_close(doubled.chunk(2)[place], whole.chunk(2)[place]):
+        if not is_comparable:
+            continue
+        pair = doubled.chunk(2)[place], whole.chunk(2)[place]
+        calls = partial(call_seeded, *halves), partial(call_seeded, half, half)
+        if not are_close(*pair) and not are_close(*pair, _find_epsilon(*calls)):
             return True
     return False
+
+
+def _find_epsilon(*calls: Callable[[], object]) -> float:
+    """Return the epsilon of two calls' coarsest dtype; 0 if they round an example alike.
+
+    Kernels of equal shapes do, unless a quantized layer takes its scales from the batch.
+    """
+    first, second = map(observe_precision, calls)
+    return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
 
 
 def get_separable(model: nn.Module) -> bool:
@@ -137,15 +163,3 @@ def _perturb_parameters(model: nn.Module) -> None:
     for p in model.parameters():
         if p.requires_grad:
             p += draw_noise(p, generator).mul_(0.1)
-
-
-def are_close(a: Tensor, b: Tensor) -> bool:
-    """Return whether two computations of one tensor differ by rounding only."""
-    if a.shape != b.shape or a.dtype != b.dtype:
-        return False
-    scale = float(b.abs().max()) if b.numel() else 0.0
-    if not isfinite(scale):
-        return True
-    whole = not (b.is_floating_point() or b.is_complex())
-    allowed = 0.0 if whole else torch.finfo(b.dtype).eps ** 0.5 * scale
-    return bool(((a - b).abs() <= allowed).all())

@@ -1,8 +1,8 @@
 """Run a model in eval mode on a few real batches of a set."""
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,10 +14,17 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import Source, has_own_batches, split_rows
 from fedlocal.objective.checks.dry_run import DryRun
 from fedlocal.objective.checks.rowwise_check import (
+    ROWWISE_SUBJECT,
     SMALL_BATCH,
-    are_close,
     is_rowwise,
     mixes_examples,
+)
+from fedlocal.objective.checks.tolerances import are_close
+from fedlocal.objective.checks.trial_memory import (
+    cover_examples,
+    raise_if_out_of_memory,
+    run_check,
+    suppress_failure,
 )
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.network.forward import Task
@@ -45,20 +52,24 @@ class ModelFailure(ValueError):
     """A model gives no output and targets for a batch."""
 
 
-def sample_set(task: Task, model: nn.Module, source: Source, size: int) -> SetSample:
+def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: int) -> SetSample:
     """Return the sample of a set, in batches of `size` unless it has a loader.
+
+    A batch of more than `limit` examples is computed in parts.
 
     Raises:
         ModelFailure: The model fails on a batch.
     """
     stream = source.x.stream if isinstance(source.x, CollatedInputs) else None
     has_labels, found, first = stream is None or stream.has_labels, list[Tensor](), None
-    for rows in _select_batches(task, source, size):
+    batches = _select_batches(task, source, size)
+    for rows in (one[part] for one in batches for part in cover_examples(len(one), limit)):
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
         tokens = _find_tokens(batch := source.read(rows))
         try:
             output, targets = dry_run.call(batch)
         except ValueError as error:
+            raise_if_out_of_memory(error)
             raise ModelFailure(str((stream and stream.refusal) or error)) from error.__cause__
         first = first or SetSample(output, targets, targets, False, tokens)
         has_labels = has_labels and targets.equal(source.y[rows].to(targets))
@@ -71,9 +82,11 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int) -> SetSa
     return first._replace(targets=targets, has_labels=has_labels)
 
 
-def count_logits(task: Task, model: nn.Module, source: Source, size: int, output: Tensor) -> int:
+def count_logits(
+    task: Task, model: nn.Module, source: Source, size: int, limit: int, output: Tensor
+) -> int:
     """Return the number of logits per example, given the output of `sample_set`."""
-    rows = _select_batches(task, source, size)[0]
+    rows = _select_batches(task, source, size)[0][:limit]
     if output.dim():
         return output.numel() // len(rows)
     batch = source.read(rows)
@@ -103,13 +116,17 @@ def select_batch(source: Source, size: int, start: int = 0) -> IntArray:
 def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> Task:
     """Return the task with `is_rowwise` and `is_random`; this changes the model's parameters."""
     rows = select_batch(source, SMALL_BATCH, start)
+    probe = partial(_probe_rows, task, model, source)
+    return run_check(ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task)
 
+
+def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) -> Task:
     def call(ids: Tensor) -> Tensor:
         return task.run(model, source.read(ids.numpy()))[0]
 
     ids = torch.from_numpy(rows[: len(rows) // 2 * 2])
     # A model may refuse batches of this size, or give them outputs of unequal shapes.
-    with suppress(Exception):
+    with suppress_failure():
         whole, halves = call(ids), torch.cat([*map(call, ids.chunk(2))])
         if halves.shape != whole.shape:
             return task

@@ -1,6 +1,7 @@
 """Select the examples on which a model and its loss are tried before the first round."""
 
 from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -8,8 +9,10 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.objective.checks.rowwise_check import WIDTHS
+from fedlocal.objective.checks.trial_memory import limit_forward_trial, limit_gradient_trial
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.memory_options import describe_memory_options
+from fedlocal.objective.network.variables import select_foreign
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
 
@@ -19,6 +22,35 @@ NUM_TRIAL_EXAMPLES = 8
 _FEWEST_TRIAL_EXAMPLES = 3
 # Parameters from which trials follow a small batch size, since each takes as long as several steps.
 _LARGE_MODEL = 1 << 22
+
+
+class TrialSizes(NamedTuple):
+    """Numbers of examples in the trials of a run.
+
+    Attributes:
+        forward: Batch size of a trial without gradients.
+        gradient: Batch size of a trial with gradients.
+        covered: Examples that the batches of a trial with gradients hold together.
+        least: Smallest batch of a retry. A model may refuse one example if its run has more.
+    """
+
+    forward: int
+    gradient: int
+    covered: int
+    least: int
+
+
+def choose_sizes(
+    model: nn.Module, loss: Any, batch: int, accumulate: int, has_task: bool
+) -> TrialSizes:
+    """Return the sizes for a run with this largest batch; `loss` is None for the default."""
+    is_known = loss is None or not select_foreign([loss])
+    count = trial_size(accumulate, model, batch if is_known else NUM_TRIAL_EXAMPLES)
+    if has_task:
+        count = min(trial_size(accumulate, model), batch)
+    size = min(count, limit_gradient_trial(batch))
+    covered = size if is_known and has_only_known_code(model) else count
+    return TrialSizes(count, size, covered, 1 if batch <= accumulate else 2)
 
 
 def trim_examples(
@@ -32,14 +64,13 @@ def trim_examples(
 
 
 def trial_size(accumulate: int, model: nn.Module, batch: int = NUM_TRIAL_EXAMPLES) -> int:
-    """Return the batch size of a dry run, given the run's largest batch."""
+    """Return the number of examples in a dry run, given the run's largest batch."""
     if accumulate > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
     # A user's layer may branch on its examples, or on their number.
     if sum(map(Tensor.numel, model.parameters())) < _LARGE_MODEL or not has_only_known_code(model):
         return NUM_TRIAL_EXAMPLES
-    # A trial also takes one example less, and a model may refuse less than the run's batch.
-    return min(max(batch + 1, _FEWEST_TRIAL_EXAMPLES), NUM_TRIAL_EXAMPLES)
+    return min(limit_gradient_trial(batch), NUM_TRIAL_EXAMPLES)
 
 
 def spread_examples(clients: Clients, count: int) -> IntArray:
@@ -54,18 +85,22 @@ def first_examples(clients: Clients, client: int, count: int) -> IntArray:
     return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
 
 
-def probe_inputs(clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]]) -> Tensor:
+def probe_inputs(
+    clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]], count: int
+) -> Tensor:
     """Return inputs of this process's examples, or random inputs if it has no examples."""
     if clients.here is None:
-        return pool(np.arange(min(len(clients.x), max(WIDTHS))))[0]
+        return pool(np.arange(min(len(clients.x), count)))[0]
     if not clients.here:
-        return draw_stand_ins(*pool(np.zeros(max(WIDTHS), int)))[0]
-    return pool(np.concatenate([clients.examples(k) for k in clients.here])[: max(WIDTHS)])[0]
+        return draw_stand_ins(*pool(np.zeros(count, int)))[0]
+    return pool(np.concatenate([clients.examples(k) for k in clients.here])[:count])[0]
 
 
-def limit_probe(inputs: Tensor, model: nn.Module) -> Tensor:
-    """Return only a small batch of the `probe_inputs` if the model is set to save memory."""
-    return inputs[:NUM_TRIAL_EXAMPLES] if describe_memory_options(model) else inputs
+def limit_probe(model: nn.Module, batch: int) -> int:
+    """Return the number of `probe_inputs` that shows whether batches of a size may be split."""
+    if describe_memory_options(model):
+        return NUM_TRIAL_EXAMPLES
+    return min(max(WIDTHS), limit_forward_trial(batch))
 
 
 def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

@@ -7,7 +7,6 @@ nodes come to the same result. `reads_padding` then tries the padding tokens of 
 
 import logging
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -15,6 +14,11 @@ from torch import Tensor, nn
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.trial_memory import (
+    raise_if_out_of_memory,
+    run_check,
+    suppress_failure,
+)
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.keyed_random import Keyed
 from fedlocal.objective.randomness.seeded_random import seed_generators
@@ -32,6 +36,7 @@ _PERTURBATION = 0.02
 _LARGEST_SCORE = 100.0
 # Number of token windows that are searched for padding tokens.
 _SEARCHED_WINDOWS = 1024
+_SUBJECT = "that padding may be trimmed; it is not trimmed"
 _NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend on it"
 
 
@@ -48,10 +53,15 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
     ignored = padding_target(loss, y) if are_tokens else None
     if ignored is None or x.shape[1] <= LENGTHS[0]:
         return None
-    lengths: tuple[int, ...] = ()
-    # If the model also fails on the run's own examples, the later dry runs report that.
-    with suppress(Exception):
-        lengths = _find_safe_lengths(_copy_with_noise(model), loss, _draw_tokens(model, x))
+
+    def find_lengths(size: int) -> tuple[int, ...]:
+        # If the model also fails on the run's own examples, the later dry runs report that.
+        with suppress_failure():
+            return _find_safe_lengths(_copy_with_noise(model), loss, _draw_tokens(model, x), size)
+        return ()
+
+    if (lengths := run_check(_SUBJECT, find_lengths, 2)) is None:
+        return None
     if not lengths:
         log.info(_NOT_TRIMMED)
     return Trimming(lengths, x.shape[1], ignored) if lengths else None
@@ -73,11 +83,16 @@ def reads_padding(
     if not len(found):
         return False
     padding, counts = found.unique(return_counts=True)
-    model, length = _copy_with_noise(model), trimming.lengths[0]
+    length = trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
     tokens = _draw_tokens(model, found.new_empty(2, length))
+    return run_check(_SUBJECT, lambda _: _reads_ending(model, tokens, ending), fallback=True)
+
+
+def _reads_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
+    model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
-    with suppress(Exception):
+    with suppress_failure():
         if all(_is_causal(model.train(mode), tokens, ending) for mode in (False, True)):
             return False
     log.info(_NOT_TRIMMED)
@@ -124,12 +139,12 @@ def _embeddings(model: nn.Module) -> list[nn.Embedding]:
 @comparable()
 @torch.no_grad()
 def _find_safe_lengths(
-    model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor
+    model: nn.Module, loss: Callable[..., Tensor], tokens: Tensor, size: int
 ) -> tuple[int, ...]:
     """Return the lengths at which trimming keeps the outputs equal; this modifies the model."""
     lengths = [length for length in LENGTHS if length < tokens.shape[1]]
     # Two examples in train mode: the dropout mask of the second depends on the first one's length.
-    for training, inputs in ((False, tokens[:1]), (True, tokens)):
+    for training, inputs in ((False, tokens[:1]), (True, tokens[:size])):
         model.train(training)
         if not lengths or not _is_causal(model, tokens[:, : lengths[0]]):
             return ()
@@ -186,10 +201,12 @@ def _matches_untrimmed(
     try:
         output = _output(model, inputs[:, :length], inputs.shape[1])
         loss(output, torch.zeros_like(inputs[:, :length], dtype=torch.int64))
-    except Exception:
+    except Exception as error:
+        raise_if_out_of_memory(error)
         # A model may need one length, or multiples of a block size.
         return False
     expected = whole[tuple(map(slice, output.shape))]
+    # The tolerance of a coarser dtype could hide the effect of the length, as on rotary embeddings.
     tolerance = torch.finfo(output.dtype).eps ** 0.5
     scale = float(expected.abs().clamp(max=_LARGEST_SCORE).mean())
     return torch.allclose(output, expected, rtol=tolerance, atol=tolerance * scale)

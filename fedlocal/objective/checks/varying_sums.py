@@ -11,6 +11,8 @@ from math import inf
 import torch
 from torch import Tensor
 
+from fedlocal.objective.checks.tolerances import observe_precision
+
 # Pairs of calls that are compared. Independent errors fall into a pattern once in 2^30 checks.
 _PAIRS = 16
 # A difference is systematic if it exceeds this multiple of that between neighboring calls.
@@ -31,7 +33,8 @@ def varies_by_rounding(
         initial: The outcome of the first call.
         call: Computes tensors from a fixed batch.
         call_other: Makes the same call on another batch.
-        dtypes: Those of the model's parameters; the coarsest one sets the tolerance.
+        dtypes: Those of the model's parameters. The coarsest of these and of the dtypes in which
+            the call computes sets the tolerance.
     """
 
     def call_pair() -> tuple[_Outcome, _Outcome]:
@@ -47,7 +50,8 @@ def varies_by_rounding(
         gaps.append(_measure_distances(*last))
     drift, all_gaps = _measure_distances(first[0], last[0]), torch.stack(gaps)
     largest = torch.stack([noise, drift, *gaps, _measure_distances(initial, last[0])]).max()
-    is_small = largest <= _find_tolerance([*dtypes, *(one.dtype for one in initial)])
+    tolerance = _find_tolerance([*dtypes, *(one.dtype for one in initial)])
+    is_small = largest <= tolerance or largest <= observe_precision(call).epsilon ** 0.5
     return bool(is_small and (drift.maximum(all_gaps.amin(0)) <= _MARGIN * noise).all())
 
 

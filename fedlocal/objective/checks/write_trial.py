@@ -3,17 +3,18 @@
 A write counts even if it changes no value in the trial, unless it only repeats a constant.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedlocal.data.lazy.structures import iterate_values
 from fedlocal.objective.checks.access_log import AccessLog, ConversionLog, find_storage
 from fedlocal.objective.checks.dry_run import KEY, DryRun, deep_copy
+from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.attributes import list_assigned, omit_metric_state, read_attributes
 from fedlocal.objective.network.evaluation_state import has_only_known_code
@@ -34,9 +35,35 @@ def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
         return Writes(buffers=tuple(names))
     try:
         return _log_writes(dry_run, changed, len(names))
-    except (RuntimeError, ValueError):
-        # Some kinds of tensors have no storage to log. The run looks for writes instead.
-        return Writes(buffers=tuple(changed), is_conditional=True, exempt={*changed})
+    except (RuntimeError, ValueError) as error:
+        raise_if_out_of_memory(error)
+        # Some kinds of tensors have no storage to log.
+        return assume_writes(changed)
+
+
+def assume_writes(changed: Collection[str]) -> Writes:
+    """Return the writes of a model without a trial, for which the run looks for writes instead."""
+    return Writes(buffers=tuple(changed), is_conditional=True, exempt={*changed})
+
+
+def merge_writes(found: Sequence[Writes], model: nn.Module) -> Writes:
+    """Return the writes on all of several batches, with the buffers in the model's order."""
+    buffers = _join_names(one.buffers for one in found)
+    return Writes(
+        buffers=tuple(name for name, _ in model.named_buffers() if name in buffers),
+        late_buffers=_join_names(one.late_buffers for one in found),
+        backward_buffers=_join_names(one.backward_buffers for one in found),
+        parameters=_join_names(one.parameters for one in found),
+        untraceable=_join_names(one.untraceable for one in found),
+        attributes=_join_names(one.attributes for one in found),
+        unused=tuple(name for name in found[0].unused if all(name in one.unused for one in found)),
+        is_conditional=any(one.is_conditional for one in found),
+        exempt={*_join_names(one.exempt for one in found)},
+    )
+
+
+def _join_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(chain.from_iterable(groups)))
 
 
 def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:

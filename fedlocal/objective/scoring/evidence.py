@@ -1,7 +1,6 @@
 """The observations from which a run infers what its outputs and targets mean."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -9,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import KEY
+from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.scoring.loss_probe import LossProbe
 from fedlocal.vectors.trial_noise import draw_noise
 
@@ -128,6 +128,6 @@ def compute_moved_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> li
                 parameter += draw_noise(parameter, generator).sgn_().mul_(step - position)
         position = step
         # A model may refuse such parameters in any way.
-        with suppress(Exception):
+        with suppress_failure():
             outputs.append(compute().clone())
     return [output for output in outputs if not output.isnan().any()]

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.scoring.shapes import remove_axis
 from fedlocal.objective.widening import call_widened
@@ -48,7 +49,7 @@ class LossProbe:
         output = output.to(self._output, copy=True).reshape(-1, *self.output_shape[1:])
         targets = targets.to(self._targets, copy=True).reshape(-1, *self.target_shape[1:])
         with (
-            suppress(Exception),
+            suppress_failure(),
             suppress_warnings(),
             seed_globals(KEY),
             seed_generators(torch.tensor(KEY, device="cpu"), output.device),

@@ -8,6 +8,7 @@ from functools import cached_property
 import torch
 from torch import Tensor, nn
 
+from fedlocal.objective.checks.alignment import align_tensors
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import Layout, ModelTensors
 from fedlocal.objective.loss_context import (
@@ -142,7 +143,7 @@ class BatchLoss:
         """Return a pass in train mode and its targets; if `observed`, record each layer."""
         lowered, device = self.precision == "bf16", inputs.device.type
         batch, autocast = read_batch(inputs, targets), nullcontext()
-        self._tensors.put(self.layout.tensors_by_name(x, own))
+        self._tensors.put(align_tensors(self.model, self.layout.tensors_by_name(x, own)))
         if lowered or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
             autocast = torch.autocast(device, torch.bfloat16, enabled=lowered, cache_enabled=False)

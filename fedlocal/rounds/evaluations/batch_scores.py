@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.objective import Objective
 from fedlocal.objective.accuracy import Count
+from fedlocal.objective.checks.alignment import align_tensors
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import ModelTensors
@@ -215,9 +216,8 @@ def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module
     """Return a new model in eval mode with copies of these values; frozen parameters are shared."""
     model = copy_modules(objective.evaluated)
     with training_mode(model):
-        ModelTensors(model).put(
-            objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
-        )
+        named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
+        ModelTensors(model).put(align_tensors(objective.model, named))
     return model
 
 

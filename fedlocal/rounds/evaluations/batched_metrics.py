@@ -4,6 +4,7 @@ A language model has a score for every vocabulary entry at every position: 200 M
 tokens.
 """
 
+from functools import partial
 from math import exp, inf
 from typing import Any
 
@@ -11,7 +12,7 @@ from torch import Tensor
 
 from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.rowwise_check import are_close
+from fedlocal.objective.checks.tolerances import differ_by_rounding
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.precision import comparable
@@ -75,8 +76,7 @@ def part_size(
     if objective.random[1]:
         return size
     # A model's output may depend on the batch size, and this may change during a run.
-    if first.isfinite().any() and not are_close(
-        first, objective.output(x, local, inputs[: max(size, 2)], ())[:1]
-    ):
+    compute = partial(objective.output, x, local, inputs[: max(size, 2)], ())
+    if first.isfinite().any() and not differ_by_rounding([first], [compute()[:1]], compute):
         return None
     return size

@@ -14,7 +14,8 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.sources import has_own_batches, split_rows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, are_close, restore_batch_axis
+from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, restore_batch_axis
+from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.frozen import share_frozen
@@ -101,14 +102,12 @@ def _in_parts(
     # A model may look at the number of its examples, and change during a run.
     others = min(SMALL_BATCH, size - 1) if size > 1 else 2
     count = min(others, size)
-
-    def is_usual(first: Tensor) -> bool:
-        return are_close(usual(inputs[:others])[:count], first[:count])
-
-    if not is_usual(parts[0]):
+    compute = partial(usual, inputs[:others])
+    if not are_close(compute()[:count], parts[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
         with comparable():
-            if not is_usual(each([inputs[:size]])[0]):
+            first = each([inputs[:size]])[0]
+            if not differ_by_rounding([compute()[:count]], [first[:count]], compute):
                 return None
     return torch.cat(parts)
 

@@ -2,6 +2,8 @@
 
 import logging
 from dataclasses import replace
+from functools import partial
+from math import ceil
 from typing import TYPE_CHECKING, NoReturn
 
 import numpy as np
@@ -12,6 +14,7 @@ from fedlocal.data.clients import held_mask
 from fedlocal.data.target_check import blocks_of
 from fedlocal.objective.checks.dry_run import explain_failure
 from fedlocal.objective.checks.padding_check import is_mean
+from fedlocal.objective.checks.trial_memory import limit_forward_trial, run_check
 from fedlocal.objective.context_argument import name_of
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import BATCH_NORMS
@@ -191,7 +194,9 @@ def check_examples(sim: "Simulation") -> None:
             " privacy=client"
         )
     if not is_mean(objective.loss, objective.y):
-        _check_loss(sim)
+        rows = _of_every_kind(objective.y)
+        subject = "that the loss is a mean over examples, as privacy=example assumes"
+        run_check(subject, partial(_check_loss, sim, rows), len(rows), least=2)
     if clients.sizes.sum() != np.count_nonzero(held_mask(clients)):
         raise ValueError(
             "some examples occur several times, in one client or in several, but privacy=example"
@@ -201,20 +206,23 @@ def check_examples(sim: "Simulation") -> None:
 
 @comparable()
 @torch.no_grad()
-def _check_loss(sim: "Simulation") -> None:
+def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
     """Raise ValueError unless the batch loss is a mean or sum of independent per-example losses.
 
     The private gradient is built from per-example losses, so any other loss would silently optimize
-    a different objective.
+    a different objective. The loss is tried on at most `count` of the rows.
     """
-    objective, rows = sim.objective, _of_every_kind(sim.objective.y)
+    objective = sim.objective
+    rows = rows[:: ceil(len(rows) / count)]
+    batches = rows.tensor_split(ceil(len(rows) / limit_forward_trial(sim.evaluate.batch_size)))
     targets = objective.y[rows]
     # At the start all outputs may be equal, which would hide weights.
     moved = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
     key = torch.tensor(0, device=targets.device) if any(objective.random) else ()
     failure = "privacy=example needs the loss of single examples, and computing it fails"
     with objective.drawn_from(key), explain_failure(failure):
-        output = objective.output(sim.start + moved.to(sim.start), sim.own, objective.x[rows])
+        point = sim.start + moved.to(sim.start)
+        output = torch.cat([objective.output(point, sim.own, objective.x[one]) for one in batches])
         together = objective.loss(output, targets)
         each = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
     name, allowed = name_of(objective.loss), torch.finfo(each.dtype).eps ** 0.5 * each.abs().sum()

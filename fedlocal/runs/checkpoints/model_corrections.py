@@ -11,7 +11,8 @@ from torch import Tensor
 from fedlocal._compat.later_fields import list_restored_fields
 from fedlocal.objective.checks.access_log import find_storage, list_storages, updates_statistics
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.trial_examples import trial_size
+from fedlocal.objective.checks.trial_examples import choose_sizes
+from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.network.writes import are_identical, get_writes
 from fedlocal.objective.widening import widen
@@ -46,7 +47,16 @@ def correct_progress(
         ignored = list_restored_fields((sim.strategy, sim.objective.augment))
         faults += [f"the field {name} was ignored" for name in ignored]
     if not sim.objective.task and isinstance(state.server, ServerState):
-        faults += _find_faults(sim, was_traced=not is_eager)
+        objective = sim.objective
+        batch = int(sim.widths.max())
+        sizes = choose_sizes(objective.model, objective.loss, batch, objective.accumulate, False)
+        faults += run_check(
+            "for faults of versions before 0.7",
+            lambda size: [*_find_faults(sim, size, was_traced=not is_eager)],
+            sizes.gradient,
+            sizes.least,
+            fallback=(),
+        )
         best = best and best._replace(state=add_late_buffers(sim, best.state))
         progress = progress._replace(state=add_late_buffers(sim, state), best=best)
     return progress, [
@@ -56,10 +66,10 @@ def correct_progress(
     ]
 
 
-def _find_faults(sim: Simulation, was_traced: bool) -> Iterator[str]:
+def _find_faults(sim: Simulation, size: int, was_traced: bool) -> Iterator[str]:
     objective, writes = sim.objective, get_writes(sim.objective.model)
     model = deep_copy(objective.model)
-    count = min(len(objective.x), trial_size(objective.accumulate, model))
+    count = min(len(objective.x), size)
     examples = objective.examples(Batch(torch.arange(count, device=sim.start.device)))
     buffers = {name: model.get_buffer(name) for name in writes.buffers}
     storages = {name: find_storage(one) for name, one in buffers.items()}

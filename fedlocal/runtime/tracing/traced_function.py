@@ -8,6 +8,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from fedlocal.objective.checks.tolerances import QUANTIZED_EPSILON, is_quantized_operation
+from fedlocal.objective.checks.trial_memory import retry_smaller
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.rounds.trace_status import TraceStatus, find_checked_round
@@ -58,6 +60,7 @@ class Traced:
 
     The function must be pure. Any call may raise `TraceMismatch`. An untraceable step raises
     `NotTraceable`. Any other such function, as a compressor that sorts in NumPy, is called itself.
+    A check that runs out of memory also raises `NotTraceable`.
 
     Attributes:
         failed: Reason why the function could not be traced; "" if it could.
@@ -126,12 +129,19 @@ class Traced:
                 # Another thread may have checked it meanwhile.
                 if self._programs.get(form) is program:
                     eager = EagerCall(self._try_function, trees, is_step, self._status.layout)
-                    self._programs[form] = self._check(program, eager)
+                    self._programs[form] = self._check_within_memory(program, eager)
                 return self._programs[form]
         return program
 
     def _is_due(self, program: _Program) -> bool:
         return program.checked not in (None, self._status.due)
+
+    def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
+        """Return the result of `_check`; a trace has fixed shapes, so none smaller is tried."""
+        try:
+            return retry_smaller(lambda _: self._check(program, eager), 1)
+        except MemoryError:
+            raise NotTraceable("there is not enough memory to check a trace") from None
 
     def _check(self, program: _Program | None, eager: EagerCall) -> _Program:
         """Return the program, or a new one, after comparing its result with the function's."""
@@ -168,6 +178,8 @@ class Traced:
         dtypes = {getattr(node.meta.get("val"), "dtype", None) for node in graph.graph.nodes}
         coarse = dtypes & {torch.bfloat16, torch.float16, torch.float32}
         epsilon = max((torch.finfo(dtype).eps for dtype in coarse if dtype), default=0.0)
+        if any(is_quantized_operation(node.target) for node in graph.graph.nodes):
+            epsilon = max(epsilon, QUANTIZED_EPSILON)
         return _Program(self._finish(graph, [t.detach() for t in leaves(trees)]), result, epsilon)
 
     def _try_function(self, *trees: Tree) -> Tree:

@@ -78,7 +78,7 @@ def _objective(objective: Objective) -> tuple[Hashable, ...]:
 
 
 def _of_traits(
-    model: Any, loss: Any, clients: Any, batch_size: Any, _: Any, buffers: Any, task: Any
+    model: Any, loss: Any, clients: Any, batch_size: Any, _: Any, buffers: Any, task: Any, *__: Any
 ) -> Any:
     if task is not None:
         return (None,)

@@ -1,0 +1,59 @@
+"""Find and copy the parameters that a model passes directly to kernels that need aligned memory.
+
+Parameters are views at any offset of a flat vector. Most kernels accept that, so only these few
+parameters are copied in each call.
+"""
+
+import re
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+from weakref import WeakSet
+
+from torch import Tensor, nn
+
+from fedlocal.objective.checks.access_log import find_storage, list_storages
+from fedlocal.objective.checks.dry_run import DryRun, deep_copy
+from fedlocal.objective.checks.trial_memory import suppress_failure
+from fedlocal.utils.torch_private import OperationMode
+
+_KERNELS = re.compile("(flash|efficient|cudnn)_attention|grouped_mm|view_as_complex")
+_ATTRIBUTE = "_fedlocal_aligned"
+
+
+class _KernelLog(OperationMode):
+    """Collects the storages that the `_KERNELS` read."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.read = WeakSet[Any]()
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if _KERNELS.search(operation.__name__):
+            self.read.update(list_storages([*args, *kwargs.values()]))
+        return operation(*args, **kwargs)
+
+
+def find_aligned(dry_run: DryRun) -> set[str]:
+    """Return the names of the trained parameters that need alignment in either mode."""
+    model = deep_copy(dry_run.model)
+    kernels = _KernelLog()
+    with suppress_failure(), kernels:
+        replace(dry_run, model=model).trial()
+        replace(dry_run, model=model.eval()).trial(needs_gradients=False)
+    named = model.named_parameters()
+    return {name for name, one in named if one.requires_grad and find_storage(one) in kernels.read}
+
+
+def set_aligned(model: nn.Module, names: Collection[str]) -> None:
+    """Attach the result of `find_aligned` to a run's training model."""
+    vars(model)[_ATTRIBUTE] = tuple(sorted(names))
+
+
+def align_tensors(model: nn.Module, named: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return a model's tensors by name, with copies of those that need alignment."""
+    names = vars(model).get(_ATTRIBUTE)
+    return named | {name: named[name].clone() for name in names} if names else named

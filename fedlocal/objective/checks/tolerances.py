@@ -1,0 +1,110 @@
+"""Compare results within the rounding of the coarsest dtype that their computation uses.
+
+Parameters and results do not show that dtype: a model may use autocast, casts or quantized layers
+between float32 tensors. So the operations of a call are observed, once a comparison has failed at
+the precision of its results.
+"""
+
+import re
+from collections.abc import Callable, Iterable
+from math import isfinite
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from fedlocal.objective.checks.trial_memory import suppress_failure
+from fedlocal.objective.precision import comparable
+from fedlocal.utils.torch_private import OperationMode, is_view_operation
+
+# Relative spacing of activations in 8 bits. Weights in fewer bits are the same in every call.
+QUANTIZED_EPSILON = 2.0**-7
+_QUANTIZED = re.compile("quantize|bitsandbytes|int[48]|_int_mm")
+# Operations that round nothing, such as those that read parameters stored in `frozen_dtype`.
+_EXACT = re.compile(r"embedding|index|index_select|gather|clone|new_\w+|\w+_like")
+_CUDNN: Any = torch.backends.cudnn
+
+
+class PrecisionLog(OperationMode):
+    """Observes the operations of a call.
+
+    Attributes:
+        epsilon: Machine epsilon of the coarsest dtype in which they compute.
+        is_quantized: Whether one of them belongs to a quantized layer.
+        shapes: The shapes of all their results.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.epsilon = 0.0
+        self.is_quantized = False
+        self.shapes = list[torch.Size]()
+
+    def __torch_dispatch__(
+        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        """Call the operation, and log its results."""
+        result = operation(*args, **(kwargs or {}))
+        name = operation.__name__.partition(".")[0]
+        reads_numbers = any(one.is_floating_point() for one in list_tensors(args))
+        rounds = reads_numbers and not (is_view_operation(operation) or _EXACT.fullmatch(name))
+        for tensor in list_tensors(result):
+            if not tensor.is_nested:
+                self.shapes.append(tensor.shape)
+            if rounds:
+                self._log_rounding(operation, name, tensor)
+        return result
+
+    def _log_rounding(self, operation: Any, name: str, result: Tensor) -> None:
+        is_on_grid = result.dtype == torch.int8 or (name in ("round", "round_") and result.dim())
+        if is_on_grid or is_quantized_operation(operation):
+            self.is_quantized = True
+            self.epsilon = max(self.epsilon, QUANTIZED_EPSILON)
+        if result.is_floating_point():
+            # A model may allow TF32 by itself, which has the digits of float16.
+            uses_cudnn = name == "convolution" and result.dtype == torch.float32 and result.is_cuda
+            is_tf32 = uses_cudnn and _CUDNN.conv.fp32_precision == "tf32"
+            dtype = torch.float16 if is_tf32 else result.dtype
+            self.epsilon = max(self.epsilon, torch.finfo(dtype).eps)
+
+
+def is_quantized_operation(operation: Any) -> bool:
+    """Return whether an operation is a kernel of a quantized layer, whose dtypes are hidden."""
+    return bool(_QUANTIZED.search(str(operation)))
+
+
+def list_tensors(value: Any) -> list[Tensor]:
+    """Return a tensor, or the tensors in nested lists and tuples."""
+    if isinstance(value, list | tuple):
+        return [tensor for item in value for tensor in list_tensors(item)]
+    return [value] if isinstance(value, Tensor) else []
+
+
+@comparable()
+def observe_precision(call: Callable[[], object]) -> PrecisionLog:
+    """Return the log of a call, up to the first operation that cannot be observed."""
+    observed = PrecisionLog()
+    with suppress_failure(), observed:
+        call()
+    return observed
+
+
+def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
+    """Return whether two tensors share half of the digits of their dtype, or of a coarser one."""
+    if a.shape != b.shape or a.dtype != b.dtype:
+        return False
+    scale = float(b.abs().max()) if b.numel() else 0.0
+    if not isfinite(scale):
+        return True
+    whole = not (b.is_floating_point() or b.is_complex())
+    allowed = 0.0 if whole else max(torch.finfo(b.dtype).eps, epsilon) ** 0.5 * scale
+    return bool(((a - b).abs() <= allowed).all())
+
+
+def differ_by_rounding(
+    found: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
+) -> bool:
+    """Return whether all pairs `are_close` in the coarsest dtype in which `call` computes."""
+    apart = [pair for pair in zip(found, expected, strict=True) if not are_close(*pair)]
+    epsilon = observe_precision(call).epsilon if apart else 0.0
+    return all(are_close(*pair, epsilon) for pair in apart)

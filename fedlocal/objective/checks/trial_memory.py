@@ -1,0 +1,93 @@
+"""Bound the batches of trials, and repeat or skip a trial that runs out of memory."""
+
+import gc
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+from fedlocal.utils.memory import is_out_of_memory
+
+log = logging.getLogger(__name__)
+
+_Result = TypeVar("_Result")
+_Fallback = TypeVar("_Fallback")
+
+
+def limit_gradient_trial(batch_size: int) -> int:
+    """Return the most examples that a trial may differentiate at once in a run."""
+    # A trial also takes one example less, and a model may refuse less than the run's batch.
+    return max(3, batch_size + 1)
+
+
+def limit_forward_trial(evaluation_size: int) -> int:
+    """Return the most examples that a trial without gradients may take at once in a run."""
+    return max(8, evaluation_size)
+
+
+def cover_examples(count: int, size: int) -> list[slice]:
+    """Return batches of one size that hold `count` examples; the last two may overlap.
+
+    >>> ["abcdefgh"[rows] for rows in cover_examples(8, 3)]
+    ['abc', 'def', 'fgh']
+    """
+    last = max(0, count - size)
+    return [slice(start, start + size) for start in (*range(0, last, size), last)]
+
+
+def retry_smaller(trial: Callable[[int], _Result], size: int, least: int = 1) -> _Result:
+    """Return `trial(size)`; out of memory, try the smaller powers of two down to `least`.
+
+    Raises:
+        MemoryError: The trial fits at no size that the model accepts.
+    """
+    shortage = ""
+    powers = (1 << exponent for exponent in reversed(range((size - 1).bit_length())))
+    for attempt in (size, *(power for power in powers if power >= least)):
+        try:
+            return trial(attempt)
+        except Exception as error:
+            # A verdict has no cause. Other errors of a retry may be due to its small batch.
+            is_verdict = isinstance(error, ValueError) and error.__cause__ is None
+            if is_out_of_memory(error):
+                shortage = str(error) or "out of memory"
+            elif is_verdict or not shortage:
+                raise
+            else:
+                shortage += f"; with {attempt} examples: {error}"
+        # The frames of the error hold the trial's tensors, often in a cycle.
+        gc.collect()
+    raise MemoryError(shortage)
+
+
+def run_check(
+    subject: str,
+    trial: Callable[[int], _Result],
+    size: int = 1,
+    least: int = 1,
+    fallback: _Fallback = None,
+) -> _Result | _Fallback:
+    """Return the result of `retry_smaller`; if no size fits, warn and return `fallback`.
+
+    The `subject` continues the words "skipped the check".
+    """
+    try:
+        return retry_smaller(trial, size, least)
+    except MemoryError:
+        log.warning("not enough memory: skipped the check %s", subject)
+        return fallback
+
+
+def raise_if_out_of_memory(error: Exception) -> None:
+    """Pass a lack of memory on to `retry_smaller`, since it says nothing about the model."""
+    if is_out_of_memory(error):
+        raise error
+
+
+@contextmanager
+def suppress_failure() -> Iterator[None]:
+    """Suppress all errors of a user's code except a lack of memory."""
+    try:
+        yield
+    except Exception as error:
+        raise_if_out_of_memory(error)
