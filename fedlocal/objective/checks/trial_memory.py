@@ -42,7 +42,7 @@ def retry_smaller(trial: Callable[[int], _Result], size: int, least: int = 1) ->
         MemoryError: The trial fits at no size that the model accepts.
     """
     shortage = ""
-    powers = (1 << exponent for exponent in reversed(range((size - 1).bit_length())))
+    powers = (1 << exponent for exponent in reversed(range(int(size - 1).bit_length())))
     for attempt in (size, *(power for power in powers if power >= least)):
         try:
             return trial(attempt)
