@@ -33,8 +33,9 @@ from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.checks.dry_run import deep_copy
-from fedlocal.objective.checks.micro_batch_check import check_micro_batches
+from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK, check_micro_batches
 from fedlocal.objective.checks.set_sample import select_batch
+from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.network.frozen import can_copy
 from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
@@ -167,11 +168,16 @@ def _check_accumulation(sim: MethodSimulation) -> None:
     client = next(iter(sim.clients.present), None)
     if task.micro_batches == 1 or client is None:
         return
-    rows = sim.clients.examples(client)[: min(_TRIAL_EXAMPLES, int(sim.data.widths[client]))]
-    read = partial(sim.data.source.read, rows.astype(np.int64))
+    rows = sim.clients.examples(client).astype(np.int64)
     model = sim.create_model(client)
     model.train()
-    check_micro_batches(model, task, sim.loss, read, task.micro_batches)
+
+    def try_examples(count: int) -> None:
+        read = partial(sim.data.source.read, rows[:count])
+        check_micro_batches(model, task, sim.loss, read, task.micro_batches)
+
+    size = min(_TRIAL_EXAMPLES, int(sim.data.widths[client]))
+    run_check(ACCUMULATION_CHECK, try_examples, size, least=2)
 
 
 def _place_public(given: Any, like: Tensor, source: Source) -> Any:

@@ -15,8 +15,9 @@ from fedlocal.objective.checks.micro_batch_check import (
     refuse_accumulation,
     warn_of_other_draws,
 )
-from fedlocal.objective.checks.rowwise_check import KEY, are_close
+from fedlocal.objective.checks.rowwise_check import KEY
 from fedlocal.objective.checks.set_sample import select_batch
+from fedlocal.objective.checks.tolerances import differ_by_rounding
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.evaluation_state import copy_modules
 from fedlocal.objective.objective import Objective
@@ -87,4 +88,4 @@ def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor)
         leaves(tuple(replace(exact, accumulate=parts).gradient(at, own, Batch(rows))))
         for parts in (1, 2)
     )
-    return all(map(are_close, in_parts, whole))
+    return differ_by_rounding(in_parts, whole, lambda: exact.gradient(at, own, Batch(rows)))

@@ -7,9 +7,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.checks.dry_run import KEY, deep_copy
+from fedlocal.objective.checks.tolerances import observe_precision
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.forward import Task, call_model
 from fedlocal.objective.network.quantized import find_quantized_layers
@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 
 # Standard deviation of the noise added to the parameters: initially all outputs may be equal.
 PERTURBATION = 0.02
+ACCUMULATION_CHECK = "that accumulate gives the gradient of the whole batch"
 NO_MEAN = (
     "the loss is not a mean over the targets that are not ignored, or the model mixes examples in"
     " train mode"
@@ -66,11 +67,8 @@ def check_micro_batches(
         parts: The setting `accumulate`.
     """
     trial = _Trial(deep_copy(model), task, loss, read)
-    try:
-        with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=trial.trained[0].device)):
-            _check_trial(trial, parts)
-    except torch.OutOfMemoryError:
-        log.warning("accumulate=%d was not checked: the memory is too small for its trial", parts)
+    with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=trial.trained[0].device)):
+        _check_trial(trial, parts)
 
 
 @dataclass(frozen=True)
@@ -137,21 +135,7 @@ def _check_trial(trial: _Trial, parts: int) -> None:
 
 
 def _gradients_agree(trial: _Trial) -> bool:
-    with _RoundingLog() as rounding:
-        whole = trial.compute_gradient(1)
+    whole = trial.compute_gradient(1)
     error = (trial.compute_gradient(2) - whole).norm()
-    return not error > rounding.epsilon**0.5 * whole.norm()
-
-
-class _RoundingLog(TorchFunctionMode):
-    """Finds the machine epsilon of the coarsest dtype in a computation."""
-
-    epsilon = 0.0
-
-    def __torch_function__(
-        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
-    ) -> Any:
-        result = func(*args, **(kwargs or {}))
-        if isinstance(result, Tensor) and result.is_floating_point():
-            self.epsilon = max(self.epsilon, torch.finfo(result.dtype).eps)
-        return result
+    epsilon = observe_precision(lambda: trial.compute_loss(trial.read())).epsilon
+    return not error > max(epsilon, torch.finfo(whole.dtype).eps) ** 0.5 * whole.norm()

@@ -136,3 +136,17 @@ def test_a_divisor_that_hides_an_empty_micro_batch_is_named(guard, warns):
     with collect_warnings() as collected:
         backward_in_parts(lambda m: (weight * m).sum() / guard(m.sum(), 1), masks, 2, [weight])
     assert bool(collected.messages) == warns == bool(weight.grad != 1)
+
+
+class WithAutocast(torch.nn.Linear):
+    def forward(self, x):
+        with torch.autocast("cpu", torch.bfloat16):
+            return super().forward(x).float()
+
+
+@pytest.mark.parametrize("method", [fedavg(0.1, 2), fedlocal.Method(0.1, 2)])
+def test_the_rounding_of_a_models_autocast_is_accepted(method):
+    torch.manual_seed(0)
+    arguments = WithAutocast(5, 3), [(torch.randn(16, 5), torch.arange(16) % 3)], method, 1, 8
+    whole, split = (fedlocal.simulate(*arguments, device="cpu", accumulate=n) for n in (1, 2))
+    assert 0 < (whole.params - split.params).abs().max() < 0.1 * torch.finfo(torch.bfloat16).eps
