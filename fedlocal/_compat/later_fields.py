@@ -14,6 +14,7 @@ from inspect import isfunction, unwrap
 from types import CodeType
 from typing import Any
 
+from fedlocal._compat.declared_fields import list_declared_fields
 from fedlocal._compat.nested_parts import map_nested
 
 log = logging.getLogger(__name__)
@@ -24,8 +25,11 @@ _HAS_CLASH = "_fedlocal_has_field_clash"
 _IS_SHARED = "_fedlocal_shares_fields"
 # Attribute of a subclass: the redeclared fields that only 0.6 replaced by these defaults.
 _RESTORED = "_fedlocal_restored_fields"
-# Methods of a dataclass that mention all its fields.
-_GENERATED = ("__init__", "__repr__", "__eq__", "__hash__", "__setattr__", "__delattr__")
+# Generated functions that mention all fields: those of a dataclass, and Python 3.14's annotations.
+_GENERATED = (
+    *("__init__", "__repr__", "__eq__", "__hash__", "__setattr__", "__delattr__"),
+    *("__annotate__", "__annotate_func__"),
+)
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,7 +55,8 @@ class LaterFields:
 
     def adapt_subclass(self, kind: type) -> None:
         """Keep the later fields from hiding or reordering the members of a new subclass."""
-        taken, annotated = _find_taken_names(self, kind), _list_annotated(kind)
+        taken = _find_taken_names(self, kind)
+        annotated = list_declared_fields(kind)
         if taken:
             setattr(kind, _HAS_CLASH, True)
         restored = _find_redeclared_names(self, kind) - taken
@@ -143,22 +148,12 @@ def _list_subclasses(base: type, kind: type) -> list[type]:
     return [one for one in kind.__mro__ if one not in base.__mro__]
 
 
-def _list_annotated(kind: type) -> list[str]:
-    """Return the fields that a class declares itself, in order."""
-    hints = vars(kind).get("__annotations__", {})
-    return [
-        name
-        for name, hint in hints.items()
-        if "ClassVar" not in str(hint) and "KW_ONLY" not in str(hint)
-    ]
-
-
 def _defines(kind: type, name: str) -> bool:
-    return name in vars(kind) or name in _list_annotated(kind)
+    return name in vars(kind) or name in list_declared_fields(kind)
 
 
 def _is_computed(kind: type, name: str) -> bool:
-    return hasattr(vars(kind).get(name), "__get__") and name not in _list_annotated(kind)
+    return hasattr(vars(kind).get(name), "__get__") and name not in list_declared_fields(kind)
 
 
 def _names(kind: type, name: str) -> bool:

@@ -11,6 +11,7 @@ from functools import cache
 from inspect import getattr_static, isfunction, signature
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from fedlocal._compat.declared_fields import list_declared_fields
 from fedlocal._compat.renames import FIRST_MEMBERS, MEMBERS
 
 T = TypeVar("T")
@@ -143,7 +144,8 @@ def defines(kind: type, name: str, first: Any, by_name: bool = True) -> bool:
     See `is_meant` for the arguments.
     """
     own = vars(kind)
-    return name in own and name not in _annotated(kind) and is_meant(own[name], first, by_name)
+    is_member = name in own and name not in list_declared_fields(kind)
+    return is_member and is_meant(own[name], first, by_name)
 
 
 def free_names(kind: type) -> None:
@@ -156,14 +158,8 @@ def free_names(kind: type) -> None:
         if isinstance(found := vars(kind)[name], property):
             setattr(kind, name, replaceable(found.fget))
     others = later_members(kind).union(*map(_former, _bases(kind)))
-    for name in (_annotated(kind) & others) - vars(kind).keys():
+    for name in others.intersection(list_declared_fields(kind)) - vars(kind).keys():
         setattr(kind, name, field())
-
-
-def _annotated(kind: type) -> set[str]:
-    """Return the fields that a new class will have as a dataclass."""
-    hints = vars(kind).get("__annotations__", {})
-    return {name for name, hint in hints.items() if "ClassVar" not in str(hint)}
 
 
 @cache

@@ -1,0 +1,26 @@
+"""Read the fields of a new class before `dataclass` has processed it."""
+
+import inspect
+import sys
+from dataclasses import Field
+from typing import Any
+
+
+def list_declared_fields(kind: type) -> list[str]:
+    """Return the fields that a class declares itself, in order."""
+    return [
+        name
+        for name, hint in _read_annotations(kind).items()
+        if "ClassVar" not in str(hint) and "KW_ONLY" not in str(hint)
+    ]
+
+
+def _read_annotations(kind: type) -> dict[str, Any]:
+    if sys.version_info < (3, 14):
+        return inspect.get_annotations(kind)
+    from annotationlib import Format, get_annotations
+
+    # `make_dataclass` adds the annotations only after it has created the class.
+    pending = {name: Any for name, value in vars(kind).items() if isinstance(value, Field)}
+    # An annotation may use a name that is not defined yet, such as that of the class.
+    return get_annotations(kind, format=Format.FORWARDREF) or pending
