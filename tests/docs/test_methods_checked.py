@@ -9,7 +9,6 @@ from tests.support.source_results import (
     ROOT,
     STORED,
     get_method,
-    needs_results,
     read_evidence,
     read_table,
 )
@@ -69,7 +68,6 @@ def test_the_manual_gives_every_gap_its_size():
     assert sorted(stated) == sorted(recorded)
 
 
-@needs_results
 def test_the_manual_lists_the_sources_of_the_stored_results():
     evidence = read_evidence()
     stored = {(get_method(name), case["repository"]) for name, case in CASES.items()}
@@ -81,7 +79,6 @@ def test_the_manual_lists_the_sources_of_the_stored_results():
         assert (one.grade == "transcribed") == ("transcribed" in source["ran"]), one
 
 
-@needs_results
 def test_a_grade_has_a_stored_equality_or_says_that_the_method_differs():
     outcomes = {
         (get_method(name), case["repository"], name in GAPS) for name, case in CASES.items()

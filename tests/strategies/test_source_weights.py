@@ -12,9 +12,7 @@ import strategies
 from fedlocal.slots.compress import Identity, PowerSGD, TopK
 from fedlocal.slots.inner import ExponentialRate, StepRate
 from fedlocal.slots.sampling import RoundRobin
-from tests.support.source_results import CASES, GAPS, STORED, needs_results
-
-pytestmark = needs_results
+from tests.support.source_results import CASES, GAPS, STORED
 
 # The weights are stored with 13 decimals.
 ROUNDING = 1e-11

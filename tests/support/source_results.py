@@ -4,14 +4,11 @@ import json
 import re
 from typing import NamedTuple
 
-import pytest
-
 from tests.support.paths import ROOT
 
-FILE = ROOT.parent / "shared/data/source_weights.json"
-STORED = json.loads(FILE.read_text(encoding="utf-8")) if FILE.exists() else {"cases": []}
+FILE = ROOT / "tests/strategies/source_weights.json"
+STORED = json.loads(FILE.read_text(encoding="utf-8"))
 CASES = {case["name"]: case for case in STORED["cases"]}
-needs_results = pytest.mark.skipif(not FILE.exists(), reason=f"needs {FILE}")
 
 # Distance from the source's weights, relative to the distance that the source moved.
 GAPS = {
