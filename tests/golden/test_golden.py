@@ -12,6 +12,7 @@ import torch
 import fedlocal
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from tests.support.golden import check_golden
+from tests.support.initial_weights import portable_weights  # noqa: F401 - fixture
 from tests.support.problems.least_squares import half_squared_error, least_squares
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import NAMES, strategy_of
@@ -23,8 +24,10 @@ def run(name: str) -> dict[str, list[float]]:
     problem, strategy = least_squares(), strategy_of(name, "lr=0.05")
     model, clients, loss = problem.model(), problem.clients, half_squared_error
     if strategy.mixing.exchanges is not None or strategy.adapters is not None:
-        # It needs classes, or adapters.
-        model, clients, loss = model_for(strategy), ragged_clients(), None
+        # It needs classes, or adapters. Normal draws in float32 depend on the processor.
+        model = model_for(strategy)
+        clients = ragged_clients(torch.float64)
+        loss = None
     result = fedlocal.simulate(
         model,
         clients,
@@ -49,6 +52,7 @@ def run(name: str) -> dict[str, list[float]]:
 
 
 @pytest.mark.smoke
+@pytest.mark.usefixtures("portable_weights")
 @pytest.mark.parametrize("name", NAMES)
 def test_golden(name):
     check_golden(GOLDEN, name, run(name))

@@ -22,10 +22,11 @@ SIZES = (9, 4, 13, 6, 7)
 ROUNDS = 4
 
 
-def ragged_clients() -> list[tuple[torch.Tensor, torch.Tensor]]:
+def ragged_clients(dtype: torch.dtype | None = None) -> list[tuple[torch.Tensor, torch.Tensor]]:
     rng = torch.Generator().manual_seed(1)
     return [
-        (torch.randn(n, 5, generator=rng), torch.randint(0, 3, (n,), generator=rng)) for n in SIZES
+        (torch.randn(n, 5, generator=rng, dtype=dtype), torch.randint(0, 3, (n,), generator=rng))
+        for n in SIZES
     ]
 
 
