@@ -12,6 +12,9 @@ from contextlib import redirect_stderr, suppress
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# The workers of xdist then read the sources and the manual as UTF-8, also on Windows.
+if sys.platform == "win32":
+    os.environ.setdefault("PYTHONUTF8", "1")
 
 # Garbage collection takes a sixth of the time otherwise.
 gc.set_threshold(50_000, 20, 20)
@@ -25,8 +28,8 @@ import torch
 from hypothesis import settings
 
 pytest.register_assert_rewrite("tests.support")
-# The fixtures `here`, `cli`, `summary`, `start` and `shell`, for every test.
-pytest_plugins = ["tests.support.commands"]
+# The first has the fixtures `here`, `cli`, `summary`, `start` and `shell`, for every test.
+pytest_plugins = ["tests.support.commands", "tests.support.devices", "tests.support.systems"]
 
 from fedlocal.utils.run_warnings import take_pending_warnings
 from tests.support.shortcuts.composed_once import compose_once

@@ -1,5 +1,5 @@
-# This workflow passes actionlint, but has not run on GitHub.
-# Tests that need the datasets and stored results in ../shared are skipped there.
+# This workflow passes actionlint, but has not run on GitHub. Its commands have never run on macOS
+# or Windows. Tests that need the datasets in ../shared are skipped.
 name: CI
 
 on:
@@ -43,3 +43,26 @@ jobs:
           python-version: "3.11"
           enable-cache: false
       - run: ${{ matrix.command }}
+
+  readme:
+    name: README on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, macos-15, windows-2025]
+    steps:
+      - name: Free disk space for torch's CUDA libraries
+        if: runner.os == 'Linux'
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: astral-sh/setup-uv@v7
+        with:
+          # The newest Python that the dev group allows.
+          python-version: "3.14"
+          enable-cache: false
+      - run: uv run fedlocal
+      - run: uv run pytest

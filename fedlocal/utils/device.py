@@ -17,6 +17,8 @@ log = logging.getLogger(__name__)
 
 # Environment variable with the fraction of a GPU's memory that a process may plan with.
 MEMORY_SHARE = "FEDLOCAL_MEMORY_SHARE"
+# Environment variable with which the tests keep `device=auto` on the CPU; MPS cannot be hidden.
+AUTO_IS_CPU = "_FEDLOCAL_AUTO_IS_CPU"
 # torch's errors for a driver that is older than its CUDA, with the driver's CUDA version as in
 # 12040, and for a GPU that its build has no kernels for.
 _OLD_DRIVER = re.compile(r"driver on your system is too old(?: \(found version (\d+)(\d{3})\))?")
@@ -49,6 +51,8 @@ def pick_device(device: str) -> torch.device:
 
 
 def _automatic() -> str:
+    if os.environ.get(AUTO_IS_CPU):
+        return "cpu"
     # torch's own warning about the driver names no way to install another build.
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "CUDA initialization|.*NVML")

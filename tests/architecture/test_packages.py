@@ -12,7 +12,7 @@ from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import ALIASES
 
 FILES = {
-    str(path.relative_to(ROOT)): path
+    path.relative_to(ROOT).as_posix(): path
     for package in ("fedlocal", "strategies", "partitions")
     for path in (ROOT / package).rglob("*.py")
 }

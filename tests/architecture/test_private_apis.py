@@ -21,7 +21,7 @@ DECISION = ROOT / "docs/decisions/0012-private-apis.md"
 def files():
     for package in OURS:
         for path in sorted((ROOT / package).rglob("*.py")):
-            yield str(path.relative_to(ROOT)), ast.parse(path.read_text())
+            yield path.relative_to(ROOT).as_posix(), ast.parse(path.read_text())
 
 
 def rows():

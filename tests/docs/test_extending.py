@@ -56,9 +56,10 @@ def test_it_is_a_choice_on_the_command_line(added, monkeypatch, capsys):
 
     GlobalHydra.instance().clear()
     monkeypatch.chdir(added)
+    conf = f"file://{added.as_posix()}/conf"
     monkeypatch.setattr(
         sys, "argv",
-        ["fedlocal", f"hydra.searchpath=[file://{added}/conf]", "strategy=cyclic_median", "K=10",
+        ["fedlocal", f"hydra.searchpath=[{conf!r}]", "strategy=cyclic_median", "K=10",
          "participation=0.3", "rounds=3", "device=cpu", "hydra.run.dir=run"],
     )  # fmt: skip
     main()

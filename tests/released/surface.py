@@ -110,7 +110,8 @@ def conf_of(tree: Path) -> dict[str, dict[str, Any]]:
     for path in sorted((tree / "conf").rglob("*.yaml")):
         name, text = path.relative_to(tree / "conf").with_suffix(""), path.read_text()
         place = () if "@package _global_" in text else name.parts[:-1]
-        found[str(name)] = dict(_keys(yaml.safe_load(text), "".join(f"{part}." for part in place)))
+        prefix = "".join(f"{part}." for part in place)
+        found[name.as_posix()] = dict(_keys(yaml.safe_load(text), prefix))
     return found
 
 
@@ -155,7 +156,9 @@ def files_of(tree: Path) -> dict[str, list[str]]:
     """Return the columns of metrics.csv and the keys of summary.json of a small run."""
     main = _scripts(tree)["fedlocal"]
     quiet = redirect_stdout(StringIO()), redirect_stderr(StringIO())
-    with tempfile.TemporaryDirectory() as folder, chdir(folder), quiet[0], quiet[1]:
+    # Windows cannot delete the log file, which Hydra leaves open.
+    temporary = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+    with temporary as folder, chdir(folder), quiet[0], quiet[1]:
         with mock.patch("sys.argv", ["fedlocal", *RUN]):
             try:
                 main()

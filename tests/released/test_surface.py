@@ -6,9 +6,11 @@ If something of it has another name, a line in `fedlocal/_compat/renames.py` bri
 import inspect
 import json
 import warnings
+from enum import EnumType
 from functools import cache
 from importlib import import_module
 from pathlib import Path
+from typing import get_origin
 
 import pytest
 
@@ -67,11 +69,13 @@ def lacks(name, was):
     now = surface.find(name)
     if now is None:
         yield name
-    if now is None or not was:
+    # The signature of a type alias or an enum belongs to NumPy or Python, and changes with them.
+    if now is None or not was or get_origin(now):
         return
     home = f"{now.__module__}.{now.__qualname__}"
     members = MEMBERS.get(home, {})
-    yield from lost(name, was["parameters"], now, members)
+    if not isinstance(now, EnumType):
+        yield from lost(name, was["parameters"], now, members)
     for member, parameters in was.get("members", {}).items():
         if not has_member(now, member):
             yield f"{name}.{member}"

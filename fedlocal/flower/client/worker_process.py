@@ -8,7 +8,6 @@ import pickle
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from fcntl import LOCK_EX, LOCK_NB, flock
 from multiprocessing import AuthenticationError
 from multiprocessing.connection import Connection, Listener
 from pathlib import Path
@@ -113,6 +112,9 @@ def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
 
 def _nobody_calls(folder: Path) -> bool:
     """Return whether the callers' lock is free; if so, hold it until the process ends."""
+    # Windows has no fcntl, and imports this module to collect its doctests.
+    from fcntl import LOCK_EX, LOCK_NB, flock
+
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         flock(descriptor, LOCK_EX | LOCK_NB)

@@ -85,9 +85,9 @@ def check_format(path: Path, number: int) -> None:
     Raises:
         FileRefused: Its format is newer than this program.
 
-    >>> check_format(Path("run/origin.json"), FORMAT + 1)
+    >>> check_format(Path("origin.json"), FORMAT + 1)
     Traceback (most recent call last):
-    fedlocal.utils.reading.FileRefused: run/origin.json was written by a later version of ...
+    fedlocal.utils.reading.FileRefused: origin.json was written by a later version of ...
     """
     if number > FORMAT:
         raise FileRefused(
