@@ -97,7 +97,9 @@ def ranking(experiment: Experiment, results: pd.DataFrame) -> str:
     """Return a table for each value of x, the best strategy first."""
     texts = []
     for value, these in results.groupby(experiment.x, sort=False):
-        scores = these[these.metric == experiment.y].sort_values("mean", ascending=False)
+        scores = these[these.metric == experiment.y]
+        # The default algorithm orders ties differently on each processor.
+        scores = scores.sort_values("mean", ascending=False, kind="stable")
         places = ranks(scores["mean"], scores.deviation / scores.seeds**0.5)
         rows = [these[these.strategy == name].set_index("metric") for name in scores.strategy]
         settings = [

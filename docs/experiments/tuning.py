@@ -67,7 +67,7 @@ def draw_ranking(results: pd.DataFrame, metric: str, panel: str, path: Path) -> 
     figure = Figure(figsize=(7, height), layout="constrained")
     plots: Any = figure.subplots(1, len(panels), squeeze=False)[0]
     for plot, (value, rows) in zip(plots, panels, strict=True):
-        rows = rows.sort_values("mean")
+        rows = rows.sort_values("mean", kind="stable")
         errors = rows.deviation / rows.seeds**0.5
         plot.errorbar(rows["mean"], rows.strategy, xerr=errors, fmt=".", capsize=2)
         plot.set_title(f"{panel.split('.')[-1]}={value}", fontsize="small")
