@@ -38,6 +38,8 @@ def test_text_infinity_and_nan_are_refused(name):
         option.name
         for option in signature(getattr(strategies, name)).parameters.values()
         if str(option.annotation).replace("<class 'float'>", "float").startswith("float")
+        # An option that also takes a word has another message.
+        and "Literal" not in str(option.annotation)
     ]
     assert options
     for option in options:
