@@ -1,0 +1,45 @@
+"""The cases of `fedlocal-check` pass on torch's CUDA backend."""
+
+from functools import cache
+from pathlib import Path
+
+import pytest
+import torch
+
+from fedlocal.cli.check.cases import AUTOCAST, all_cases
+from fedlocal.cli.check.comparison import compare
+from fedlocal.cli.check.inputs import write_inputs, write_language_model
+
+CASES = {case.name: case for case in all_cases()}
+# CI runs these cases, most of which need a part of CUDA that `fake_cuda.py` lacks.
+SAMPLE_WITH_GRAPHS = (
+    "strategy=vrl_sgd",
+    "strategy=qsparse_local_sgd",
+    "model=lenet5",
+    "model.batch_norm=true",
+    "precision=bf16",
+)
+SAMPLE = (*SAMPLE_WITH_GRAPHS, AUTOCAST, "model._target_=fedlocal.cli.check.models.WithLSTM")
+OTHERS = [pytest.param(name, marks=pytest.mark.slow) for name in CASES if name not in SAMPLE]
+
+write_inputs_once = cache(write_inputs)
+
+
+def run_case(case):
+    write_inputs_once(Path())
+    if case.name == "model=causal_lm":
+        write_language_model(Path())
+    return compare(case, torch.device("cuda"))
+
+
+@pytest.mark.parametrize("name", [*SAMPLE, *OTHERS])
+def test_a_case_has_the_result_of_the_cpu(on_driver, name):
+    case = CASES[name]
+    if case.obstacle:
+        pytest.skip(f"{name} {case.obstacle}")
+    outcome = on_driver(run_case, case)
+    # The driver cannot run Triton's kernels. The uncompiled step must still equal the CPU's.
+    expected = "skipped" if name == "runtime.program=compiled" else "passed"
+    assert outcome.status == expected, outcome.detail
+    if name in SAMPLE_WITH_GRAPHS:
+        assert "captured as a CUDA graph" in outcome.detail
