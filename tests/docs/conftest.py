@@ -9,16 +9,20 @@ import sysconfig
 
 import pytest
 
+from tests.support.host_cuda.build import build_driver
 from tests.support.paths import ROOT
 
 
 @pytest.fixture(scope="session")
-def fork_server():
+def fork_server(request, tmp_path_factory):
+    """The parent of the commands; the parameter "mock_driver" gives them the device `cuda`."""
     if sys.platform != "linux":
         pytest.skip("a fork after the import of torch is safe only on Linux")
     env = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
     # The inherited path has the tests' sitecustomize.
     env["PYTHONPATH"] = str(ROOT)
+    if getattr(request, "param", None) == "mock_driver":
+        env |= build_driver(tmp_path_factory.mktemp("driver"))
     command, pipe = [sys.executable, "-P", ROOT / "tests/support/fork_server.py"], subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=env, text=True) as server:
         yield server

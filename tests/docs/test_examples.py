@@ -117,6 +117,19 @@ def test_an_example_learns(name, run_as_user, tmp_path):
     assert written <= {*(ROOT / ".gitignore").read_text().splitlines()}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fork_server", ["mock_driver"], indirect=True)
+@pytest.mark.parametrize("name", NAMES)
+def test_an_example_learns_on_cuda(name, run_as_user, tmp_path):
+    def run_on_cuda(line):
+        # The driver's environment makes the GPU visible, so `device=auto` must choose it.
+        command = run_as_user(line)
+        assert not line.startswith("fedlocal ") or "cuda:0 (Host GPU)" in command.stdout
+        return command
+
+    test_an_example_learns(name, run_on_cuda, tmp_path)
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_an_example_is_short_listed_and_included(name):
     lines = (FOLDER / name).read_text().splitlines()
