@@ -52,7 +52,9 @@ def build_driver(folder: Path) -> dict[str, str]:
     return {
         "LD_PRELOAD": str(library),
         "PYTHONPATH": os.pathsep.join([str(ROOT), str(folder)]),
+        # Other tests hide all GPUs with these two variables.
         "CUDA_VISIBLE_DEVICES": "0",
+        "_FEDLOCAL_AUTO_IS_CPU": "",
         "TORCH_DEVICE_BACKEND_AUTOLOAD": "1",
         # Otherwise torch replaces some of its kernels by Triton's.
         "TORCH_DISABLE_NATIVE_JIT": "1",
