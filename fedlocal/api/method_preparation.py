@@ -35,6 +35,7 @@ from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
 from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK, check_micro_batches
 from fedlocal.objective.checks.set_sample import select_batch
+from fedlocal.objective.checks.trial_examples import select_diverse_batch
 from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.dense_targets import dense_targets
 from fedlocal.objective.network.frozen import can_copy
@@ -163,20 +164,19 @@ def _protect_quantized(problem: Problem, method: Method) -> Problem:
 
 
 def _check_accumulation(sim: MethodSimulation) -> None:
-    """Try micro-batches on the first client in this process; see `check_micro_batches`."""
+    """Try micro-batches on a client in this process; see `check_micro_batches`."""
     task = sim.data.task
     client = next(iter(sim.clients.present), None)
     if task.micro_batches == 1 or client is None:
         return
-    rows = sim.clients.examples(client).astype(np.int64)
     model = sim.create_model(client)
     model.train()
 
     def try_examples(count: int) -> None:
-        read = partial(sim.data.source.read, rows[:count])
+        read = partial(sim.data.source.read, select_diverse_batch(sim.clients, count))
         check_micro_batches(model, task, sim.loss, read, task.micro_batches)
 
-    size = min(_TRIAL_EXAMPLES, int(sim.data.widths[client]))
+    size = min(_TRIAL_EXAMPLES, int(sim.data.widths.max()))
     run_check(ACCUMULATION_CHECK, try_examples, size, least=2)
 
 

@@ -77,7 +77,7 @@ class ScoringTrial:
             "of what outputs and targets mean; state it with scoring=",
             partial(self._infer_decision, stated),
             size=2,
-            least=min(2, self.data.batch_size or 2),
+            least=min(2, self.data.batch_size or 2, self.data.evaluate.batch_size),
             fallback=Decision(stated, is_open=True),
         )
 

@@ -111,7 +111,7 @@ def try_task(
         if has_hooks:
             found = run_check("of the model's outputs and the targets", run, limit)
         else:
-            found = retry_smaller(run, limit, min(2, size))
+            found = retry_smaller(run, limit)
     except ValueError:
         # A model or a loss may refuse a batch that is smaller than the run's.
         with suppress(MemoryError):

@@ -43,8 +43,8 @@ from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     choose_sizes,
     first_examples,
-    limit_probe,
-    probe_inputs,
+    iterate_probes,
+    select_diverse_batch,
     spread_examples,
     trim_examples,
 )
@@ -212,8 +212,9 @@ def objective_of(
     if task is None:
         # Gradient accumulation splits the batches of local steps, too.
         largest = max(evaluation_size, batch) if steps.accumulate > 1 else evaluation_size
-        probe = probe_inputs(clients, examples, limit_probe(model, largest))
-        rowwise, separable = _probe_batches(model, probe, traits.random[1])
+        probes = iterate_probes(clients, examples, model, largest)
+        verdicts = [_probe_batches(model, probe, traits.random[1]) for probe in probes]
+        rowwise, separable = map(all, zip(*verdicts, strict=True))
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:
         add_means = partial(with_class_means, model, placed, exchanged)
@@ -294,7 +295,9 @@ def _check_gradients(start: BuiltObjective, rows: Tensor, size: int) -> None:
 
 
 def _check_micro_batches(start: BuiltObjective, clients: Clients, size: int) -> None:
-    rows = torch.from_numpy(spread_examples(clients, size))
+    # Examples of different clients may have no common collation.
+    select = spread_examples if start.objective.task is None else select_diverse_batch
+    rows = torch.from_numpy(select(clients, size))
     check_accumulation(*start, rows.to(start.shared.device))
 
 

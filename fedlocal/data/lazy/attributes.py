@@ -1,5 +1,6 @@
 """Read an attribute with one name per example, such as `client_ids`, through PyTorch's wrappers."""
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from inspect import getattr_static
@@ -11,6 +12,9 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.utils.run_warnings import log_once
+
+log = logging.getLogger(__name__)
 
 
 def walk_sets(sets: Iterable[Any]) -> Iterator[Any]:
@@ -67,6 +71,12 @@ class _Reader:
 
     def _collect(self, given: Any, name: str) -> NDArray[np.object_]:
         if (listed := _get_attribute(given, self._key)) is not None:
+            if getattr_static(given, self._key, None) is None:
+                log_once(
+                    log,
+                    f"{type(given).__name__} has {self._key} only through __getattr__; they are"
+                    " wrong if it reorders its examples, so give it that attribute itself",
+                )
             return _list_values(listed, f"{name}: {self._key}")
         parts = [self.read(part, name) for part in _list_parts(given)]
         if not parts:

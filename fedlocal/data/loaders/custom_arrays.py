@@ -60,7 +60,8 @@ def _targets(name: str, y: Tensor) -> Tensor:
         if len(y) and y.dim() < 3 and bool((y == y.round()).all()):
             log.warning(
                 "dataset %s: the targets are %s and are read for regression, though all are whole"
-                " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",
+                " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)."
+                " With a stated loss for float labels, such as BCELoss, keep them as they are",
                 *(name, short(y.dtype)),
             )
         return y.unsqueeze(1) if y.dim() == 1 else y

@@ -1,5 +1,6 @@
 """Check that gradient accumulation gives the same step as the whole batch."""
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -16,12 +17,12 @@ from fedlocal.objective.checks.micro_batch_check import (
     warn_of_other_draws,
 )
 from fedlocal.objective.checks.rowwise_check import KEY
-from fedlocal.objective.checks.set_sample import select_batch
-from fedlocal.objective.checks.tolerances import differ_by_rounding
+from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.network.evaluation_state import copy_modules
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
+from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.micro_batches import REMEDY
 from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.vectors.trees import leaves
@@ -40,10 +41,8 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
     if reason := why_not_accumulated(objective, x, own, rows):
         raise refuse_accumulation(parts, reason)
     if objective.task is not None:
-        # Examples of different clients may have no common collation.
         source = Source(objective.x, objective.y, objective.scale)
-        start = min(int(rows[0]), len(objective.x) - len(rows))
-        read = partial(source.read, select_batch(source, len(rows), start))
+        read = partial(source.read, rows.numpy(force=True))
         check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random[0]:
         warn_of_other_draws(parts, is_checked=not objective.random[1])
@@ -88,4 +87,24 @@ def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor)
         leaves(tuple(replace(exact, accumulate=parts).gradient(at, own, Batch(rows))))
         for parts in (1, 2)
     )
-    return differ_by_rounding(in_parts, whole, lambda: exact.gradient(at, own, Batch(rows)))
+    if all(map(are_close, in_parts, whole)):
+        return True
+    calls = list[tuple[Tensor, Tensor]]()
+
+    def record_call(output: Tensor, targets: Tensor) -> Tensor:
+        calls.append((output.detach(), targets))
+        return objective.loss(output, targets)
+
+    recording = replace(exact, loss=record_call, accumulate=1)
+    is_near = differ_by_rounding(in_parts, whole, lambda: recording.gradient(at, own, Batch(rows)))
+    # The tolerance of a coarse model may hide a term of the loss that is no mean.
+    return is_near and all(_is_mean(objective.loss, *call) for call in calls)
+
+
+def _is_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
+    """Return whether the loss of fixed outputs is the weighted mean over two parts."""
+    parts = [*split_evenly(len(targets), 2)]
+    weights = [float(target_weights(loss, targets[part]).sum()) for part in parts]
+    pairs = zip(weights, parts, strict=True)
+    terms = [weight * loss(output[part], targets[part]) for weight, part in pairs if weight]
+    return not terms or are_close(torch.stack(terms).sum() / sum(weights), loss(output, targets))

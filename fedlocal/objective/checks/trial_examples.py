@@ -1,6 +1,7 @@
 """Select the examples on which a model and its loss are tried before the first round."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from math import ceil
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +23,8 @@ NUM_TRIAL_EXAMPLES = 8
 _FEWEST_TRIAL_EXAMPLES = 3
 # Parameters from which trials follow a small batch size, since each takes as long as several steps.
 _LARGE_MODEL = 1 << 22
+# Clients among which a trial looks for the one with most labels.
+_COMPARED_CLIENTS = 32
 
 
 class TrialSizes(NamedTuple):
@@ -85,22 +88,40 @@ def first_examples(clients: Clients, client: int, count: int) -> IntArray:
     return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
 
 
-def probe_inputs(
-    clients: Clients, pool: Callable[[IntArray], tuple[Tensor, Tensor]], count: int
-) -> Tensor:
-    """Return inputs of this process's examples, or random inputs if it has no examples."""
-    if clients.here is None:
-        return pool(np.arange(min(len(clients.x), count)))[0]
-    if not clients.here:
-        return draw_stand_ins(*pool(np.zeros(count, int)))[0]
-    return pool(np.concatenate([clients.examples(k) for k in clients.here])[:count])[0]
+def select_diverse_batch(clients: Clients, count: int) -> IntArray:
+    """Return at most `count` examples of one client in this process, with different labels."""
+    candidates = clients.present[:_COMPARED_CLIENTS].tolist()
+    if not candidates:
+        return spread_examples(clients, count)
+
+    def read_labels(client: int) -> Any:
+        rows = clients.examples(client).astype(np.int64)
+        return clients.y[rows].cpu().double().numpy() if clients.y.dim() == 1 else rows
+
+    client = max(candidates, key=lambda one: len(np.unique(read_labels(one))))
+    rows = clients.examples(client)[np.argsort(read_labels(client), kind="stable")]
+    count = min(count, int(clients.widths(count)[client]))
+    return rows[np.linspace(0, len(rows) - 1, count).astype(int)].astype(np.int64)
 
 
-def limit_probe(model: nn.Module, batch: int) -> int:
-    """Return the number of `probe_inputs` that shows whether batches of a size may be split."""
-    if describe_memory_options(model):
-        return NUM_TRIAL_EXAMPLES
-    return min(max(WIDTHS), limit_forward_trial(batch))
+def iterate_probes(
+    clients: Clients,
+    pool: Callable[[IntArray], tuple[Tensor, Tensor]],
+    model: nn.Module,
+    batch: int,
+) -> Iterator[Tensor]:
+    """Yield inputs that show whether batches of a size may be split; random without examples."""
+    count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(WIDTHS)
+    size = min(count, limit_forward_trial(batch))
+    if clients.here == ():
+        yield draw_stand_ins(*pool(np.zeros(size, int)))[0]
+        return
+    rows = np.arange(min(len(clients.x), count))
+    if clients.here is not None:
+        rows = np.concatenate([clients.examples(k) for k in clients.here])[:count]
+    # Neighbors may be alike, as in data that are sorted by length.
+    places = np.resize(rows, (min(size, len(rows)), ceil(len(rows) / size)))
+    yield from (pool(column.copy())[0] for column in places.T)
 
 
 def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

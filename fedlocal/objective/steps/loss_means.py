@@ -36,11 +36,16 @@ class MeanTracker(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self._means = WeakIdKeyDictionary()
+        self._sums = WeakIdKeyDictionary()
         self._guarded_zeros = WeakIdKeyDictionary()
 
     def get_means(self, loss: Tensor) -> list[Mean]:
         """Return the means on which a loss depends."""
         return self._means.get(loss) or []
+
+    def get_sums(self, loss: Tensor) -> list[Tensor]:
+        """Return the sums that enter a loss without a division."""
+        return self._sums.get(loss) or []
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
@@ -53,13 +58,21 @@ class MeanTracker(TorchFunctionMode):
     def _record(self, func: Any, args: Any, kwargs: dict[str, Any], result: Tensor) -> None:
         groups = (one if isinstance(one, list | tuple) else [one] for one in args)
         tensors = [one for group in groups for one in group if isinstance(one, Tensor)]
+        name = getattr(func, "__name__", "")
+        if result.requires_grad and name not in (*_DIVISIONS, "mean"):
+            self._sums[result] = [total for one in tensors for total in self.get_sums(one)]
+            is_sum = name == "sum" or kwargs.get("reduction") == "sum"
+            if is_sum and result.dim() == 0 and not any(map(self.get_means, tensors)):
+                self._sums[result] = [result.detach().clone()]
+        else:
+            self._sums.pop(result, None)
         if not result.requires_grad:
-            is_guard = result.dim() == 0 and getattr(func, "__name__", "") in _GUARDS
+            is_guard = result.dim() == 0 and name in _GUARDS
             if is_guard and any(map(self._is_zero, tensors[func.__name__ == "where" :])):
                 self._guarded_zeros[result] = True
         elif earlier := {id(mean): mean for one in tensors for mean in self.get_means(one)}:
             means = [*earlier.values()]
-            if result.dim() == 0 and getattr(func, "__name__", "") in _DIVISIONS and len(args) > 1:
+            if result.dim() == 0 and name in _DIVISIONS and len(args) > 1:
                 factor = float(self._find_divisor(func, args, kwargs))
                 means = [Mean(mean.value, mean.divisor * factor) for mean in means]
             self._means[result] = means

@@ -42,6 +42,7 @@ def backward_in_parts(
     """
     size = _count_examples(batch)
     means = list[list[Mean]]()
+    sums = list[list[Tensor]]()
     losses = list[Tensor]()
     loss = torch.zeros(())
     unit = total = 0.0
@@ -50,6 +51,7 @@ def backward_in_parts(
         with MeanTracker() as tracker:
             loss = compute_loss(part)
         means.append(tracker.get_means(loss))
+        sums.append(tracker.get_sums(loss) if means[-1] else [])
         weight = means[-1][0].divisor if means[-1] else rows.stop - rows.start
         # A mean over no target may be NaN.
         if weight:
@@ -63,6 +65,7 @@ def backward_in_parts(
         # This frees the graph of a micro-batch without targets.
         loss = loss.detach()
     _check_divisors(means)
+    _check_sums(sums)
     _warn_of_hidden_zero([part[0] for part in means if part], size)
     for tensor in trained:
         if tensor.grad is not None:
@@ -108,8 +111,18 @@ def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
         divisors = [[mean.divisor for mean in part] for part in means]
         raise HookError(
             "accumulate needs one weight for each micro-batch, but their losses combine means over"
-            f" {divisors} targets{REMEDY}"
+            f" {divisors} targets (a penalty on parameters must be the last term){REMEDY}"
         )
+
+
+def _check_sums(sums: Sequence[Sequence[Tensor]]) -> None:
+    """Raise HookError if a loss adds a sum to its means, unless that is a constant penalty."""
+    for first, *others in zip(*sums, strict=False):
+        if not all(first.isclose(other, equal_nan=True) for other in others):
+            raise HookError(
+                "accumulate needs a loss that is a mean, but one term is a sum over the batch;"
+                f" divide that term by its number of targets{REMEDY.replace(';', ', or')}"
+            )
 
 
 def _warn_of_hidden_zero(means: Sequence[Mean], examples: int) -> None:

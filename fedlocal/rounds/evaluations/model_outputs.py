@@ -1,5 +1,6 @@
 """Outputs of a model on a whole set of examples, in batches."""
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -14,15 +15,19 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.data.lazy.sources import has_own_batches, split_rows
 from fedlocal.objective import Objective
-from fedlocal.objective.checks.rowwise_check import SMALL_BATCH, restore_batch_axis
+from fedlocal.objective.checks.rowwise_check import ROWWISE_SUBJECT, SMALL_BATCH, restore_batch_axis
 from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.objective.precision import comparable
 from fedlocal.rounds.evaluations.batching import warn_of_whole_set
+from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.run_warnings import log_once
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, leaves
+
+log = logging.getLogger(__name__)
 
 # Images that a core evaluates at once, with the channels last: more leave its
 # caches. Convolutions and pooling take half of the time that they take with the channels first.
@@ -103,7 +108,14 @@ def _in_parts(
     others = min(SMALL_BATCH, size - 1) if size > 1 else 2
     count = min(others, size)
     compute = partial(usual, inputs[:others])
-    if not are_close(compute()[:count], parts[0][:count]):
+    try:
+        alone = compute()
+    except Exception as error:
+        if others <= size or not is_out_of_memory(error):
+            raise
+        log_once(log, f"not enough memory: skipped the check {ROWWISE_SUBJECT}")
+        return torch.cat(parts)
+    if not are_close(alone[:count], parts[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
         with comparable():
             first = each([inputs[:size]])[0]

@@ -40,7 +40,8 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
     check_python_folder(folder)
     folder.mkdir(parents=True, exist_ok=True)
     # Next to a whole model, an adapter is the user's own export.
-    had_adapter_only = (folder / SUMMARY).exists() and not (folder / MODEL).exists()
+    had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
+    had_adapter_only = (folder / SUMMARY).exists() and not had_model
     for name in OPTIONAL:
         (folder / name).unlink(missing_ok=True)
     for suffix in ("", ".best"):

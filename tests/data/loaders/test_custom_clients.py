@@ -5,13 +5,17 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+import torch
 from safetensors.torch import load_file
+from torch.utils.data import TensorDataset
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from fedlocal.data.lazy.attributes import read_attribute
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.loaders.custom import as_dataset
+from fedlocal.utils.run_warnings import collect_warnings
 from tests.support.flower.saved_models import are_equal, run_flower
 from tests.support.problems import tasks
 
@@ -261,3 +265,13 @@ def test_sweeps_resumes_and_flower_keep_the_clients(cli, here, result, split):
         assert are_equal(model, load_file(f"sweep/{job}/model.safetensors"))
         for folder in (f"sweep/{job}", method):
             assert [*pd.read_csv(f"{folder}/clients.csv")["name"].unique()] == ["a", "b", "c"]
+
+
+def test_ids_that_a_wrapper_forwards_get_a_warning():
+    class Forwarding(TensorDataset):
+        def __getattr__(self, name):
+            return {"client_ids": ["a", "b"]}[name]
+
+    with collect_warnings() as collected:
+        read_attribute({"train": Forwarding(torch.eye(2))}, torch.eye(2), "client_ids")
+    assert "only through __getattr__" in "".join(collected.messages)

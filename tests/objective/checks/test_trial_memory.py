@@ -63,6 +63,27 @@ def test_a_run_needs_memory_only_for_its_own_batches(kind, caplog):
     assert "memory" not in caplog.text
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_accumulation_needs_memory_only_for_one_micro_batch(kind):
+    tight = build_model(lambda count: exhaust() if count > 1 else None)
+    found = run(tight, 4, 1, accumulate=4, **KINDS[kind])
+    torch.testing.assert_close(found.params, run(build_model(), 4, 1, **KINDS[kind]).params)
+
+
+class ByLongest(nn.Linear):
+    def forward(self, x):
+        return super().forward(x) / (x != 0).sum(1).max()
+
+
+def test_small_probes_find_a_dependence_that_the_first_examples_lack(caplog):
+    x = X.clone()
+    x[:-1, 1:] = 0
+    result = run(ByLongest(4, 3), client=(x, Y))
+    expected = F.cross_entropy(result.model(x), Y).item()
+    assert result.history[-1]["train_loss"] == pytest.approx(expected)
+    assert "scored whole" in caplog.text
+
+
 def test_a_loaders_batch_that_only_hooks_can_split_is_tried_in_parts():
     class Idle(fedlocal.Method):
         def evaluate(self, *_):

@@ -150,3 +150,22 @@ def test_the_rounding_of_a_models_autocast_is_accepted(method):
     arguments = WithAutocast(5, 3), [(torch.randn(16, 5), torch.arange(16) % 3)], method, 1, 8
     whole, split = (fedlocal.simulate(*arguments, device="cpu", accumulate=n) for n in (1, 2))
     assert 0 < (whole.params - split.params).abs().max() < 0.1 * torch.finfo(torch.bfloat16).eps
+
+
+def add_sum(output, targets):
+    return F.cross_entropy(output, targets) + 0.002 * output.square().sum()
+
+
+def normalize_weights(model, batch):
+    weights = 1.0 + 4 * batch[1]
+    losses = F.cross_entropy(model(batch[0]), batch[1], reduction="none")
+    return (losses * (weights / weights.mean())).mean()
+
+
+@pytest.mark.parametrize("method", [fedavg(0.1, 2), fedlocal.Method(0.1, 2)])
+@pytest.mark.parametrize("task", [{"loss": add_sum}, {"forward": normalize_weights}])
+def test_neither_rounding_nor_sorted_labels_hide_a_loss_that_is_no_mean(method, task):
+    torch.manual_seed(0)
+    clients = [(torch.randn(16, 5), torch.arange(16) // 12)]
+    with pytest.raises(ValueError, match=r"accumulate.* a mean"):
+        fedlocal.simulate(WithAutocast(5, 3), clients, method, 1, 8, accumulate=4, **task)

@@ -87,3 +87,10 @@ def test_the_command_saves_the_adapter_of_a_quantized_model(peft, bits, cli, sum
         "without its base model" in cli(*given, "model.initial_weights=run/model.safetensors").err
     )
     assert "model.adapter_only must be" in cli(*given, "model.adapter_only=half").err
+
+
+def test_saving_again_keeps_an_adapter_that_the_user_wrote(tmp_path):
+    clients = [(torch.eye(2), torch.arange(2))]
+    result = fedlocal.simulate(lambda k: torch.nn.Linear(2, 2), clients, fedlocal.Method(), 1)
+    (result.save(tmp_path) / "adapter").mkdir()
+    assert (result.save(tmp_path) / "adapter").is_dir()
