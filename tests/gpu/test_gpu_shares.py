@@ -26,7 +26,7 @@ from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime import rendezvous
 from fedlocal.runtime.group_size import GPU_SHARE, budget
 from fedlocal.runtime.rendezvous import find_ranks
-from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
+from fedlocal.utils.device import AUTO_IS_CPU, MEMORY_SHARE, device_memory, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
@@ -158,6 +158,7 @@ def test_groups_follow_the_share(gpu, monkeypatch):
 )
 def test_ranks_take_the_gpus_in_turn(machine, monkeypatch, name, cards, indices):
     machine(cards)
+    monkeypatch.delenv(AUTO_IS_CPU)
     current, touched = [], set()
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.accelerator, "set_device_index", current.append)
