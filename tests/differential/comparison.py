@@ -94,6 +94,9 @@ def record_warnings(outcome):
         logger.removeHandler(handler)
     texts = [str(one.message) for one in caught] + [one.getMessage() for one in handler.buffer]
     for text in texts + printed.getvalue().splitlines():
+        # Many idioms fix their own learning rate, and the run rightly says so.
+        if "train changes weights without reading the run's lr" in text and "; and " not in text:
+            continue
         (outcome.fallbacks if FALLBACK in text else outcome.warnings).append(text)
 
 

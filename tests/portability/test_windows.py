@@ -30,6 +30,7 @@ GUARDED = {
     "fedlocal/flower/limits/budget.py": "fedlocal-deploy supernode is refused",
     "fedlocal/cli/processes.py": "hydra.launcher.n_jobs is refused",
     "hydra_plugins/fedlocal_sweeps.py": "hydra.launcher.n_jobs is refused",
+    "fedlocal/cli/teardown.py": "Windows loads ucrtbase",
     "fedlocal/flower/engine.py": "check_system",
     "fedlocal/flower/process_groups.py": "runtime=flower is refused",
     "fedlocal/flower/client/worker.py": "no worker starts without /proc",
