@@ -136,7 +136,7 @@ def as_dataset(
     if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
         dataset = _open_sets(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
-        dataset = convert_arrays(made, short_name, opener.least_classes)
+        dataset = convert_arrays(made, short_name, opener.least_classes, opener.has_loss)
     else:
         dataset = of_fields(made, name)
     _report_unseen(dataset)
@@ -221,7 +221,8 @@ def _open_sets(
         dataset = _join_collated(opened, name, origin)
         return replace(dataset, categories=_find_categories(named[0], dataset), **clients)
     warn_of_identifiers(*([*one.values()] for one in named))
-    plain = convert_arrays([part for one in opened for part in one[:2]], name, opener.least_classes)
+    arrays = [part for one in opened for part in one[:2]]
+    plain = convert_arrays(arrays, name, opener.least_classes, opener.has_loss)
     given = {one.name: getattr(plain, one.name) for one in fields(plain)}
     return OpenedDataset(**given | clients, origin=origin)
 

@@ -275,3 +275,9 @@ def test_ids_that_a_wrapper_forwards_get_a_warning():
     with collect_warnings() as collected:
         read_attribute({"train": Forwarding(torch.eye(2))}, torch.eye(2), "client_ids")
     assert "only through __getattr__" in "".join(collected.messages)
+
+
+@pytest.mark.parametrize("has_loss", [False, True])
+def test_float_labels_are_quiet_with_a_stated_loss(has_loss, caplog):
+    as_dataset(TensorDataset(torch.eye(2), torch.arange(2.0)), "load", has_loss=has_loss)
+    assert ("read for regression" in caplog.text) != has_loss
