@@ -56,7 +56,18 @@ def run_softmax_backward(operator, gradient, output, dim, _input_dtype):
     return operator(gradient, output, dim, gradient.dtype)
 
 
+def run_log_sigmoid(x):
+    """Unlike the CPU's kernel, CUDA's leaves its buffer empty."""
+    return aten.log_sigmoid_forward(x)[0], x.new_empty(0)
+
+
+def run_log_sigmoid_backward(gradient, x, _buffer):
+    return gradient * (-x).sigmoid()
+
+
 SUBSTITUTES = {
+    "log_sigmoid_forward": run_log_sigmoid,
+    "log_sigmoid_backward": run_log_sigmoid_backward,
     "cudnn_batch_norm": run_batch_norm,
     "cudnn_batch_norm_backward": run_batch_norm_backward,
     "_scaled_dot_product_efficient_attention": attention.run_efficient,
