@@ -144,7 +144,7 @@ class BatchDrawer:
 
     @property
     def has_read_dataset(self) -> bool:
-        """Whether this process has read an example of `dataset`."""
+        """True if this process has read an example of `dataset`."""
         return "dataset" in vars(self) and self.dataset.was_read
 
     @contextmanager

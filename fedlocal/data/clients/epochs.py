@@ -28,12 +28,12 @@ class Epoch:
 
     @property
     def drop_last(self) -> bool:
-        """Whether the user's loader leaves out an incomplete batch."""
+        """True if the user's loader leaves out an incomplete batch."""
         return self.options is not None and self.options.drop_last
 
     @property
     def is_weighted(self) -> bool:
-        """Whether the user's loader has a `WeightedRandomSampler`."""
+        """True if the user's loader has a `WeightedRandomSampler`."""
         return self.options is not None and self.options.weights is not None
 
     def draw_order(self, rng: np.random.Generator) -> IntArray:

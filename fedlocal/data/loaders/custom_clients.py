@@ -148,6 +148,8 @@ def _describe_clients(
         log.warning(
             "dataset %s: %d of %d test examples have client_ids without training examples, so they"
             " count only in the global test set",
-            *(name, is_unknown.sum(), len(is_unknown)),
+            name,
+            is_unknown.sum(),
+            len(is_unknown),
         )
     return described | {"test_client_ids": None if is_unknown.all() else ids[1]}
