@@ -1,6 +1,5 @@
 """Put the sets of a run on its device."""
 
-import logging
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -16,8 +15,9 @@ from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective import BuiltObjective, check_test
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.server_training import split_root
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class EvaluationSets(NamedTuple):

@@ -1,6 +1,5 @@
 """Keep large batches within memory: by smaller groups of clients, or by micro-batches of tokens."""
 
-import logging
 from dataclasses import replace
 from typing import Any
 
@@ -19,8 +18,9 @@ from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Distributed, Loop, Vmapped
 from fedlocal.utils.memory import free_memory
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # A micro-batch has at most this many tokens and this many logits.
 _TOKENS, _LOGITS = 1 << 16, 1 << 26

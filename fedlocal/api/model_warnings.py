@@ -1,6 +1,5 @@
 """Warn where a method trains a model differently than a plain PyTorch loop would."""
 
-import logging
 from collections.abc import Callable
 
 from torch import nn
@@ -12,9 +11,9 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.record.mentions import find_mentions
 from fedlocal.slots.correction.weight_decay import decay_of
 from fedlocal.slots.custom import walk_fields
-from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.run_warnings import get_logger, warn
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The hooks of a Lightning module that decide its training, and what takes their place.
 _MODEL_HOOKS = {

@@ -1,6 +1,5 @@
 """Check that the model, the loss, the method and the clients of a run are compatible."""
 
-import logging
 from dataclasses import replace
 from typing import TypeVar
 
@@ -17,8 +16,9 @@ from fedlocal.slots import Timing
 from fedlocal.slots.custom import find_custom
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import cohort_size
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 Run = TypeVar("Run", bound=AnySimulation)
 

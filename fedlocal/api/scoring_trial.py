@@ -1,6 +1,5 @@
 """Decide once what outputs and targets mean, in the same way for both kinds of method."""
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -31,9 +30,10 @@ from fedlocal.objective.scoring.inference import infer_scoring
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Target values that are read of each set.
 _MOST_VALUES = 1 << 20

@@ -4,7 +4,6 @@ Transformers shifts such labels inside its models. A loss in fedlocal compares p
 target t, so the model would learn to repeat its input, at a perplexity near 1.
 """
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,8 +14,9 @@ from torch import Tensor, nn
 from fedlocal.models.causal import CausalLM
 from fedlocal.models.decoder import GPT
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of evenly spaced sequences to check, and the fewest targets that rule out a chance match.
 _SAMPLE, _FEWEST_TARGETS = 256, 4

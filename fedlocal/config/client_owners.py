@@ -1,7 +1,5 @@
 """Decide on which named clients' test examples each client of a partition is scored."""
 
-import logging
-
 import numpy as np
 from omegaconf import DictConfig
 
@@ -10,9 +8,9 @@ from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset, owners_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def find_tested_owners(

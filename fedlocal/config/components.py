@@ -1,6 +1,5 @@
 """Construction of a configuration's strategy, loss, clock, metrics and callbacks."""
 
-import logging
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -36,8 +35,9 @@ from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.mixing.regions import InRegions
 from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def strategy_of(cfg: DictConfig) -> Strategy:

@@ -1,6 +1,5 @@
 """Build the dataset and the clients that a configuration describes."""
 
-import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -38,9 +37,9 @@ from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.utils.plurals import count_of
-from fedlocal.utils.run_warnings import collect_warnings, record_warnings
+from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 VALIDATION, PUBLIC = "validation_fraction", "public_examples"
 # Arguments of loaders: the share that they test on, and examples in its place, by which those that

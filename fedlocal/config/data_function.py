@@ -24,6 +24,7 @@ from fedlocal.config.user_modules import (
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.seeded_call import CALLS, call_once, record_seeding
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.run_warnings import collect_warnings, get_logger
 from fedlocal.vectors.global_rng import (
     get_global_states,
     seed_globals,
@@ -31,7 +32,7 @@ from fedlocal.vectors.global_rng import (
     set_global_states,
 )
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Key in the group `dataset` that carries a `Replay` to all processes which build the run.
 REPLAY = "_replay_"
@@ -164,7 +165,8 @@ def silence_warnings() -> Iterator[None]:
     level = logging.root.manager.disable
     logging.disable(logging.WARNING)
     try:
-        yield
+        with collect_warnings():
+            yield
     finally:
         logging.disable(level)
 

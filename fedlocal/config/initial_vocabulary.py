@@ -1,6 +1,5 @@
 """Warn when initial weights were trained with other token or class indices than the dataset's."""
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -8,8 +7,9 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary, vocabulary_of
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.utils.run_layout import PREPARATION, VOCABULARY
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The setting by which a dataset takes the vocabulary file of a run.
 _SETTINGS = {"tokens": "tokenizer", "text": "preparation", "text_csv": "preparation"}

@@ -1,7 +1,6 @@
 """Warn when initial weights compute something else in this run than in the run that wrote them."""
 
 import json
-import logging
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,8 +11,9 @@ from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import IMAGE_FORMAT, LEDGER, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Settings that change what a built-in model computes, but not the shapes of its tensors.
 _MODEL_KEYS = (

@@ -1,7 +1,5 @@
 """Warn about top-level configuration keys that nothing reads."""
 
-import logging
-
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import ROOT, suggestion
@@ -9,8 +7,9 @@ from fedlocal.config.known_keys import top_level
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.scoring import has_scoring
 from fedlocal.config.users_names import OWN
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Groups that hold named parts, each with a `_target_` of its own.
 OF_PARTS = ("metrics", "callbacks")

@@ -5,7 +5,6 @@ partition, applies the settings of the run's strategy, removes those of replaced
 the run's published results.
 """
 
-import logging
 import re
 from collections.abc import Callable, Iterator
 from functools import cache, partial
@@ -42,10 +41,10 @@ from fedlocal.config.users_names import CONF, OWN, namespace_user_keys, users_va
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.run_warnings import collect_warnings
+from fedlocal.utils.run_warnings import collect_warnings, get_logger
 from fedlocal.utils.spelling import ALIAS
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class Loader(ConfigLoaderImpl):

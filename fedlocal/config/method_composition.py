@@ -1,6 +1,5 @@
 """Compose a configuration with the `per_strategy` settings of its strategy."""
 
-import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
@@ -23,9 +22,9 @@ from fedlocal.config.per_strategy import (
     no_effect,
     ordinary,
 )
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def with_method_settings(

@@ -1,6 +1,5 @@
 """Check partitions that give one client the examples of several `DataLoader`s."""
 
-import logging
 from typing import Any
 
 import numpy as np
@@ -9,8 +8,9 @@ from fedlocal.config.partitions_used import Partition
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.examples import LazySet
 from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:

@@ -1,7 +1,6 @@
 """Build the model that the configuration group `model` describes."""
 
 import inspect
-import logging
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import asdict, fields
@@ -40,8 +39,9 @@ from fedlocal.runs.results.adapter_only import check_whole_model, request_adapte
 from fedlocal.utils.model_size import refusing_huge_models
 from fedlocal.utils.reading import parsing, regular_file
 from fedlocal.utils.run_layout import PREPARATION
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Keys of the group model that configure the run and not the model.
 MODEL_OPTIONS = tuple(field.name for field in fields(ModelOptions))

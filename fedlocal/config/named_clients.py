@@ -4,7 +4,6 @@ Only the loaded data show whether they name clients. So composition lists the se
 gave under the key `OPEN`, and the build of a run fills them in and removes the key.
 """
 
-import logging
 import re
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -16,11 +15,12 @@ from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
 
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.reading import read_text
+from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
     from fedlocal.data.dataset import Dataset
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 OPEN = "_from_data_"
 NATURAL = "partitions.natural"

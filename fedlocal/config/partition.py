@@ -1,7 +1,6 @@
 """Build the partition that a configuration describes, from its scheme and seed."""
 
 import inspect
-import logging
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
@@ -22,8 +21,9 @@ from fedlocal.data.loaders.custom import OpenedDataset
 from fedlocal.data.split_constraints import Ties
 from fedlocal.objective.network.forward import Task
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Schemes whose clients differ by their classes.
 BY_LABEL = (

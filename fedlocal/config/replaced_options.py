@@ -3,7 +3,6 @@
 Only settings that the user did not give are removed.
 """
 
-import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import CO_VARKEYWORDS, Parameter, signature
@@ -22,9 +21,9 @@ from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.config.target_lookup import locate
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _TARGET = "_target_"
 

@@ -1,6 +1,5 @@
 """The length of a configured run, from `steps`, `rounds` and `stop_at_steps`."""
 
-import logging
 from bisect import bisect_left
 from typing import Any
 
@@ -9,8 +8,9 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.slots.period.adacomm import AdaComm
 from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int:

@@ -1,14 +1,14 @@
 """Read the optional keys `scoring.*`."""
 
-import logging
 from dataclasses import fields
 
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _KEYS = [field.name for field in fields(Scoring)]
 

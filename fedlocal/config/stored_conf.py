@@ -4,7 +4,6 @@ An override of Hydra names the copy, so it reaches the jobs of every sweeper and
 """
 
 import json
-import logging
 import pickle
 from functools import cache
 from importlib.resources import files
@@ -25,10 +24,10 @@ from fedlocal.utils.formats import (
     with_present_targets,
 )
 from fedlocal.utils.reading import parsing, read_text
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 from fedlocal.utils.version import __version__
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Beginning of the override with the path of the copy.
 USE_STORED = "+hydra.stored_conf="

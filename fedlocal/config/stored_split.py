@@ -5,7 +5,6 @@ says how. The first resume therefore tries each possibility against the stored d
 """
 
 import json
-import logging
 from collections.abc import Iterator
 from contextlib import suppress
 from copy import deepcopy
@@ -31,8 +30,9 @@ from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.utils.formats import check_format, parse_release
 from fedlocal.utils.reading import FileRefused, parsing, read_json
 from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, PARTITION, SPLIT, SUMMARY, SWEEP
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Settings with which a run is built in this process alone, and records nothing.
 UNRECORDED = {

@@ -3,7 +3,6 @@
 For example `lr` with `strategy=diloco`, whose learning rate is `strategy.lr`.
 """
 
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -12,12 +11,13 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.errors import OURS
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.spelling import AMERICAN
 
 if TYPE_CHECKING:
     from fedlocal.methods.simulation import AnySimulation
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Settings that act only through references, and the keys that may take effect instead.
 REFERRED = {

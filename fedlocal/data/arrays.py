@@ -1,6 +1,5 @@
 """Lossless conversion of arrays of numbers to tensors; anything else is refused."""
 
-import logging
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -10,9 +9,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.torch_private import TensorWithoutMemory
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _MASKED = "is a masked array, and its mask would be ignored"
 _NOT_FINITE = "values that are NaN or inf"

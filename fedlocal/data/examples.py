@@ -4,7 +4,6 @@ Examples come from Python or from a dataset of the configuration. Both are valid
 error message begins with the client or set that the examples belong to.
 """
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -30,8 +29,9 @@ from fedlocal.data.hf_columns import (
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _SHOULD_BE = "a pair (x, y), a map-style Dataset of (x, y) or a list of (x, y)"
 

@@ -1,6 +1,5 @@
 """Cross-validation: test on one fold of the examples, or on one held-out client."""
 
-import logging
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -11,8 +10,9 @@ from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole, did_you_mean
 from fedlocal.utils.row_indices import rows_where
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,5 @@
 """Convert an image column of a Hugging Face `Dataset` to a tensor."""
 
-import logging
 from collections.abc import Iterable
 from io import BytesIO
 from pathlib import Path
@@ -12,8 +11,9 @@ from torch import Tensor
 
 from fedlocal.data.arrays import is_channels_last
 from fedlocal.data.loaders.vision.image_cache import is_deep, stretch
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Modes of Pillow with 8 bits a channel at most, and those of them without color.
 _MODES, _GREY = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}, {"1", "L", "LA"}

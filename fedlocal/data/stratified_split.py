@@ -1,6 +1,5 @@
 """Stratified splits of a dataset into a test set, a validation set or a small subset."""
 
-import logging
 import math
 from dataclasses import replace
 from typing import Any
@@ -12,8 +11,9 @@ from fedlocal.data.dataset import Dataset, get_categories
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.row_indices import Rows, all_rows, blocks, encode_groups, rows_where
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Examples that natural clients have on average, at least; partitions have the same minimum.
 _OF_EACH = 10

@@ -1,6 +1,5 @@
 """Count the classes of a dataset, and check that its targets suit a classification loss."""
 
-import logging
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -9,8 +8,9 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import short
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of targets that are looked at together.
 _BLOCK = 1 << 18

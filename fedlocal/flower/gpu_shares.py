@@ -1,6 +1,5 @@
 """Assignment of this machine's GPUs to the Ray actors that run the engine's nodes."""
 
-import logging
 import os
 from math import ceil
 
@@ -13,8 +12,9 @@ from fedlocal.runtime.group_size import GPU_SHARE
 from fedlocal.utils.device import MEMORY_SHARE, device_memory, gpu_count
 from fedlocal.utils.gpu_assignment import GpuShare, read_assigned_gpu
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Ray counts a GPU in this many units.
 UNITS = 10_000

@@ -1,6 +1,5 @@
 """Agree on the scoring of a run whose sites each decide it from their own rows."""
 
-import logging
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
@@ -10,8 +9,9 @@ from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.methods.simulation import AnySimulation, get_decision, replace_decision
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def describe_decision(sim: AnySimulation) -> dict[str, Any]:

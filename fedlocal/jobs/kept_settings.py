@@ -1,7 +1,6 @@
 """Keep the settings of a resumed run whose defaults have changed since the run began."""
 
 import json
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -35,10 +34,11 @@ from fedlocal.utils.formats import (
 )
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.source_code import hash_own_sources
 from fedlocal.utils.version import __version__
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Keys for the length of a run.
 LENGTH = ("rounds", "steps")

@@ -1,6 +1,5 @@
 """Continue a run or sweep with the version of a repaired recipe that it began with."""
 
-import logging
 from argparse import ArgumentParser
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -25,8 +24,9 @@ from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.formats import parse_release
 from fedlocal.utils.run_layout import ORIGIN
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _FOLDERS = ("hydra.run.dir=", "hydra.sweep.dir=")
 # The version that repaired the recipes.

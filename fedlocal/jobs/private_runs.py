@@ -1,6 +1,5 @@
 """Bound the rounds that an interrupted private job may have computed, from its folder."""
 
-import logging
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from math import ceil
@@ -34,9 +33,10 @@ from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.tracking.tensorboard import last_logged_round
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.source_code import identify_code
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The target of privacy=none.
 NOTHING = "fedlocal.config.components.nothing"

@@ -1,6 +1,5 @@
 """Write a run's files: the description of its data, and its result, curves and summary."""
 
-import logging
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -42,9 +41,10 @@ from fedlocal.utils.run_layout import (
     TABLE_1,
     VOCABULARY,
 )
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.secret_files import SECRET
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Key in the summary.
 DATA = "data_sha256"

@@ -1,7 +1,6 @@
 """Record the data that a user's function gave a job, and compare them within a sweep."""
 
 import json
-import logging
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict
@@ -18,8 +17,9 @@ from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import ORIGIN, SPLIT, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: bool) -> None:

@@ -1,6 +1,5 @@
 """Check that the hooks of a `fedlocal.Method` use the settings that the run was given."""
 
-import logging
 from collections.abc import Collection
 from inspect import signature
 
@@ -19,6 +18,7 @@ from fedlocal.methods.logs import (
     UNCOUNTED,
 )
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.utils.run_warnings import get_logger
 
 # Settings of the local steps that a method may have for itself, and how the steps get them.
 _REMEDIES = {
@@ -40,7 +40,7 @@ _BYPASSES = {
     " (use client.optimizer(), read client.lr in every step, or set rate.by_round=true)",
 }
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class ProtocolWatch:

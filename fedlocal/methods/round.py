@@ -1,6 +1,5 @@
 """One round of a `fedlocal.Method`: select, broadcast, train, aggregate, evaluate."""
 
-import logging
 from math import inf
 from typing import NamedTuple
 
@@ -35,9 +34,10 @@ from fedlocal.slots import Rate
 from fedlocal.slots.sampling.base import Candidates
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import seconds_when_done
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import Tree
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class _Carried(NamedTuple):

@@ -1,6 +1,5 @@
 """Fit a network of torchvision or timm to a dataset's images, and replace its BatchNorm."""
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,8 +16,9 @@ from fedlocal.models.shapes import check_choice, check_sizes, image_shape
 from fedlocal.utils.checks import suggest
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.reading import lfs_advice
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,5 @@
 """Pretrained causal language models from Transformers, with LoRA adapters from peft."""
 
-import logging
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -16,8 +15,9 @@ from fedlocal.objective.network.model import cast
 from fedlocal.objective.network.upcasting import enable_upcasting, parse_frozen_dtype, upcasting
 from fedlocal.utils.checks import check_number, check_whole
 from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 LORA = {"r": 8, "alpha": None, "targets": None, "dropout": 0.0}
 

@@ -1,6 +1,5 @@
 """Build a run's objective from a user's model and loss, and check both in a dry run."""
 
-import logging
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -87,11 +86,11 @@ from fedlocal.slots.custom import find_custom
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.model_size import check_model_fits
-from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.run_warnings import get_logger, warn
 from fedlocal.vectors.lora import Adapter
 from fedlocal.vectors.trees import BufferSpec
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Fewest copies of the trained parameters that a run holds; most runs hold 20 to 35.
 FEWEST_COPIES = 6

@@ -5,7 +5,6 @@ name that is annotated as `LossContext`. An optional `context` without that anno
 ordinary setting of the user's loss.
 """
 
-import logging
 import re
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -14,7 +13,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
-log = logging.getLogger(__name__)
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
 
 # Attribute of a loss whose argument `context` always gets the `LossContext`, as before fedlocal
 # 0.4.

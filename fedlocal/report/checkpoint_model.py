@@ -5,7 +5,6 @@ some on the clients' examples, so the run is built again: on its training data i
 unchanged, and else on placeholders.
 """
 
-import logging
 from contextlib import chdir
 from copy import deepcopy
 from dataclasses import replace
@@ -42,9 +41,10 @@ from fedlocal.utils.formats import (
 )
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, ORIGIN, PREPARATION
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Fewest placeholders of a client.
 _PLACEHOLDERS = 10

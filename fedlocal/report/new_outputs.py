@@ -1,6 +1,5 @@
 """Compute the outputs that `fedlocal.predict` tabulates: logits, or the numbers of a regression."""
 
-import logging
 from pathlib import Path
 
 import torch
@@ -19,8 +18,9 @@ from fedlocal.runs.scoring_record import read_scoring
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.run_layout import SCORING
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @torch.no_grad()

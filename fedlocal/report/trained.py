@@ -1,7 +1,6 @@
 """`fedlocal.predict`: apply the trained model of a run folder to new table rows or images."""
 
 import csv
-import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -40,11 +39,12 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     insert_suffix,
 )
+from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @search_working_directory()

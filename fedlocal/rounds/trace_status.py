@@ -1,6 +1,5 @@
 """The state that decides whether a run's local steps may be traced, and when traces are checked."""
 
-import logging
 from abc import ABC, abstractmethod
 
 from torch import nn
@@ -11,8 +10,9 @@ from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.variables import select_foreign
 from fedlocal.rounds.run_state import RunState
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Key of `TraceStatus.reason` in `RunState.extensions`.
 _KEY = "eager steps"

@@ -3,7 +3,6 @@
 The folder of a call stores neither its number of rounds nor its checkpoint schedule.
 """
 
-import logging
 from math import ceil
 from pathlib import Path
 
@@ -19,8 +18,9 @@ from fedlocal.runs.checkpoints.lost_rounds import (
 from fedlocal.runs.checkpoints.private_resume import ADVICE, restarts_of
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.run_layout import CHECKPOINT, KILLED
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def mark_killed(place: Path) -> None:

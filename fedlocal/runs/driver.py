@@ -1,6 +1,5 @@
 """Assemble a run's callbacks and run its rounds, for the command, `simulate` and Flower."""
 
-import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -51,8 +50,6 @@ def drive_run(
         Interrupted: A signal arrived; a run with a folder has saved its checkpoint.
     """
     trainer = run.trainer
-    if not logging.getLogger("fedlocal").isEnabledFor(logging.WARNING):
-        record_warning("further warnings are unknown, because their logging was turned off")
     if folder is not None:
         is_private = isinstance(trainer, SlotTrainer) and trainer.sim.account is not None
         store_warnings(folder, is_private, keeps_earlier=bool(run.progress.history))

@@ -1,6 +1,5 @@
 """The trainer of a `fedlocal.Method`, and the choice between it and the trainer of slots."""
 
-import logging
 from functools import cache, cached_property
 
 import torch
@@ -30,10 +29,11 @@ from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.formats import parse_release
 from fedlocal.utils.memory import keep_freed
+from fedlocal.utils.run_warnings import get_logger
 
 EXECUTOR = "clients run the method's hooks, one after another"
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class MethodTrainer(Trainer):

@@ -1,6 +1,5 @@
 """Start or resume a run on several ranks, of which only rank 0 has the run's folder."""
 
-import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -30,9 +29,10 @@ from fedlocal.runtime.distributed import (
 )
 from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.rank_error import RankError
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Key in `RunState.extensions` for the ranks' numbers of threads, where they differ.
 THREADS = "threads of ranks"

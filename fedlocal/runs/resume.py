@@ -1,6 +1,5 @@
 """Resume a run from its folder, for the command, `simulate` and the Flower server."""
 
-import logging
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,10 +20,10 @@ from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun, Trainer
 from fedlocal.runtime.distributed import has_ranks
 from fedlocal.utils.run_layout import CHECKPOINT
-from fedlocal.utils.run_warnings import print_warning
+from fedlocal.utils.run_warnings import get_logger, print_warning
 from fedlocal.utils.source_code import identify_code
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

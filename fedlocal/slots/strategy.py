@@ -1,6 +1,5 @@
 """A strategy, with one component per slot, and the check that the components are compatible."""
 
-import logging
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, fields, replace
 
@@ -24,11 +23,11 @@ from fedlocal.slots.mixing.shifted_mean import check_shifts
 from fedlocal.slots.outer.base import OuterOptimiser, OuterSGD
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.sampling import Sampling, UniformSampling
-from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.run_warnings import get_logger, warn
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The guarantee that a lossy compressor breaks.
 LOSSY = {"uplink": Guarantee.LOSSLESS_UPLINK, "downlink": Guarantee.LOSSLESS_DOWNLINK}

@@ -1,6 +1,5 @@
 """Select and describe a run's device, query its memory, and wait for its work."""
 
-import logging
 import os
 import re
 import warnings
@@ -11,9 +10,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.utils.gpu_assignment import read_assigned_gpu
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Environment variable with the fraction of a GPU's memory that a process may plan with.
 MEMORY_SHARE = "FEDLOCAL_MEMORY_SHARE"

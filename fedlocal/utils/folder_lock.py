@@ -1,6 +1,5 @@
 """Lock of a run folder, so that two processes never write to it at once."""
 
-import logging
 import os
 import socket
 from collections.abc import Iterator
@@ -8,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from fedlocal.utils.run_layout import LOCK
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.source_code import identify_code
 
 try:
@@ -16,7 +16,7 @@ except ImportError:
     # Windows.
     fcntl = None
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ own size is refused before it fills the memory. Nothing in a file is executed or
 import gzip
 import io
 import json
-import logging
 import tomllib
 import zipfile
 from collections.abc import Iterator
@@ -17,12 +16,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text_encoding import find_encoding
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Values may take this many times the bytes of their file. Published datasets take up to 30 times;
 # what is made to fill a memory takes 1000 times.

@@ -1,6 +1,6 @@
 """Give warnings, and collect them for the run that caused them.
 
-Code warns with its module's logger, with `warn` or with `print_warning`. Each of them also adds the
+Code warns through `get_logger`, with `warn` or with `print_warning`. Each of them also adds the
 message to the `WarningLog` of the current context, so the jobs of a stack keep separate logs.
 This module imports nothing of fedlocal, so that every package can use it.
 """
@@ -83,6 +83,22 @@ class _Collector(logging.Handler):
             logging.lastResort.handle(record)
 
 
+class RecordingLogger(logging.LoggerAdapter[logging.Logger]):
+    """A logger whose warnings are recorded even if the level of logging hides them."""
+
+    def warning(self, msg: object, *args: object, **kwargs: Any) -> None:
+        """See `logging.Logger.warning`."""
+        if self.isEnabledFor(logging.WARNING):
+            self.logger.warning(msg, *args, stacklevel=2, **kwargs)
+        else:
+            record_warning(str(msg) % args if args else str(msg))
+
+
+def get_logger(name: str) -> RecordingLogger:
+    """Return the logger of a module."""
+    return RecordingLogger(logging.getLogger(name))
+
+
 _COLLECTOR = _Collector(logging.WARNING)
 _pending = WarningLog()
 _current = ContextVar[WarningLog | None]("warning_log", default=None)
@@ -155,7 +171,7 @@ def warn(message: str, category: type[Warning] = UserWarning, stacklevel: int = 
     count = len(collected.messages)
     record_warning(message, category)
     if len(collected.messages) > count and _has_blanket_filter(message, category):
-        log_once(logging.getLogger(__name__), message)
+        log_once(get_logger(__name__), message)
     warnings.warn(message, category, stacklevel=stacklevel + 1)  # noqa: TID251
 
 
@@ -173,11 +189,11 @@ def print_warning(message: str) -> None:
     print(f"fedlocal: {message}", file=sys.stderr)
 
 
-def log_once(logger: logging.Logger, message: str) -> None:
+def log_once(logger: RecordingLogger, message: str) -> None:
     """Log a warning once per process, and record it for every run."""
+    record_warning(message)
     if logger.isEnabledFor(logging.WARNING):
-        record_warning(message)
-        _log_new(logger, message)
+        _log_new(logger.logger, message)
 
 
 @lru_cache(maxsize=MAX_MESSAGES)

@@ -16,7 +16,7 @@ from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.runtime.stacked import batcher
 from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.run_warnings import warn
+from fedlocal.utils.run_warnings import get_logger, warn
 from fedlocal.utils.warnings_file import read_warnings
 from partitions import classes_per_client
 from strategies import local_sgd, scaffold
@@ -24,7 +24,7 @@ from tests.support.flower.lab import Lab
 from tests.support.run_folders import digests
 
 pytestmark = pytest.mark.filterwarnings("ignore")
-log = logging.getLogger("fedlocal.somewhere")
+log = get_logger("fedlocal.somewhere")
 
 QUICK = ("model=logistic", "K=2", "H=1", "rounds=2", "device=cpu")
 TABLE = ("dataset=csv", "dataset.path=t.csv", "dataset.target=y", "dataset.client=site")
@@ -137,10 +137,11 @@ def test_the_next_call_stores_the_warnings_of_its_preparation(here):
     assert read_text("second") == ""
 
 
-def test_a_run_says_that_its_logging_was_turned_off(here, caplog):
+def test_a_warning_below_the_level_of_logging_is_stored_and_not_shown(here, caplog):
     caplog.set_level(logging.ERROR, "fedlocal")
     simulate(local_sgd(0.1, 1), 1, resume="run", on_round=warn_of_round)
-    assert "logging was turned off" in read_text("run")
+    assert "round 1" in read_text("run")
+    assert not caplog.records
 
 
 def test_a_job_that_fails_before_its_first_round_keeps_its_warnings(cli, here, monkeypatch):

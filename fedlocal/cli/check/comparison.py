@@ -145,13 +145,13 @@ def _compiler_warnings() -> Iterator[list[logging.LogRecord]]:
     """Collect the reasons why steps run uncompiled, also while the report has disabled logging."""
     handler, before = BufferingHandler(capacity=100), logging.root.manager.disable
     handler.setLevel(logging.WARNING)
-    backends.log.addHandler(handler)
+    backends.log.logger.addHandler(handler)
     logging.disable(min(before, logging.INFO))
     try:
         yield handler.buffer
     finally:
         logging.disable(before)
-        backends.log.removeHandler(handler)
+        backends.log.logger.removeHandler(handler)
 
 
 def _pair_numbers(found: _Final, expected: _Final, dtype: str) -> Iterator[tuple[Tensor, Tensor]]:

@@ -1,6 +1,5 @@
 """Clients that draw their batches as their `DataLoader`s would."""
 
-import logging
 from dataclasses import dataclass, fields, replace
 from typing import cast
 
@@ -12,9 +11,10 @@ from fedlocal.data.clients.batches import draw_batches
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.loader_options import LoaderOptions
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.rng import Purpose, generator
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,6 +1,5 @@
 """Read an attribute with one name per example, such as `client_ids`, through PyTorch's wrappers."""
 
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from inspect import getattr_static
@@ -12,9 +11,9 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def walk_sets(sets: Iterable[Any]) -> Iterator[Any]:

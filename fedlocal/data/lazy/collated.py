@@ -4,7 +4,6 @@
 digests need no second code path. It holds only the numbers of the examples.
 """
 
-import logging
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, cast
@@ -29,8 +28,9 @@ from fedlocal.data.lazy.stream import Stream
 from fedlocal.data.lazy.structures import digest_values, iterate_values, place_batch
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.hook_error import HookError
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of batches of two examples that are hashed, and examples in a request for labels.
 _HASHED, _BLOCK = 8, 256

@@ -1,6 +1,5 @@
 """Stream users' map-style `Dataset`s of pairs (x, y)."""
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
@@ -17,9 +16,10 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import join_labels
 from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import set_global_seeds
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def can_stream(given: Any) -> bool:

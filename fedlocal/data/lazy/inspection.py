@@ -1,6 +1,5 @@
 """Read single examples to learn their form, their labels, and whether they can be repeated."""
 
-import logging
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -11,8 +10,9 @@ from torch import Tensor
 from fedlocal.data.lazy.examples import LazyExamples, LazySet, Request
 from fedlocal.data.lazy.structures import digest_values, is_array, is_plain_pair, iterate_values
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of evenly spaced examples that are checked and hashed when sets are opened.
 _SAMPLE = 16

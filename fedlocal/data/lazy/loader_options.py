@@ -1,6 +1,5 @@
 """Translate the options of a user's `DataLoader`; a run draws and reads the batches itself."""
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median_high
@@ -19,9 +18,10 @@ from torch.utils.data import (
 )
 
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Indices per example from which a sampler counts as endless.
 _ENDLESS = 100

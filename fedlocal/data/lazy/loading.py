@@ -1,6 +1,5 @@
 """Read `Dataset`s of pairs (x, y) once, with the same random transforms in every run."""
 
-import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from typing import Any
@@ -16,9 +15,10 @@ from fedlocal.data.lazy.examples import LazyExamples, is_arrays, open_set
 from fedlocal.data.lazy.inspection import Inspection, select_sample
 from fedlocal.data.lazy.own_generators import OwnGenerators, find_generators, read_global_states
 from fedlocal.data.lazy.structures import is_plain_pair
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of loaded examples that are read again.
 _REREAD = 2

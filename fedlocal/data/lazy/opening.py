@@ -7,7 +7,6 @@
 | all others, and lazy ones that the user's own code reads | `CollatedInputs` |
 """
 
-import logging
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -37,8 +36,9 @@ from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.data.lazy.structures import is_plain_pair
 from fedlocal.data.memory_check import DataTooLarge, check_data_fit
 from fedlocal.data.pixels import Pixels
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class JoinedSets(NamedTuple):

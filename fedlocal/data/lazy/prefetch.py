@@ -3,7 +3,6 @@
 A batch depends only on its request, so the number of workers changes no bit.
 """
 
-import logging
 import multiprocessing
 import os
 import pickle
@@ -23,8 +22,9 @@ from torch.utils.data import DataLoader
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.worker import Failure, Read, Reader, keep_result, set_up_worker
 from fedlocal.utils.checks import check_whole
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Batches that each worker reads ahead.
 _AHEAD = 2

@@ -1,7 +1,6 @@
 """Warn when sets that are joined by class number give the same number to different classes."""
 
 import json
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -9,8 +8,9 @@ from typing import Any
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedlocal.data.hf_columns import find_target, is_hugging_face
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _ONE_LIST = "give all of them one list of classes"
 

@@ -1,6 +1,5 @@
 """Convert the return value of a user's data function to a `Dataset`."""
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
@@ -35,8 +34,9 @@ from fedlocal.data.loaders.custom_clients import (
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -1,6 +1,5 @@
 """Infer classes, tokens and masks from the arrays that a user's data function returns."""
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,8 +9,9 @@ from torch import Tensor
 from fedlocal.data.arrays import as_tensor, short
 from fedlocal.data.dataset import NO_TOKEN, Dataset, are_masks, are_token_targets
 from fedlocal.data.target_check import count_classes
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Fields that a loader returns, in order.
 PARTS = ("x_train", "y_train", "x_test", "y_test")

@@ -1,6 +1,5 @@
 """Find the clients in the sets of a user's data function: a list of sets, or `client_ids`."""
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -13,8 +12,9 @@ from fedlocal.data.lazy.attributes import has_attribute, read_attribute
 from fedlocal.data.lazy.opening import JoinedSets
 from fedlocal.data.loaders.names import numbered_names
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _IDS = "client_ids"
 

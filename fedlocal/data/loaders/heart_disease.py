@@ -14,7 +14,6 @@ not a measurement and counts as missing. `flamby_heart` prepares the files as FL
 """
 
 import csv
-import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -34,8 +33,9 @@ from fedlocal.data.tables.target import Target
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 COLUMNS = (

@@ -1,6 +1,5 @@
 """Load a Hugging Face dataset: a repository of the Hub, or a local folder."""
 
-import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import pairwise
@@ -37,8 +36,9 @@ from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.reading import parsing
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _HOW = "set dataset.target=NAME, and dataset.drop=[...] to the columns that are not inputs"
 

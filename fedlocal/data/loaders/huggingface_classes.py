@@ -1,6 +1,5 @@
 """Give the columns of several Hugging Face datasets one type, and their classes one numbering."""
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -8,8 +7,9 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.columns import listed
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def read_features(file: Path) -> Any:

@@ -1,6 +1,5 @@
 """Load the splits of a local Hugging Face dataset: from `save_to_disk`, Parquet, JSON or CSV."""
 
-import logging
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
@@ -18,8 +17,9 @@ from fedlocal.data.loaders.huggingface_tables import CSV_ENDINGS, read_tables
 from fedlocal.data.loaders.text.json_records import JSON_ENDINGS
 from fedlocal.data.tables.columns import listed
 from fedlocal.utils.reading import FileRefused, is_macos_metadata, parsing, regular_file
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # `save_to_disk` writes one of these files.
 _SAVED = ("state.json", "dataset_dict.json")

@@ -1,6 +1,5 @@
 """Apply the identifier rule of `dataset=csv` to all Hugging Face tables of a run together."""
 
-import logging
 import re
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -14,8 +13,9 @@ from fedlocal.data.hf_columns import (
 )
 from fedlocal.data.tables.columns import of_kind
 from fedlocal.data.tables.identifiers import MANY, record_names
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Names that `ID_NAME` matches, but that measurements have too: body_mass_index.
 _INDEX = re.compile(r"(?i).+_(idx|index)")

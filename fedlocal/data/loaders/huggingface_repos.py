@@ -10,8 +10,9 @@ from typing import Any
 
 from fedlocal.data.loaders.huggingface_classes import conflicting_columns, read_features
 from fedlocal.data.loaders.huggingface_folders import parquet_files, text_files
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _REPO = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 # The Hub's client raises these for a failed connection, in whichever HTTP library it uses.

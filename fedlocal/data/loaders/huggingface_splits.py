@@ -4,7 +4,6 @@ Files belong to splits by the rules of `datasets.load_dataset`, which are writte
 then has the same splits with every version of that package, and nothing is fetched or executed.
 """
 
-import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -13,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Names of splits by their use, in the order of preference.
 USES = {

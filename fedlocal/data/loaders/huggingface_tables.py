@@ -1,7 +1,6 @@
 """Read the JSON or CSV files of a Hugging Face dataset as Arrow tables with one schema."""
 
 import json
-import logging
 from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
@@ -10,8 +9,9 @@ from typing import Any
 from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
 from fedlocal.data.tables.files.frames import read_sheet, say_odd
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 CSV_ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _Columns = dict[str, list[Any]]

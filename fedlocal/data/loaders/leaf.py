@@ -6,7 +6,6 @@ LEAF writes json files into `train/` and `test/`, each with some of the users an
     Caldas et al. LEAF: A Benchmark for Federated Settings. 2018. https://arxiv.org/abs/1812.01097
 """
 
-import logging
 import string
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -29,8 +28,9 @@ from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.reading import is_macos_metadata, parsing, read_json
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The 80 characters of LEAF's Shakespeare, by code point: a part of its users has as many classes.
 CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))

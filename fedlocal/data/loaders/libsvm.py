@@ -6,7 +6,6 @@ scikit-learn do. Source: Chang and Lin. LIBSVM. 2011.
 https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/
 """
 
-import logging
 from itertools import pairwise
 from math import isfinite
 from pathlib import Path
@@ -21,8 +20,9 @@ from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, 
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import listed
 from fedlocal.utils.reading import check_size, in_memory, read_text
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CONTENT = "LIBSVM text, plain or .gz,"
 # A matrix of zeros takes far more memory than their absence in the file: rcv1 280 times as much.

@@ -1,6 +1,5 @@
 """Read segmentation masks, with one class per pixel and codes for unlabeled pixels."""
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -9,8 +8,9 @@ from numpy.typing import NDArray
 
 from fedlocal.data.dataset import NO_TOKEN
 from fedlocal.data.target_check import count_classes, first_label
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Pascal VOC and Cityscapes mark unlabeled pixels so; in binary masks it is the foreground.
 _WHITE = 255

@@ -1,14 +1,14 @@
 """Merge the test set into the training set, for protocols that split each client's examples."""
 
-import logging
 from dataclasses import replace
 
 import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def with_test_merged(data: Dataset) -> Dataset:

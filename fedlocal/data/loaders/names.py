@@ -1,6 +1,5 @@
 """Merge spellings of a client or class name that differ only in spaces or Unicode form."""
 
-import logging
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
@@ -10,8 +9,9 @@ from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.files.cells import clean_text, with_twins
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:

@@ -1,6 +1,5 @@
 """Load a user's arrays from a NumPy .npz file or a folder of .npy files."""
 
-import logging
 import re
 from pathlib import Path
 from typing import Any
@@ -21,8 +20,9 @@ from fedlocal.data.loaders.vision.scaling import Normalize, normalized
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes, first_label, single
 from fedlocal.utils.reading import is_macos_metadata
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _OWNERS = ("client_ids", "test_client_ids")
 _INPUTS, _Y = ("x_train", "x_test", "x_val"), ("y_train", "y_test", "y_val")

@@ -1,6 +1,5 @@
 """Fit the preprocessing to the training rows: the input columns, their scales and categories."""
 
-import logging
 from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
@@ -21,8 +20,9 @@ from fedlocal.data.tables.identifiers import MANY
 from fedlocal.data.tables.inputs import Category, Number
 from fedlocal.data.tables.target import check_different
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Texts with more different values are names or sentences, and no categories.
 MOST_CATEGORIES = 100

@@ -1,6 +1,5 @@
 """A table's missing-value codes and unit conversions, which also apply to new rows."""
 
-import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -9,8 +8,9 @@ from fedlocal.data.tables.columns import find_columns, listed, other_case
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.missing import codes_given, without_codes
 from fedlocal.data.tables.units import conversion, converted, has_unit, same
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,5 @@
 """Public knowledge about a table's columns, used instead of statistics of its private rows."""
 
-import logging
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
@@ -16,8 +15,9 @@ from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _PATTERN = re.compile(r"[*?[]")
 _NO_TARGET = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'

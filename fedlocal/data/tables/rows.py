@@ -1,6 +1,5 @@
 """Assign each column of a table its role: target, client, group, date, input or unused."""
 
-import logging
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -27,8 +26,9 @@ from fedlocal.data.tables.sheets import (
 from fedlocal.data.tables.target import find_target
 from fedlocal.data.tables.units import say_mixed
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CLIENT = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
 _SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}

@@ -1,7 +1,5 @@
 """Check how well the fitted preprocessing suits test rows, a node's rows or rows to predict."""
 
-import logging
-
 import numpy as np
 
 from fedlocal.data.tables.columns import Frame, listed, numbers_of
@@ -12,8 +10,9 @@ from fedlocal.data.tables.missing import CODES, say_codes
 from fedlocal.data.tables.preparation import TRAINED, Preparation
 from fedlocal.data.tables.sheets import located
 from fedlocal.data.tables.units import common_unit
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Distance from the training mean, in standard deviations, beyond which a value is an outlier.
 FAR = 4

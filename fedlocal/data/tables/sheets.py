@@ -1,6 +1,5 @@
 """Find and concatenate the files of a table: one file, or a folder with one per client."""
 
-import logging
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -20,8 +19,9 @@ from fedlocal.data.tables.files.cells import clean, clean_text, with_twins
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
 # Names of files in a folder that are parts of one table, and no clients.

@@ -1,6 +1,5 @@
 """Read a table, with preprocessing from its rows, from public knowledge or from a stored run."""
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -28,8 +27,9 @@ from fedlocal.data.tables.target import Target, fit_target
 from fedlocal.data.tables.units import common_unit
 from fedlocal.data.tables.unprepared import Draft
 from fedlocal.utils.run_layout import PREPARATION
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Prefix for the names of test files, which may equal the names of training files.
 TEST = "test/"

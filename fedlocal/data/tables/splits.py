@@ -1,6 +1,5 @@
 """Choose a table's test rows: stratified, by group, by date, or from a test file."""
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -14,8 +13,9 @@ from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.rows import Rows
 from fedlocal.data.tables.sheets import name_of
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def groups_of(column: Column) -> IntArray:

@@ -1,6 +1,5 @@
 """Load a table from a file, or from a folder with one file per client."""
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,8 +24,9 @@ from fedlocal.data.tables.splits import at_random, by_date, ties_of
 from fedlocal.data.tables.target import Target
 from fedlocal.data.tables.unprepared import Unprepared, row_numbers
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,6 +1,5 @@
 """Windows as a tensor [n, width] on a device, whose rows are read until all of them are loaded."""
 
-import logging
 from collections.abc import Sequence
 from itertools import count
 from typing import Any
@@ -12,8 +11,9 @@ from torch import Tensor
 
 from fedlocal.data.windows.window_source import WindowSource
 from fedlocal.utils.memory import free_memory
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Bytes from which a read is reported, and compared with the free memory.
 _LARGE_READ = 1 << 26

@@ -1,7 +1,5 @@
 """Decide which sites a masked run has lost, and whether it can continue without them."""
 
-import logging
-
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.secure.lost_sites import FULL_BATCHES, list_remaining_clients, reads_all_rows
@@ -10,8 +8,9 @@ from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import named
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:

@@ -1,6 +1,5 @@
 """The server's side of a masked sum, which is attempted with new masks until all sites answer."""
 
-import logging
 from dataclasses import dataclass, field
 from itertools import count
 
@@ -21,8 +20,9 @@ from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, 
 from fedlocal.flower.server.round_requests import Request
 from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class OutOfRange(Exception):

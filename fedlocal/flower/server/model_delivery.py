@@ -1,6 +1,5 @@
 """Send the closing message, on which each site writes its trained model."""
 
-import logging
 from functools import partial
 from pathlib import Path
 
@@ -30,8 +29,9 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import get_guarantee
 from fedlocal.runs.trainer import State
 from fedlocal.utils.run_layout import MODEL
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def deliver_models(

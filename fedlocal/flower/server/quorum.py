@@ -1,6 +1,5 @@
 """Ask the sites for a part of a round until enough of them have given usable answers."""
 
-import logging
 import os
 from collections.abc import Callable
 from time import monotonic
@@ -33,10 +32,11 @@ from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
 from fedlocal.vectors.running_sums import LARGEST_STACK
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # After so many unusable answers a site is asked less often, with pauses of up to so many seconds.
 ATTEMPTS, LONGEST_RETRY = 3, 30.0

@@ -1,6 +1,5 @@
 """Send one round's requests to the nodes, collect the replies, and decide on retries."""
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
@@ -30,9 +29,10 @@ from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Reader of one client's payload; raises ValueError if it cannot be used.
 Read = Callable[[int, bytes], Any]

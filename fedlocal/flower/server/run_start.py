@@ -1,6 +1,5 @@
 """Start or resume a run on Flower's nodes: what its folder knows, and which sites it needs."""
 
-import logging
 from pathlib import Path
 
 import torch
@@ -27,8 +26,9 @@ from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.utils.run_layout import CHECKPOINT, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def create_registry(

@@ -1,6 +1,5 @@
 """One run of the ServerApp: meet the sites, train, and give them the model."""
 
-import logging
 import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -74,8 +73,9 @@ from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import CHECKPOINT, LEDGER, ORIGIN, SITES, STOP, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

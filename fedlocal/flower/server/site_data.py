@@ -1,6 +1,5 @@
 """Follow the sites' own data on the server: their row counts, late sites, and changed data."""
 
-import logging
 from collections.abc import Sequence
 from copy import deepcopy
 from dataclasses import replace
@@ -24,9 +23,10 @@ from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.region_rows import initial_server
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class DataChanged(Exception):

@@ -1,7 +1,6 @@
 """Record which sites have folders of images, whose scaling a pretrained network converts."""
 
 import json
-import logging
 
 from omegaconf import DictConfig
 
@@ -11,8 +10,9 @@ from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, named
 from fedlocal.methods.simulation import MethodSimulation
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: int) -> None:

@@ -1,6 +1,5 @@
 """Complete a run's privacy account with the noise that its sites have reported."""
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf
@@ -21,8 +20,9 @@ from fedlocal.rounds.privacy.leakage import add_privacy_costs, say_learnt
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.escaping import visible
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) -> Simulation:

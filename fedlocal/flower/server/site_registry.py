@@ -1,6 +1,5 @@
 """Find the node of each site, at the start of a run and whenever a site is missing."""
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -40,9 +39,10 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.run_layout import STOP, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Node id of a site that has not completed the handshake.
 NO_NODE = 0

@@ -1,13 +1,12 @@
 """Decide from a site's handshake whether its held-out rows are still those of the run."""
 
-import logging
-
 from fedlocal.data.loaders.nodes.row_sides import IMMOVABLE, MIXED_GROUP, UNRECOGNIZED
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.sites import Site
 from fedlocal.flower.split_status import RECORDED, TOO_FEW, UNPROVEN, read_split_status
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _REASONS = {
     UNRECOGNIZED: (

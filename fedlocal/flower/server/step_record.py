@@ -4,7 +4,6 @@ A site answers every request with new noise, so repeated and lost requests also 
 """
 
 import json
-import logging
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -32,8 +31,9 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing, read_json
 from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Times that a site may compute one round before the run gives up.
 MOST_ATTEMPTS = 5

@@ -4,7 +4,6 @@ The keywords select by the order and the classes of a model's modules. That sele
 because it determines the layout of stored runs.
 """
 
-import logging
 import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -19,8 +18,9 @@ from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
 from fedlocal.objective.layout import WORDS, matching_names
 from fedlocal.objective.network.model import first_names, select_parameters
 from fedlocal.objective.options import ModelOptions
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # End of the class names of normalization layers, such as InstanceNorm2d and LlamaRMSNorm.
 _NORM_CLASS = re.compile(r"Norm(Act)?(\dd)?$")

@@ -1,6 +1,5 @@
 """Check gradient accumulation on a batch of any structure, for both kinds of method."""
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -19,10 +18,11 @@ from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.loss_means import MeanTracker
 from fedlocal.objective.steps.micro_batches import REMEDY, backward_in_parts
 from fedlocal.objective.widening import call_widened, widen
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.trial_noise import draw_noise
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Standard deviation of the noise added to the parameters: initially all outputs may be equal.
 PERTURBATION = 0.02

@@ -1,14 +1,14 @@
 """Bound the batches of trials, and repeat or skip a trial that runs out of memory."""
 
 import gc
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
 from fedlocal.utils.memory import is_out_of_memory
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _Result = TypeVar("_Result")
 _Fallback = TypeVar("_Fallback")

@@ -5,7 +5,6 @@ and its backward pass must not read the padding. The trial reads no example, so 
 nodes come to the same result. `reads_padding` then tries the padding tokens of the data.
 """
 
-import logging
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -24,8 +23,9 @@ from fedlocal.objective.randomness.keyed_random import Keyed
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.target_weights import padding_target
 from fedlocal.objective.steps.trimming import Trimming
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The first prime after each power of two; `TrimmedStream` explains why they are primes.
 LENGTHS = (17, 37, 67, 131, 257, 521, 1031, 2053, 4099, 8209, 16411)

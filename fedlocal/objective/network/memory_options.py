@@ -1,6 +1,5 @@
 """Apply the settings `frozen_dtype` and `gradient_checkpointing` to a model."""
 
-import logging
 from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
@@ -23,8 +22,9 @@ from fedlocal.objective.network.upcasting import (
     enable_upcasting,
     parse_frozen_dtype,
 )
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def apply_memory_options(

@@ -4,7 +4,6 @@ A batch is split after its collation, so that padding and random masks are those
 Each micro-batch is weighted by the number by which its loss has divided.
 """
 
-import logging
 from collections import UserDict
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
@@ -18,9 +17,9 @@ from torch import Tensor
 from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.loss_means import Mean, MeanTracker
 from fedlocal.utils.hook_error import HookError
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 REMEDY = "; remove accumulate, and lower batch_size to save memory"
 _PLAIN = str | bytes | int | float | None

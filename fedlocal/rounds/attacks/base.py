@@ -1,6 +1,5 @@
 """Base classes of data poisoning and model poisoning attacks."""
 
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -14,6 +13,7 @@ from fedlocal.slots.conflicts import describe_guarantee
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.rng import Purpose, client_keys
 from fedlocal.vectors.trees import Tree
 
@@ -21,7 +21,7 @@ from fedlocal.vectors.trees import Tree
 USUAL_SHARE = 0.2
 # Clients that a message names.
 NAMED = 5
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,5 @@
 """Compute times from a table of measurements, per round and client."""
 
-import logging
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -9,8 +8,9 @@ from numpy.typing import ArrayLike
 
 from fedlocal.rounds.clock.clock import FloatArray, Law
 from fedlocal.utils.reading import FileRefused, parsing, read_npy, read_numbers
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,6 @@ Most built-in aggregation rules apply a round's updates at its end, and the next
 Custom rules have the timing that they are given, unless their `switches` say more.
 """
 
-import logging
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -14,8 +13,9 @@ from fedlocal._compat.package_shadowing import HOME
 from fedlocal.slots import Timing
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def resolve_timing(strategy: Strategy) -> Strategy:

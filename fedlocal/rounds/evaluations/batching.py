@@ -4,13 +4,13 @@ A `DataLoader` keeps its batches. Other sets are cut into batches of at most `ev
 examples and `NUMBERS` logits, unless the model's outputs depend on their batch.
 """
 
-import logging
 from weakref import WeakSet
 
 from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, split_rows
 from fedlocal.objective.network.forward import Task
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 DEFAULT_BATCH_SIZE = 500
 # Maximum number of output elements per batch, unless a single example has more.

@@ -1,6 +1,5 @@
 """Metrics that a run computes besides loss and accuracy."""
 
-import logging
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -19,8 +18,9 @@ from fedlocal.objective.widening import call_widened
 from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.utils.device import in_float64
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # State of a metric after one set of examples: numbers or nested lists of them, by name.
 State = dict[str, Any]

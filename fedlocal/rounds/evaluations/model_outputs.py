@@ -1,6 +1,5 @@
 """Outputs of a model on a whole set of examples, in batches."""
 
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -23,11 +22,11 @@ from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.objective.precision import comparable
 from fedlocal.rounds.evaluations.batching import warn_of_whole_set
 from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.utils.run_warnings import log_once
+from fedlocal.utils.run_warnings import get_logger, log_once
 from fedlocal.utils.threads import run_in_threads
 from fedlocal.vectors.trees import Tree, leaves
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Images that a core evaluates at once, with the channels last: more leave its
 # caches. Convolutions and pooling take half of the time that they take with the channels first.

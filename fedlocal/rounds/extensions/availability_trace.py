@@ -1,7 +1,6 @@
 """Client availability from a trace file of the times at which each client was online."""
 
 import io
-import logging
 import pickle
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,10 +17,11 @@ from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_json
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 from fedlocal.vectors.trees import Tree
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 COLUMNS = ["client", "start", "end"]
 # Seconds by which rounding may miss the start of an interval.

@@ -1,6 +1,5 @@
 """Extensions that some samplings, aggregation rules and privacy mechanisms need implicitly."""
 
-import logging
 from dataclasses import dataclass
 
 import numpy as np
@@ -12,11 +11,12 @@ from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import Attendance
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.stable_repr import stored_as
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import leaves
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

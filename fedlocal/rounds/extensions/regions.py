@@ -1,6 +1,5 @@
 """Count the bytes and time of the links between regional servers and the global server."""
 
-import logging
 from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, cast
@@ -19,9 +18,10 @@ from fedlocal.slots.capabilities import EndsAtQuorum, GroupsArrivals
 from fedlocal.slots.mixing.regions import AsynchronousRegions, InRegions
 from fedlocal.slots.period.around import layer_of
 from fedlocal.utils.arrays import FloatArray, IntArray
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.stable_repr import get_stored_name
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Sums of times that are equal but for rounding are the same instant.
 SAME = 1 + 1e-12

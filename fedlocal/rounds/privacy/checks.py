@@ -1,6 +1,5 @@
 """Refuse parts of a run that would leak client data outside of the privacy mechanism."""
 
-import logging
 from dataclasses import replace
 from functools import partial
 from math import ceil
@@ -32,12 +31,13 @@ from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing import Screening, WeightedMean
 from fedlocal.slots.sampling import UniformSampling
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import Tree, leaves
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of different targets, and of other examples, on which a loss is tried.
 KINDS = 64

@@ -1,6 +1,5 @@
 """`privacy=client` (DP-FedAvg): clip the clients' updates, and add noise to their sum."""
 
-import logging
 from abc import abstractmethod
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
@@ -19,11 +18,12 @@ from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, Pri
 from fedlocal.slots.sampling import PoissonSampling, Sampling, UniformSampling, cohort_size
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True)

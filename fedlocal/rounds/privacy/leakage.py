@@ -5,7 +5,6 @@
 costs to that of the rounds.
 """
 
-import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from math import inf
@@ -18,11 +17,12 @@ from fedlocal.data.loaders.vision.scaling import LEARNT as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import PrivacyCost
 from fedlocal.rounds.privacy.sites import awaits_sites
 from fedlocal.slots.period import Period
+from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # How to avoid the statistics that `dataset.preparation` does not replace.
 _REMEDIES = {

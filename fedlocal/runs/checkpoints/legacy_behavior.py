@@ -4,7 +4,6 @@ These corrections have no setting, so `FORMER_SETTINGS` cannot undo them. The fi
 the affected ones in the run's state, because later checkpoints state the present version.
 """
 
-import logging
 from collections.abc import Callable, Container, Iterator
 from copy import copy
 from dataclasses import fields, replace
@@ -29,8 +28,9 @@ from fedlocal.slots.custom import find_custom
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.formats import parse_release
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CORRECTED_IN = (0, 6)
 _FAULT = "a fault of versions before 0.6: {}; run again in a new folder to correct it"

@@ -3,7 +3,6 @@
 `fedlocal.rounds.privacy.restarts` has the new draws and the account that follow from the record.
 """
 
-import logging
 from pathlib import Path
 
 from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
@@ -18,9 +17,10 @@ from fedlocal.runs.checkpoints.legacy_behavior import (
     restore_legacy_behavior,
 )
 from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Key in `RunState.extensions`; no class of an extension can have this name.
 KEY = "privacy restarts"

@@ -1,13 +1,13 @@
 """Compare two records, and decide whether a stored run may continue."""
 
-import logging
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 
 from fedlocal.runs.record.record import CLASS, RunRecord
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Number of differences that a message lists.
 _SHOWN = 8

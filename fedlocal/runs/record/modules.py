@@ -1,6 +1,5 @@
 """Digest the user's modules and those that they import, without running any of them."""
 
-import logging
 import os
 import sys
 from collections.abc import Collection, Iterable, Iterator
@@ -19,9 +18,10 @@ from fedlocal.runs.record.syntax import (
     parse_source,
     select_imported_statements,
 )
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.user_code import SCRIPT_NAMES, is_core_library, is_user_file
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # The first digest of each loaded file, with the spec that an import or a reload replaces.
 _loaded = dict[Path, tuple[object, str]]()

@@ -119,7 +119,7 @@ class ValueReader:
         kind = type(value)
         self.definitions.append(kind)
         yield key, self.name(kind)
-        if id(value) in self._visited or isinstance(value, logging.Logger):
+        if id(value) in self._visited or isinstance(value, logging.Logger | logging.LoggerAdapter):
             return
         is_known = is_user_module(get_home(kind)) or is_our_module(get_home(kind))
         if not (self.reads_all or is_known or isinstance(value, nn.Module)):

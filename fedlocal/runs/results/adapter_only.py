@@ -1,6 +1,5 @@
 """Decide whether a run folder holds a model's adapters in place of all its tensors."""
 
-import logging
 from collections.abc import Collection
 from pathlib import Path
 
@@ -8,8 +7,9 @@ from torch import nn
 
 from fedlocal.runs.results.pretrained import has_stored_base, list_unsaved_tensors
 from fedlocal.utils.run_layout import ADAPTER
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Attribute of a peft model under `model.adapter_only=true`; copies of the model keep it.
 _ATTRIBUTE = "_fedlocal_adapter_only"

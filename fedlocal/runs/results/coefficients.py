@@ -4,7 +4,6 @@ The regression is fitted to convergence, without a penalty, from sums that each 
 its examples.
 """
 
-import logging
 from collections.abc import Iterator, Sequence
 from math import erfc, sqrt
 from statistics import NormalDist
@@ -17,8 +16,9 @@ from fedlocal.data.terms import MISSING, Term
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.logistic_fit import Fit, Sums, newton, residuals, sums_of
 from fedlocal.utils.run_layout import COEFFICIENTS
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 INTERCEPT = Term("(intercept)")
 NORMAL = NormalDist().inv_cdf(0.975)

@@ -1,6 +1,5 @@
 """Write a run's global model and its clients' personalized models."""
 
-import logging
 import shutil
 from pathlib import Path
 
@@ -17,9 +16,10 @@ from fedlocal.runs.results.save_warnings import (
 )
 from fedlocal.runs.results.trained_models import TrainedModels
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_suffix
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.running_sums import consecutive_blocks
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def save_models(

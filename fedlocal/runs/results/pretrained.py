@@ -1,6 +1,5 @@
 """Save a trained model in the formats of peft and Transformers."""
 
-import logging
 import re
 import shutil
 from collections.abc import Collection, Mapping
@@ -15,9 +14,10 @@ from fedlocal.models.causal import CausalLM
 from fedlocal.objective.network.model import share_tensors
 from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
 from fedlocal.utils.atomic import DRAFT, apply_umask
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import ParamSpec
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Subfolder of the adapter folder, with one folder for each client's personalized model.
 CLIENTS = "clients"

@@ -1,6 +1,5 @@
 """The result of a run."""
 
-import logging
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -43,7 +42,7 @@ from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.device import product_name
-from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_warning_log
+from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger, get_warning_log
 from fedlocal.utils.warnings_file import write_warnings
 from fedlocal.vectors.lazy_rows import LazyAttribute, all_rows
 from fedlocal.vectors.shared_rows import unshared
@@ -52,7 +51,7 @@ from fedlocal.vectors.trees import Tree
 if TYPE_CHECKING:
     import pandas as pd
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -2,7 +2,6 @@
 
 import csv
 import json
-import logging
 import re
 from collections.abc import Mapping, Sequence
 from io import StringIO
@@ -30,9 +29,10 @@ from fedlocal.utils.run_layout import (
     SUMMARY,
     insert_suffix,
 )
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.secret_files import SECRET, inherit_mode
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Files that some results have and others lack.
 OPTIONAL = (

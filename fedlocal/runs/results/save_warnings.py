@@ -1,6 +1,5 @@
 """Warn when a run's saved models cannot reproduce its reported scores."""
 
-import logging
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -8,8 +7,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.metrics import Row
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # An evaluation fills at least one of these columns.
 _LOSSES = ("train_loss", "test_loss", "client_loss_mean")

@@ -4,7 +4,6 @@ A run may share its frozen parameters with the model that it was given. Users ch
 in place, for example by merging its adapters, and that must reach no other model.
 """
 
-import logging
 from copy import deepcopy
 
 from torch import nn
@@ -17,8 +16,9 @@ from fedlocal.objective.network.frozen import (
     find_frozen,
     share_frozen,
 )
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class SharedModel:

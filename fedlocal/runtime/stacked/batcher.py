@@ -1,6 +1,5 @@
 """Training of the clients of several runs as one batch."""
 
-import logging
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -20,10 +19,10 @@ from fedlocal.runtime.stacked.varying_numbers import Path, with_values
 from fedlocal.runtime.tracing.trace import shapes
 from fedlocal.runtime.vmap_trial import NotBatchable
 from fedlocal.runtime.vmapped import VmappedRunner
-from fedlocal.utils.run_warnings import LOGGED, collect_warnings
+from fedlocal.utils.run_warnings import LOGGED, collect_warnings, get_logger
 from fedlocal.vectors.trees import Tree, concatenate, take
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 TrainingResult = tuple[ClientState, Upload]
 # None where the run must train by itself.

@@ -6,7 +6,6 @@ replay, which lets all graphs of a run share one memory pool.
 """
 
 import gc
-import logging
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import compress
@@ -19,9 +18,10 @@ from torch import Tensor
 from fedlocal.runtime.tracing.device_step import DeviceStep
 from fedlocal.runtime.tracing.trace import in_a_line
 from fedlocal.runtime.tracing.traced_function import Traced
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import Tree, leaves, like, rows, take
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Graphs of a run; steps of further shapes are not captured. Most runs have one to three.
 MOST_GRAPHS = 32

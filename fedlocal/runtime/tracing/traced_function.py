@@ -1,6 +1,5 @@
 """Run a function by its traces, each of which must first give the result of the function."""
 
-import logging
 from collections.abc import Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
@@ -26,10 +25,11 @@ from fedlocal.runtime.tracing.trace import (
     flatten_tree,
     shapes,
 )
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.threads import raise_if_cancelled
 from fedlocal.vectors.trees import Tree, leaves, like, rows, tree_map
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class TraceMismatch(Exception):

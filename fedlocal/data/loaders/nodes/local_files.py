@@ -1,6 +1,5 @@
 """Load a node's local training data from a table, an .npz file or a folder of images."""
 
-import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -38,8 +37,9 @@ from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.data.tables.target import Target
 from fedlocal.data.target_check import single
 from fedlocal.utils.reading import regular_file
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def load_local(

@@ -1,6 +1,5 @@
 """Load a node's local table, with the preprocessing that all nodes share or without any."""
 
-import logging
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,8 +26,9 @@ from fedlocal.data.tables.schema_check import log_schema_warnings
 from fedlocal.data.tables.sheets import check_columns, located
 from fedlocal.data.tables.splits import groups_of
 from fedlocal.data.tables.target import Target
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Names of the target in a table without shared preprocessing, in lower case.
 _TARGETS = ("y", "label")

@@ -1,6 +1,5 @@
 """Encode a node's targets, so that all nodes number their classes alike."""
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -17,8 +16,9 @@ from fedlocal.data.loaders.vision.imagefolder import (
     check_case,
 )
 from fedlocal.utils.reading import read_text
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Spellings of a missing value, in lower case.
 _MISSING = {"", "?", "n/a", "na", "nan", "none", "null"}

@@ -1,6 +1,5 @@
 """Map .bin and .npy files of tokens, and check the dtype that is assumed for a raw .bin."""
 
-import logging
 from collections import defaultdict
 from collections.abc import Sequence
 from errno import ENOMEM
@@ -13,8 +12,9 @@ import numpy as np
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.windows.token_stream import TokenStream, mapped_stream
 from fedlocal.utils.reading import FileRefused, parsing, regular_file
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 NUMBERS = (".bin", ".npy")
 _DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")

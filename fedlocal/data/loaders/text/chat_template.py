@@ -17,8 +17,9 @@ from fedlocal.data.loaders.text.answer_spans import answer_spans, reasoning_of
 from fedlocal.data.loaders.text.conversations import Conversation
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused, parsing, read_text
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 PLAIN = (
     "{% for message in messages %}"

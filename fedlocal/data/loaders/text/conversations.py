@@ -1,7 +1,6 @@
 """Read conversations from a JSON or JSONL file of chats or instructions."""
 
 import json
-import logging
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -10,8 +9,9 @@ from typing import Any, NamedTuple
 from fedlocal.data.loaders.text.chat_forms import FormReader, as_text, described
 from fedlocal.data.loaders.text.json_records import read_records
 from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Numbers stay as they are written, and NaN is an empty cell of a table.
 _DECODER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=lambda _: None)

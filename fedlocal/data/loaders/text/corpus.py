@@ -1,14 +1,14 @@
 """Take the texts out of a JSON corpus, and warn about other files that are not running text."""
 
-import logging
 import re
 from pathlib import Path
 
 from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
 from fedlocal.data.tables.columns import listed
 from fedlocal.utils.reading import check_lfs_pointer
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _TEXT_KEYS = ("text", "content")
 _JSON_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')

@@ -1,12 +1,13 @@
 """Warn when tokenization loses a large share of the texts."""
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 
 from numpy.typing import NDArray
 
-log = logging.getLogger(__name__)
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
 
 # A vocabulary that fits its texts leaves a few percent of the tokens unknown.
 _LARGE_SHARE = 0.2

@@ -2,7 +2,6 @@
 
 import csv
 import io
-import logging
 import re
 import sys
 from collections import defaultdict
@@ -16,8 +15,9 @@ from fedlocal.data.loaders.text.labels import Row, is_missing, is_whole, tell, w
 from fedlocal.data.tables.files.encoding import check_western, first_text
 from fedlocal.data.tables.files.excel import sheet_as_csv
 from fedlocal.utils.reading import parsing, read_bytes, read_text
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Names of the column of the class, in lower case.
 _CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")

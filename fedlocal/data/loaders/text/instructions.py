@@ -1,6 +1,5 @@
 """Instruction tuning: each conversation is a row of tokens, and only its answers are targets."""
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,8 +22,9 @@ from fedlocal.data.stratified_split import check_test_fraction, split_by_place
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CONTENT = "JSON lines with messages, or with instruction and output,"
 

@@ -1,6 +1,5 @@
 """Convert the label cells of a text classification file to classes."""
 
-import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -12,8 +11,9 @@ import numpy as np
 
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.arrays import IntArray
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Texts of programs and people for a missing number; the errors of spreadsheets begin with #.
 _MISSING = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)

@@ -1,6 +1,5 @@
 """Assignment of text and token files to training, validation and test sets by name."""
 
-import logging
 import re
 from collections.abc import Sequence
 from itertools import chain
@@ -9,8 +8,9 @@ from typing import NamedTuple
 
 from fedlocal.data.loaders.download import existing_file
 from fedlocal.data.loaders.text.binary_tokens import NUMBERS
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CONTENT = "a .bin or .npy of tokens, or a text,"
 _TEXTS = (".txt", ".txt.gz")

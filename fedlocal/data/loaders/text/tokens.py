@@ -5,7 +5,6 @@ inputs end. So no token is a target twice. No window reaches into another file o
 part.
 """
 
-import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -34,8 +33,9 @@ from fedlocal.data.windows.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_whole
 from fedlocal.utils.memory import free_memory
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # A larger number is no token of a file that names no vocabulary.
 _MOST_TOKENS = 1 << 21

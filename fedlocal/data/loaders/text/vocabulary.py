@@ -2,7 +2,6 @@
 
 import gzip
 import io
-import logging
 import re
 import unicodedata
 from array import array
@@ -23,9 +22,10 @@ from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.scripts import combining_marks, split_characters
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import parsing, read_npz
+from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 PADDING, UNKNOWN = 0, 1
 # What `Texts.most_frequent` takes from training examples; see `Dataset.learnt`.

@@ -1,6 +1,5 @@
 """Decode image files into one byte array, which is cached for later runs."""
 
-import logging
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from torch import Tensor
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import FileRefused, parsing, regular_file
+from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
     from PIL.Image import Image
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     Fit = Callable[[Image, int], Image]
 
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # By content, whatever the name ends in. Pillow would run another program for PostScript.
 _FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")

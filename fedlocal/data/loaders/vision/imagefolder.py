@@ -1,6 +1,5 @@
 """Load a folder of images with one subfolder per class."""
 
-import logging
 import os
 import unicodedata
 from collections import Counter
@@ -22,8 +21,9 @@ from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalize_stre
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.data.pixels import Pixels, standardise
 from fedlocal.data.stratified_split import stratified_split
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 # Usual names of the parts of a dataset, in any case; the first one that is there is taken.
 _TRAIN = ("train", "training")
 _TEST = ("test", "testing", "val", "valid", "validation")

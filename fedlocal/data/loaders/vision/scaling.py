@@ -1,6 +1,5 @@
 """Scale the images of a dataset as `dataset.normalize` asks, and remember how."""
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import isfinite
@@ -14,8 +13,9 @@ from fedlocal.data.lazy.inputs import load_inputs
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
 from fedlocal.data.pixels import IMAGENET, Pixels, standardise_in_place
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 Normalize = str | Mapping[str, Sequence[float] | float] | None
 

@@ -1,7 +1,6 @@
 """Read a table file into a data frame with all of its example rows."""
 
 import codecs
-import logging
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
@@ -19,8 +18,9 @@ from fedlocal.data.tables.files.packing import Source, first_bytes, read_parquet
 from fedlocal.data.tables.files.parsing import parse
 from fedlocal.data.tables.files.separator import is_prose
 from fedlocal.utils.reading import FileRefused, in_memory
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 class Sheet(NamedTuple):

@@ -1,12 +1,12 @@
 """Read class and client columns, in which `None` and `01234` may be names."""
 
-import logging
 from pathlib import Path
 from typing import Any
 
 from fedlocal.data.tables.files.cells import LARGEST, MISSING
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def names_in(path: Path, name: str, column: Any, kept: bool) -> Any:

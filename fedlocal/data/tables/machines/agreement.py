@@ -1,7 +1,6 @@
 """Check that all machines have the same columns, scaling and order of classes."""
 
 import json
-import logging
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import Any
@@ -10,8 +9,9 @@ from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.inputs import Category, Kind, Number
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.units import common_unit
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def outline(preparation: Preparation | None, tested: int | None = None, **facts: object) -> str:

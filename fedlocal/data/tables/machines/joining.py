@@ -1,6 +1,5 @@
 """Derive one preprocessing for the tables of all machines from their descriptions."""
 
-import logging
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -21,8 +20,9 @@ from fedlocal.data.tables.preparation import Preparation, learnt_for
 from fedlocal.data.tables.target import Target, check_different
 from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.checks import did_you_mean
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def join(
