@@ -5,7 +5,6 @@ the name for its own purpose: the base class computes as if the field had its de
 subclasses get ordinary inheritance.
 """
 
-import logging
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, fields, make_dataclass
@@ -16,8 +15,9 @@ from typing import Any
 
 from fedlocal._compat.declared_fields import list_declared_fields
 from fedlocal._compat.nested_parts import map_nested
+from fedlocal.utils.run_warnings import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 # Attribute of a subclass that uses the name of a later field for its own purpose.
 _HAS_CLASH = "_fedlocal_has_field_clash"

@@ -226,7 +226,7 @@ def simulate(
     >>> result.history[-1]["local_steps"], result.params.shape, result.ledger.uplink_bytes
     (10, torch.Size([9]), 544)
     """
-    with collect_warnings(take_pending_warnings()), cudnn_mode(deterministic):
+    with collect_warnings(take_pending_warnings(), privacy is not None), cudnn_mode(deterministic):
         _check_callback(on_round)
         users_callbacks = check_callbacks(callbacks)
         if on_round is not None:

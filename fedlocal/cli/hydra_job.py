@@ -72,7 +72,7 @@ def attempt(
 
     def result_of(step: Callable[[], Any]) -> Any:
         try:
-            with collect_warnings(collected):
+            with collect_warnings(collected, is_private(cfg)):
                 return step()
         except Exception as error:
             codes.append(end_job(conf, error))

@@ -58,9 +58,10 @@ def record_site_warnings(folder: str, is_new_run: bool) -> Iterator[None]:
     if not folder:
         yield
         return
-    if is_new_run or folder not in _SITE_WARNINGS:
-        _SITE_WARNINGS[folder] = WarningLog()
-    with collect_warnings(_SITE_WARNINGS[folder]) as collected:
+    collected = _SITE_WARNINGS.setdefault(folder, WarningLog())
+    if is_new_run:
+        collected.clear()
+    with collect_warnings(collected, is_private=True):
         known = len(collected.messages)
         try:
             yield

@@ -62,7 +62,11 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
             if (given := with_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
                 line = shlex.join(given)
         place = RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
-        with collect_warnings(collected), record_problems(None if place.is_simulated else own):
+        # The line is not composed yet, and may select privacy.
+        with (
+            collect_warnings(collected, is_private=True),
+            record_problems(None if place.is_simulated else own),
+        ):
             if not serve(grid, line, place):
                 break
 

@@ -33,7 +33,9 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import count_of
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, SUMMARY
+from fedlocal.utils.run_warnings import collect_warnings
 from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.warnings_file import append_warnings
 
 _REPAIR = "; checkpoint.strict=false accepts replaced files, but no added or removed ones"
 _UNSEEDED = (
@@ -71,8 +73,7 @@ def resume_job(
             _check_data(folder, job)
             if stored is not None:
                 check_record(folder, stored, record, computes=False)
-                warn_of_reuse(folder, stored, record)
-            warn_of_finished_scores(folder, get_decision(job.simulation))
+            _store_reuse_warnings(folder, job, stored, record)
             return None, record
         if not can_resume:
             raise ConfigError(
@@ -85,6 +86,19 @@ def resume_job(
     rules = _JobRules(folder, stored, record, job, origin, unread)
     run = resume_run(create_trainer(job.simulation), rules, began)
     return run, rules.update_record(len(run.progress.history))
+
+
+def _store_reuse_warnings(
+    folder: Path, job: Job, stored: RunRecord | None, record: RunRecord
+) -> None:
+    """Warn of changes since a run finished, and add only these warnings to its folder."""
+    sim = job.simulation
+    with collect_warnings() as collected:
+        if stored is not None:
+            warn_of_reuse(folder, stored, record)
+        warn_of_finished_scores(folder, get_decision(sim))
+    is_private = isinstance(sim, Simulation) and sim.account is not None
+    append_warnings(folder, collected.messages, is_private)
 
 
 @dataclass(frozen=True)

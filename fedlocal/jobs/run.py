@@ -71,7 +71,7 @@ def run_job(
 ) -> list[Row]:
     """Run the job and write its folder; return the rows of its metrics.
 
-    The folder of a finished run stays as it is; one with a checkpoint is resumed from it, with the
+    A finished run keeps its results; a folder with a checkpoint is resumed from it, with the
     same bits as an uninterrupted run.
 
     Args:

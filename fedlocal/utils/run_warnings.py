@@ -6,16 +6,19 @@ This module imports nothing of fedlocal, so that every package can use it.
 """
 
 import logging
+import os
 import re
 import sys
+import threading
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
-from threading import current_thread, main_thread
-from typing import Any, cast
+from threading import Thread, current_thread, main_thread
+from typing import Any, NamedTuple, cast
+from weakref import WeakSet
 
 # The category of a message that is not a Python warning.
 LOGGED = "log"
@@ -27,6 +30,13 @@ OVERFLOW = "further warnings were not stored, because there were too many"
 
 _NUMBERS = re.compile(r"(?<!\w)-?\d(?:[\d.]|e[+-]|, -?\d)*")
 _PACKAGES = ("fedlocal", "partitions", "strategies")
+
+# Guards all logs and their files. A forked process must not inherit it from another thread.
+LOG_LOCK = threading.RLock()
+if sys.platform != "win32":
+    os.register_at_fork(
+        before=LOG_LOCK.acquire, after_in_parent=LOG_LOCK.release, after_in_child=LOG_LOCK.release
+    )
 
 
 class WarningLog:
@@ -45,11 +55,12 @@ class WarningLog:
 
     def extend(self, messages: Mapping[str, str]) -> None:
         """Add the messages that are new, with their categories."""
-        count = len(self.messages)
-        for message, category in messages.items():
-            self._add(message[:MAX_CHARACTERS], category)
-        if self.on_change is not None and len(self.messages) > count:
-            self.on_change()
+        with LOG_LOCK:
+            count = len(self.messages)
+            for message, category in messages.items():
+                self._add(message[:MAX_CHARACTERS], category)
+            if self.on_change is not None and len(self.messages) > count:
+                self.on_change()
 
     def prepend(self, messages: Mapping[str, str]) -> None:
         """Insert earlier messages before the present ones."""
@@ -73,25 +84,70 @@ class WarningLog:
             self._similar[pattern] += 1
 
 
+class _Block(NamedTuple):
+    log: WarningLog
+    enclosing: WarningLog | None
+    thread: Thread
+
+
+class _ThreadRouter:
+    """Chooses the log for a thread that a run has started, since threads inherit no context."""
+
+    def __init__(self) -> None:
+        self._blocks: list[_Block] = []
+        # Threads that were started inside and outside of blocks. A pool may serve several runs.
+        self._inside = WeakSet[Thread]()
+        self._outside = WeakSet[Thread]()
+        # Logs of the private runs whose work may continue in some thread.
+        self._private = set[WarningLog]()
+
+    def enter(self, block: _Block, is_private: bool) -> None:
+        with LOG_LOCK:
+            if not self._blocks:
+                self._outside.update(set(threading.enumerate()).difference(self._inside))
+                if threading.active_count() == 1:
+                    self._private.clear()
+            if is_private:
+                self._private.add(block.log)
+            self._blocks.append(block)
+
+    def leave(self, block: _Block) -> None:
+        with LOG_LOCK:
+            self._blocks.remove(block)
+            self._inside.update(set(threading.enumerate()).difference(self._outside))
+
+    def find_log(self) -> WarningLog | None:
+        """Return the log of the only active run, unless this thread may work for another one."""
+        enclosing = {block.enclosing for block in self._blocks}
+        active = {block.log for block in self._blocks} - enclosing
+        # If runs have threads of their own, this thread may be preparing a private one.
+        is_threaded = any(block.thread is not main_thread() for block in self._blocks)
+        if is_threaded or current_thread() in self._outside or self._private - active:
+            return None
+        return active.pop() if len(active) == 1 else None
+
+
+def _record_logged(record: logging.LogRecord) -> None:
+    # The handler that shows a record reports arguments that do not fit its format.
+    with suppress(TypeError, ValueError, KeyError):
+        record_warning(record.getMessage())
+
+
 class _Collector(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        # The handler that shows a record reports arguments that do not fit its format.
-        with suppress(TypeError, ValueError):
-            record_warning(record.getMessage())
+        _record_logged(record)
         # Python prints a record by itself only if it finds no handler, and it has found this one.
         if logging.lastResort is not None and not has_output(logging.getLogger(record.name)):
             logging.lastResort.handle(record)
 
 
 class RecordingLogger(logging.LoggerAdapter[logging.Logger]):
-    """A logger whose warnings are recorded even if the level of logging hides them."""
+    """A logger whose warnings are recorded even if a level or a filter of logging hides them."""
 
-    def warning(self, msg: object, *args: object, **kwargs: Any) -> None:
+    def warning(self, msg: object, *args: object, stacklevel: int = 1, **kwargs: Any) -> None:
         """See `logging.Logger.warning`."""
-        if self.isEnabledFor(logging.WARNING):
-            self.logger.warning(msg, *args, stacklevel=2, **kwargs)
-        else:
-            record_warning(str(msg) % args if args else str(msg))
+        _record_logged(logging.LogRecord(self.name, logging.WARNING, "", 0, msg, args, None))
+        self.logger.warning(msg, *args, stacklevel=stacklevel + 1, **kwargs)
 
 
 def get_logger(name: str) -> RecordingLogger:
@@ -101,6 +157,7 @@ def get_logger(name: str) -> RecordingLogger:
 
 _COLLECTOR = _Collector(logging.WARNING)
 _pending = WarningLog()
+_router = _ThreadRouter()
 _current = ContextVar[WarningLog | None]("warning_log", default=None)
 _is_suppressed = ContextVar("warnings_suppressed", default=False)
 
@@ -128,28 +185,41 @@ def has_output(logger: logging.Logger) -> bool:
 
 
 @contextmanager
-def collect_warnings(into: WarningLog | None = None) -> Iterator[WarningLog]:
-    """Send the warnings of a block to a log, by default a new one, and to no enclosing log."""
+def collect_warnings(
+    into: WarningLog | None = None, is_private: bool = False
+) -> Iterator[WarningLog]:
+    """Send the warnings of a block to a log, by default a new one, and to no enclosing log.
+
+    `is_private` keeps the warnings of the block's threads from all other logs, also after its end.
+    """
     # Hydra's configuration of logging may have removed it.
     _add_collector()
     into = into or WarningLog()
+    block = _Block(into, _current.get(), current_thread())
+    _router.enter(block, is_private)
     token = _current.set(into)
     try:
         yield into
     finally:
+        _router.leave(block)
         _current.reset(token)
 
 
 def get_warning_log() -> WarningLog:
     """Return the current log; outside of `collect_warnings`, an empty one that nothing reads."""
-    return _current.get() or WarningLog()
+    return _find_log() or WarningLog()
+
+
+def _find_log() -> WarningLog | None:
+    with LOG_LOCK:
+        return _current.get() or _router.find_log()
 
 
 def record_warnings(messages: Mapping[str, str]) -> None:
     """Add messages with their categories to the current log, without showing them."""
     if _is_suppressed.get():
         messages = {text: category for text, category in messages.items() if category == LOGGED}
-    if (collected := _current.get()) is not None:
+    if (collected := _find_log()) is not None:
         collected.extend(messages)
     # Another thread may belong to a private run, whose warnings must not reach the next run.
     elif current_thread() is main_thread():

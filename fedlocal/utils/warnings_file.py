@@ -11,7 +11,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import WARNINGS
-from fedlocal.utils.run_warnings import LOGGED, WarningLog, get_warning_log
+from fedlocal.utils.run_warnings import LOG_LOCK, LOGGED, WarningLog, get_warning_log
 from fedlocal.utils.secret_files import SECRET
 
 UNREADABLE = f"earlier warnings are unknown, because {WARNINGS} could not be read"
@@ -26,10 +26,14 @@ def store_warnings(folder: Path, is_private: bool, keeps_earlier: bool) -> None:
         keeps_earlier: Whether the warnings in the folder belong to this run.
     """
     collected = get_warning_log()
-    if keeps_earlier:
-        collected.prepend(read_warnings(folder))
-    collected.on_change = partial(_try_writing, folder.absolute(), collected.messages, is_private)
-    write_warnings(folder, collected.messages, is_private)
+    earlier = read_warnings(folder) if keeps_earlier else {}
+    with LOG_LOCK:
+        if earlier:
+            collected.prepend(earlier)
+        collected.on_change = partial(
+            _try_writing, folder.absolute(), collected.messages, is_private
+        )
+        write_warnings(folder, collected.messages, is_private)
 
 
 def _try_writing(folder: Path, messages: Mapping[str, str], is_private: bool) -> None:
@@ -74,4 +78,4 @@ def append_warnings(folder: Path, messages: Mapping[str, str], is_private: bool)
     """Add messages to the warnings that another process has stored."""
     stored = WarningLog(read_warnings(folder))
     stored.on_change = partial(_try_writing, folder, stored.messages, is_private)
-    stored.extend(messages)
+    stored.extend({_omit_folder(text, folder): category for text, category in messages.items()})

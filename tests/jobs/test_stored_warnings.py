@@ -4,7 +4,9 @@ import logging
 import pickle
 import tomllib
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,6 +17,7 @@ from fedlocal.flower.client_app import app as client_app
 from fedlocal.flower.inprocess import run_in_process
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.runtime.stacked import batcher
+from fedlocal.utils import run_warnings, warnings_file
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.run_warnings import get_logger, warn
 from fedlocal.utils.warnings_file import read_warnings
@@ -27,6 +30,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 log = get_logger("fedlocal.somewhere")
 
 QUICK = ("model=logistic", "K=2", "H=1", "rounds=2", "device=cpu")
+PRIVATE = ("privacy=client", "privacy.noise=2", "strategy=fedavg")
 TABLE = ("dataset=csv", "dataset.path=t.csv", "dataset.target=y", "dataset.client=site")
 METHOD = """
 import fedlocal
@@ -212,3 +216,64 @@ def test_a_sites_warnings_stay_at_the_site(here, monkeypatch):
     assert "trains" not in read_text(lab.folder)
     logs = [(here / name / "events.log").read_text() for name in lab.names]
     assert [text.count("warning: client 1 trains") for text in logs] == [0, 1]
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+@pytest.mark.parametrize("is_command", [False, True])
+def test_a_pool_warns_each_run_until_one_was_private(
+    is_command, is_private, cli, here, monkeypatch
+):
+    def warn_in_pool(*arguments):
+        pool.submit(log.warning, "in a thread").result()
+
+    monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadRouter())
+    monkeypatch.setattr("fedlocal.jobs.run.choose_threads", warn_in_pool)
+    with ThreadPoolExecutor(1) as pool:
+        if is_command:
+            assert cli(*QUICK, *PRIVATE * is_private, "hydra.run.dir=a").code == 0
+        else:
+            privacy = fedlocal.ClientPrivacy(clip=1.0, noise=2.0) if is_private else None
+            simulate(local_sgd(0.1, 1), 1, privacy=privacy, resume="a", on_round=warn_in_pool)
+        simulate(local_sgd(0.1, 1), 1, resume="b", on_round=warn_in_pool)
+    assert "in a thread" in read_text("a")
+    assert ("in a thread" in read_text("b")) != is_private
+
+
+@pytest.mark.parametrize("privacy", [(), PRIVATE])
+def test_a_reuse_stores_its_warning_once_if_it_can(privacy, cli, here, monkeypatch):
+    command = *QUICK, *privacy, "hydra.run.dir=run"
+    path = here / "run/warnings.json"
+    assert cli(*command).code == 0
+    sums = (here / "run/SHA256SUMS").read_text()
+    with monkeypatch.context() as patch:
+        patch.setattr(warnings_file, "write_atomically", Mock(side_effect=PermissionError))
+        assert cli(*command, "scoring.ignore_index=0").code == 0
+    assert "is finished" not in read_text("run")
+    assert cli(*command, "scoring.ignore_index=0").code == 0
+    assert "the run is finished and keeps its scores" in read_text("run")
+    written = path.stat()
+    assert (written.st_mode & 0o777 == 0o600) == bool(privacy)
+    assert cli(*command, "scoring.ignore_index=0").code == 0
+    assert path.stat().st_mtime_ns == written.st_mtime_ns
+    assert (here / "run/SHA256SUMS").read_text() == sums
+    for name in sums.split()[1::2]:
+        check_unchanged(here / "run" / name)
+
+
+@pytest.mark.parametrize(
+    ("classes", "loss", "warning"),
+    [
+        (2, "loss=bce", ""),
+        (3, "loss=mae", ""),
+        (2, "loss=own loss._target_=torch.nn.BCEWithLogitsLoss", ""),
+        (2, "loss=own loss._target_=torch.nn.CrossEntropyLoss", "not act like a classifier's"),
+        (3, "loss=own loss._target_=torch.nn.CrossEntropyLoss", "read for regression"),
+    ],
+)
+def test_float_labels_are_quiet_if_the_stated_loss_takes_them(classes, loss, warning, cli, here):
+    code = f"import torch\ndef load(): return torch.randn(80, 3), torch.arange(80.0) % {classes}"
+    (here / "mine.py").write_text(code)
+    data = "dataset=own", "dataset._target_=mine.load", "partition=iid"
+    assert cli(*QUICK, *data, *loss.split(), "hydra.run.dir=run").code == 0
+    assert warning in read_text("run")
+    assert bool(read_text("run")) == bool(warning)

@@ -2,15 +2,21 @@
 
 import logging
 import warnings
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 
 import pytest
 
+from fedlocal.cli.check.report import _quiet
+from fedlocal.config.data_function import silence_warnings
 from fedlocal.utils import run_warnings
 from fedlocal.utils.run_warnings import (
     OVERFLOW,
     WarningLog,
     collect_warnings,
+    get_logger,
     suppress_warnings,
+    take_pending_warnings,
     warn,
 )
 from fedlocal.utils.warnings_file import UNREADABLE, read_warnings, store_warnings
@@ -72,3 +78,74 @@ def test_the_number_and_length_of_messages_are_bounded():
 def test_a_damaged_file_is_a_warning(content, tmp_path):
     (tmp_path / "warnings.json").write_bytes(content)
     assert [*read_warnings(tmp_path)] == [UNREADABLE]
+
+
+@pytest.mark.parametrize("hiding", [("disabled", True), ("filters", [lambda record: False])])
+def test_a_hidden_warning_is_formatted_like_a_shown_one(hiding, monkeypatch, caplog):
+    monkeypatch.setattr(log, *hiding)
+    with collect_warnings() as collected:
+        get_logger(log.name).warning("%(name)s is odd", {"name": "x"})
+        get_logger(log.name).warning("%d", "no number")
+    assert [*collected.messages] == ["x is odd"]
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("trial", [_quiet, silence_warnings])
+def test_a_silent_trial_neither_stores_nor_uses_up_a_warning(trial, caplog):
+    run_warnings._log_new.cache_clear()
+    with collect_warnings() as collected:
+        with trial():
+            run_warnings.log_once(get_logger(log.name), "odd")
+        assert not collected.messages
+        run_warnings.log_once(get_logger(log.name), "odd")
+    assert [*collected.messages] == caplog.messages == ["odd"]
+
+
+@pytest.fixture
+def pool(monkeypatch):
+    """A thread that starts at its first task, in a process without earlier runs."""
+    monkeypatch.setattr(run_warnings, "_router", run_warnings._ThreadRouter())
+    with ThreadPoolExecutor(1) as pool:
+        yield pool
+
+
+def warn_in_new_thread(message):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(log.warning, message).result()
+
+
+def collect_from_new_thread():
+    with collect_warnings() as collected:
+        warn_in_new_thread("odd")
+    return [*collected.messages]
+
+
+def test_a_thread_warns_the_innermost_block(pool):
+    with collect_warnings() as outer:
+        assert collect_from_new_thread() == ["odd"]
+    assert not outer.messages
+
+
+def test_a_thread_of_unknown_origin_warns_no_run(pool):
+    assert pool.submit(collect_from_new_thread).result() == []
+    with collect_warnings() as collected:
+        pool.submit(log.warning, "older than the run").result()
+        assert Context().run(collect_from_new_thread) == []
+    assert not collected.messages
+    assert not take_pending_warnings().messages
+
+
+def test_a_private_thread_cannot_warn_the_next_run_through_a_new_thread(pool):
+    with collect_warnings(is_private=True):
+        pool.submit(log.warning, "secret").result()
+    with collect_warnings() as collected:
+        pool.submit(warn_in_new_thread, "secret").result()
+    assert not collected.messages
+
+
+def test_concurrent_warnings_all_reach_the_file(pool, tmp_path):
+    messages = {"a" * count for count in range(1, 40)}
+    with collect_warnings(), ThreadPoolExecutor(8) as threads:
+        store_warnings(tmp_path, is_private=False, keeps_earlier=False)
+        list(threads.map(run_warnings.record_warning, messages))
+    assert read_warnings(tmp_path).keys() == messages

@@ -20,7 +20,7 @@ from fedlocal.runtime.tracing.cuda_graphs import has_graphs
 from fedlocal.utils.device import describe_device, device_memory
 from fedlocal.utils.escaping import markdown, visible
 from fedlocal.utils.plurals import count_of
-from fedlocal.utils.run_warnings import suppress_warnings
+from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
 from fedlocal.utils.version import __version__
 
 # The cases that are run twice: a perceptron, convolutions and attention.
@@ -159,6 +159,7 @@ def _quiet() -> Iterator[None]:
     logging.disable()
     try:
         with (
+            collect_warnings(),
             suppress_warnings(),
             redirect_stdout(StringIO()),
             redirect_stderr(StringIO()),

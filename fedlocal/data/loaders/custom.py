@@ -73,17 +73,35 @@ class _Opener(SetOpener):
 
     Attributes:
         is_seeded: False stops at the first random transform, as the first call of 0.7 did.
-        has_loss: Whether a user's model and a given loss decide which targets are valid.
+        has_loss: True if the run states its loss.
+        has_own_loss: False for a built-in loss, which refuses targets that do not fit it.
+        has_own_model: False for a built-in model, whose outputs follow from the targets.
         least_classes: Lower limit of the number of classes, for a part of a larger dataset.
     """
 
     is_seeded: bool = True
     has_loss: bool = False
+    has_own_loss: bool = False
+    has_own_model: bool = True
     least_classes: int = 0
+
+    @property
+    def takes_any_targets(self) -> bool:
+        """True if a user's model and a stated loss decide which targets are valid."""
+        return self.has_loss and self.has_own_model
+
+    def expects_floats(self, y: Tensor) -> bool:
+        """Return whether the stated loss explains why these whole numbers are floats."""
+        if self.has_own_loss and not self.has_own_model:
+            # The model gets one output, on which torch's cross-entropy is always 0. The scoring
+            # detects such a loss only for binary labels.
+            return set(y.unique().tolist()) <= {0, 1} or bool((y.abs() == 1).all())
+        return self.has_loss
 
     def is_unusual(self, x: Tensor, y: Tensor) -> bool:
         """Return whether a run may take these pairs although a plain `Dataset` cannot."""
-        if y.is_floating_point() or are_token_targets(x, y) or are_masks(x, y) or not self.has_loss:
+        is_known = y.is_floating_point() or are_token_targets(x, y) or are_masks(x, y)
+        if is_known or not self.takes_any_targets:
             return x.dim() == 1
         return x.dim() == 1 or y.dim() > 1 or bool((y.long() < 0).any())
 
@@ -136,7 +154,7 @@ def as_dataset(
     if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
         dataset = _open_sets(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
-        dataset = convert_arrays(made, short_name, opener.least_classes, opener.has_loss)
+        dataset = convert_arrays(made, short_name, opener.least_classes, opener.expects_floats)
     else:
         dataset = of_fields(made, name)
     _report_unseen(dataset)
@@ -164,7 +182,7 @@ def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
 
 
 def _are_unusual_arrays(made: Any, opener: _Opener) -> bool:
-    is_pair = opener.has_loss and isinstance(made, tuple) and _is_set(made[:2])
+    is_pair = opener.takes_any_targets and isinstance(made, tuple) and _is_set(made[:2])
     return is_pair and opener.is_unusual(*opener.check_pair(made[:2], "dataset"))
 
 
@@ -222,7 +240,7 @@ def _open_sets(
         return replace(dataset, categories=_find_categories(named[0], dataset), **clients)
     warn_of_identifiers(*([*one.values()] for one in named))
     arrays = [part for one in opened for part in one[:2]]
-    plain = convert_arrays(arrays, name, opener.least_classes, opener.has_loss)
+    plain = convert_arrays(arrays, name, opener.least_classes, opener.expects_floats)
     given = {one.name: getattr(plain, one.name) for one in fields(plain)}
     return OpenedDataset(**given | clients, origin=origin)
 

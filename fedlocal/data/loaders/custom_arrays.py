@@ -1,6 +1,6 @@
 """Infer classes, tokens and masks from the arrays that a user's data function returns."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ PARTS = ("x_train", "y_train", "x_test", "y_test")
 
 
 def convert_arrays(
-    made: Sequence[Any], name: str, least_classes: int = 0, has_loss: bool = False
+    made: Sequence[Any], name: str, least_classes: int, expects_floats: Callable[[Tensor], bool]
 ) -> Dataset:
     """Return the dataset of two or four arrays; see `as_dataset` for their meaning."""
     if len(made) not in (2, 4):
@@ -38,7 +38,7 @@ def convert_arrays(
         found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
         count = count_classes(found[found != NO_TOKEN].numpy(force=True), f"dataset {name}")
         return Dataset(name, x_train, y_train, x_test, y_test, max(count, least_classes))
-    targets = [_targets(name, y, has_loss) for y in (y_train, y_test) if y is not None]
+    targets = [_targets(name, y, expects_floats) for y in (y_train, y_test) if y is not None]
     if len({y.is_floating_point() for y in targets}) > 1:
         given = " and y_test ".join(str(y.dtype) for y in targets)
         raise ValueError(
@@ -56,11 +56,11 @@ def _count_tokens(*parts: Tensor) -> int:
     return 1 + max((int(part.long().amax()) for part in parts if part.numel()), default=0)
 
 
-def _targets(name: str, y: Tensor, has_loss: bool) -> Tensor:
+def _targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> Tensor:
     """Return class indices as int64, and regression targets [n] as a column [n, 1]."""
     if y.is_floating_point():
         # A stated loss, such as BCELoss, may need its labels as floats.
-        if not has_loss and len(y) and y.dim() < 3 and bool((y == y.round()).all()):
+        if len(y) and y.dim() < 3 and bool((y == y.round()).all()) and not expects_floats(y):
             log.warning(
                 "dataset %s: the targets are %s and are read for regression, though all are whole"
                 " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",

@@ -135,17 +135,17 @@ def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, l
     alone = (has.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
     texts = texts_of(pd.Series(values))
     for k in np.flatnonzero(alone & rare):
-        alone[k] = any(_are_alike(texts[k], other) for other in texts if other != texts[k])
+        alone[k] = any(are_alike(texts[k], other) for other in texts if other != texts[k])
     return {
         f"{column.name} = {texts[k]}": [*compress(names, has[:, k])]
         for k in np.flatnonzero(unlikely | alone)
     }
 
 
-def _are_alike(first: str, second: str) -> bool:
+def are_alike(first: str, second: str) -> bool:
     """Return whether two texts differ only in case, punctuation or one mistyped letter.
 
-    >>> _are_alike("Mexcio", "mexico"), _are_alike("Iran", "Ireland"), _are_alike("11th", "12th")
+    >>> are_alike("Mexcio", "mexico"), are_alike("Iran", "Ireland"), are_alike("11th", "12th")
     (True, False, False)
     """
     first = "".join(filter(str.isalnum, first.casefold()))

@@ -71,8 +71,12 @@ class Tested(NamedTuple):
 
     def calibration(self, bins: int) -> FloatArray:
         """Return mean probability and share of class 1 in bins of equal size, [2, bins]."""
-        shares, parts = probabilities(self.logit), np.array_split(np.argsort(self.logit), bins)
-        return np.array([[each[part].mean() for part in parts] for each in (shares, self.target)])
+        # Tied examples share their outcomes, or their order would decide which bin gets class 1.
+        _, ties, counts = np.unique(self.logit, return_inverse=True, return_counts=True)
+        outcomes = (np.bincount(ties, self.target) / counts)[ties]
+        shares = probabilities(self.logit)
+        parts = np.array_split(np.argsort(self.logit, kind="stable"), bins)
+        return np.array([[each[part].mean() for part in parts] for each in (shares, outcomes)])
 
     def _slope(self) -> float:
         """Return the coefficient of the logit in a logistic regression of the classes on it."""

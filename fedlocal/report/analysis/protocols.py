@@ -7,12 +7,14 @@ import numpy as np
 from fedlocal.report.overrides import as_text, flat_text, resolved_value
 from fedlocal.report.printing import spellings
 from fedlocal.report.runs import FinishedRun
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import parsing
 from fedlocal.utils.run_layout import LEDGER
 
 UNKNOWN = "unknown"
 UNGROUPED = "all alike"
 EXAMPLES = "examples per step"
+TOTAL_STEPS = "local steps of all clients"
 # Most parameter groups that a note lists for a method.
 _LISTED = 3
 # Groups whose options and keys are compared as they are.
@@ -32,6 +34,7 @@ ASPECTS = {
     EXAMPLES: ("batch_size",),
     "H": ("H", "period", "strategy.period"),
     "local steps": (),
+    TOTAL_STEPS: ("K", "participation", "sampling", "availability", "deadline", "faults"),
     "tokens": (),
 }
 # For runs without the entry `protocol`: methods whose `momentum` is not that of the local steps,
@@ -81,6 +84,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         **{k: resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")},
         "H": resolved_value(run, "H") * ("H" not in run.summary.get("used", ())),
         "local steps": as_text(run.summary.get("local_steps")),
+        TOTAL_STEPS: _read_total_steps(run),
         "tokens": as_text(run.summary.get("tokens")),
         **{
             f"{group}.{key} of {choices[group]}": value or "none"
@@ -108,13 +112,26 @@ def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
 
 def _read_examples_per_step(run: FinishedRun) -> str:
     """Return the largest mini-batch of any client; "" if the run's ledger does not have it."""
+    examples = _read_ledger_column(run, "examples")
+    return str(examples.max()) if examples.size else ""
+
+
+def _read_total_steps(run: FinishedRun) -> str:
+    """Return the sum of all clients' steps; "" for a single client, as in centralized training."""
+    if not _read_ledger_column(run, "clients").any():
+        return ""
+    return str(_read_ledger_column(run, "steps").sum())
+
+
+def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
+    """Return a column of the run's ledger, which is empty if it cannot be read."""
     path = run.folder / LEDGER
     try:
-        # `load_ledger` would also read every round.
+        # `load_ledger` would read all columns.
         with parsing(path, "a ledger"), path.open("rb") as file, np.load(file) as ledger:
-            return str(ledger["examples"].max())
+            return ledger[name]
     except (OSError, ValueError):
-        return ""
+        return np.zeros(0, np.int64)
 
 
 def _describe_rates(run: FinishedRun) -> dict[str, str]:

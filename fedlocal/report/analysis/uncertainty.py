@@ -5,7 +5,7 @@ Holm. A Simple Sequentially Rejective Multiple Test Procedure. Scand. J. Statist
 """
 
 from collections.abc import Mapping, Sequence
-from math import ceil, log2, nan, sqrt
+from math import ceil, isnan, log2, nan, sqrt
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -19,6 +19,8 @@ LEVEL = 0.05
 FEWEST = 6
 # Number of random sign flips for more than 16 pairs; up to 16, the test is exact.
 DRAWN = 99_999
+# Relative error that rounding to float32 leaves between two differences.
+_ROUNDING = 2**-22
 
 
 class Sample(NamedTuple):
@@ -67,22 +69,30 @@ def compare_paired(a: Sample, b: Sample) -> Difference:
     """Return the mean difference and its t interval of 95 %.
 
     Over folds, whose training examples overlap, its variance is s² (1 / n + `overlap`).
+    A few equal differences have no interval: discrete scores, such as accuracies, tie by chance.
     """
     each = differences(a, b)
     count = len(each)
     mean = float(each.mean()) if count else nan
-    if count < 2:
+    if count < 2 or (count < FEWEST and _are_tied(each, max(abs(a.mean), abs(b.mean)))):
         return Difference(count, mean)
     half = _quantile(count - 1) * sqrt(each.var(ddof=1) * (1 / count + a.overlap))
     return Difference(count, mean, mean - half, mean + half)
 
 
+def _are_tied(each: FloatArray, scale: float) -> bool:
+    """Return whether differences of values near `scale` are nonzero, and equal up to rounding."""
+    return bool(
+        np.isfinite(each).all() and np.ptp(each) < min(_ROUNDING * scale, 0.01 * abs(each[0]))
+    )
+
+
 def may_be_equal(a: Sample, b: Sample) -> bool:
     """Return whether the interval of the difference includes 0; False without an interval.
 
-    With fewer than two common seeds, Welch's interval is used.
+    Without a paired interval, Welch's interval is used.
     """
-    if (interval := compare_paired(a, b)).pairs > 1:
+    if not isnan((interval := compare_paired(a, b)).low):
         return interval.low <= 0 <= interval.high
     variances = [one.deviation**2 * (1 / one.size + one.overlap) for one in (a, b)]
     if min(a.size, b.size) < 2 or not sum(variances):

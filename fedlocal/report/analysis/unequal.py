@@ -9,6 +9,7 @@ from fedlocal.report.analysis.comparison_keys import (
 )
 from fedlocal.report.analysis.protocols import (
     EXAMPLES,
+    TOTAL_STEPS,
     UNGROUPED,
     UNKNOWN,
     list_columns,
@@ -56,6 +57,9 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
         for block in blocks:
             alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
             sets = [{values[block[i]] for i in some} for some in alike]
+            # The sum is named only where the steps of the busiest clients hide a difference.
+            if aspect == TOTAL_STEPS and _differ({protocols[at]["local steps"] for at in block}):
+                sets.clear()
             differs = any(map(_differ, sets))
             if any(len(one - {"", UNKNOWN}) > 1 for one in sets):
                 verb = "also differ"
@@ -77,7 +81,8 @@ def _merge_protocols(group: Group) -> dict[str, str]:
     """Return the protocol of a group, with a range where its seeds differ."""
     # A diverged run ends early, which the table shows.
     protocols = [
-        read_protocol(run) | dict.fromkeys(["local steps", "tokens"] * run.diverged, "")
+        read_protocol(run)
+        | dict.fromkeys(["local steps", TOTAL_STEPS, "tokens"] * run.diverged, "")
         for run in group.runs
     ]
     return {

@@ -15,6 +15,7 @@ from fedlocal.report.analysis.comparison_keys import (
 )
 from fedlocal.report.analysis.final_metrics import Finals, direction
 from fedlocal.report.analysis.uncertainty import (
+    FEWEST,
     LEVEL,
     Difference,
     Sample,
@@ -221,4 +222,7 @@ def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
             "A difference is undefined if the methods have no common seed, or if a run has no"
             " value."
         )
+    intervals = (one.interval for one in comparisons)
+    if any(one.pairs > 1 and isfinite(one.difference) and isnan(one.low) for one in intervals):
+        notes.append(f"Fewer than {FEWEST} pairs with equal differences give no interval.")
     return notes

@@ -110,6 +110,30 @@ def test_a_rare_category_is_named_if_it_resembles_another(saved, caplog, value, 
     assert len(caplog.messages) == is_named
 
 
+COUNTRIES = ["US", "Mexico", "Iran", "India", "Peru", "Cuba"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "named"),
+    [
+        ([], COUNTRIES * 5 + ["Laos"] * 5, ""),
+        (["Laos"] + ["Chad"] * 5, COUNTRIES * 5 + ["Chad"] + ["Laos"] * 5, ""),
+        (["Laos"], COUNTRIES * 5 + ["Mexcio"] * 5, "Mexcio"),
+        ([], ["America", *COUNTRIES[1:]] * 5, "America"),
+        (["Laos"], ["US", "MX", "IR", "IN", "PE", "CU"] * 5 + ["LA"], "CU"),
+    ],
+)
+def test_descriptions_tell_rare_categories_from_spellings(saved, caplog, first, second, named):
+    columns = {"a": COUNTRIES * 5 + first, "b": second}
+    descriptions = {}
+    for site, values in columns.items():
+        table = BASE.assign(country=values + values[:1] * (len(BASE) - len(values)))
+        descriptions[site] = describe(saved(table, f"{site}.csv"), "outcome")
+    join(descriptions)
+    assert (f"country = {named} (b)" in caplog.text) == bool(named)
+    assert len(caplog.messages) == bool(named)
+
+
 def test_clients_that_are_alike_get_no_line(saved, caplog):
     frame = BASE.assign(site=np.repeat([*"abc"], 20), sex=RNG.choice([*"fm"], 60))
     csv(saved(frame.assign(pain=RNG.integers(0, 4, 60))), "outcome", "site")

@@ -58,3 +58,8 @@ def test_curves():
 )
 def test_undefined_scores(targets, logits, undefined):
     assert {one for one in classifier.SCORES if isnan(of(targets, logits).score(one))} == undefined
+
+
+def test_the_order_of_tied_examples_does_not_bend_the_calibration_curve():
+    tested = of(np.repeat([0, 1], 50), np.zeros(100))
+    assert tested.calibration(4).tolist() == [[0.5] * 4] * 2

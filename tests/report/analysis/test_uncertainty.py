@@ -217,3 +217,19 @@ def test_a_baseline_that_does_not_fit_is_refused(tmp_path, capsys, options, says
     with pytest.raises(SystemExit, match="2"):
         report([str(sweep(tmp_path, {key: one[:1] for key, one in RESULTS.items()})), *options])
     assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("seeds", [2, 5, 6])
+def test_a_few_equal_differences_are_not_significant(tmp_path, seeds, dtype):
+    correct = 300 + 7 * np.arange(seeds, dtype=dtype)
+    results = {("a", 5): (correct + 1) / 360, ("b", 5): correct / 360}
+    (row,) = compared(sweep(tmp_path, results))
+    text = (tmp_path / "comparison.md").read_text()
+    is_few = seeds < 6
+    assert (row["low"] == "") == ("give no interval" in text) == ("**" not in text) == is_few
+    assert may_be_equal(*map(sample, results.values())) == is_few
+
+
+def test_the_lower_of_two_fixed_costs_is_the_best_alone():
+    assert not may_be_equal(sample([100, 100]), sample([200, 200]))

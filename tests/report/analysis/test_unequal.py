@@ -5,6 +5,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 from omegaconf import OmegaConf
 
 import fedlocal
@@ -222,3 +223,18 @@ def test_the_note_names_the_examples_per_step(cli):
     outcome = cli("-m", "strategy=local_sgd,ri_sgd", "partition=iid", "rounds=1", "H=1", "K=4")
     # With mu = 1 / K, a client holds two chunks and takes a batch of each.
     assert "differ in examples per step: 32 (Local SGD), 64 (RI-SGD)." in outcome.out
+
+
+class Epoch(fedlocal.Method):
+    def train(self, client, message):
+        list(client.loader())
+        return message
+
+
+def test_the_note_names_the_steps_that_small_clients_omit(tmp_path):
+    clients = [(torch.ones(size, 2), torch.arange(size) % 2) for size in (4, 8)]
+    for name, kind in {"a": fedlocal.Method, "b": Epoch}.items():
+        result = fedlocal.simulate(torch.nn.Linear(2, 2), clients, kind(0.1, 4), 1, batch_size=2)
+        result.save(tmp_path / name, strategy=name)
+    note = "The methods also differ in local steps of all clients: 8 (a), 6 (b)."
+    assert note in build_tables(tmp_path).results.notes

@@ -14,7 +14,7 @@ from tests.support.strategies_in_conf import FILES
 
 @pytest.fixture
 def sweep(tmp_path):
-    for period, accuracies in ((1, (0.5, 0.6)), (10, (0.7, 0.8))):
+    for period, accuracies in ((1, (0.5, 0.6)), (10, (0.701, 0.799))):
         for seed, best in enumerate(accuracies):
             name = tmp_path / f"{period}/{seed}"
             run_folder(name, f"H={period}", "K=4", f"seed={seed}", accuracies=(0.1, best))
@@ -58,7 +58,7 @@ def test_bold_stays_within_a_setting_and_has_no_gaps(tmp_path):
     results = {
         "vrl_sgd": (0.90, 0.91, 0.92),
         # Surely worse than the best, and better than the next, which may be as good.
-        "local_sgd": (0.89, 0.90, 0.91),
+        "local_sgd": (0.891, 0.90, 0.909),
         "mine": (0.80, 0.95, 0.88),
         "fedavg": (0.70, 0.71, 0.73),
     }

@@ -265,6 +265,7 @@ def test_a_table_names_the_runs_that_it_pools(project):
     note = "means pool runs 0, 1 with run 2, which differ in tools/numbers.py"
     assert note in " ".join(project("sweep", "hooks", 1)[1].split())
     assert note in Path("run/summary.md").read_text()
+    assert "runs 0, 1: the run is finished and keeps" in Path("run/warnings.md").read_text()
 
 
 def test_a_table_names_rows_of_other_code_and_runs_that_changed_midway(project):

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.differences import apart, mismatch_warnings
+from fedlocal.data.tables.differences import FEW, apart, are_alike, mismatch_warnings
 from fedlocal.data.tables.machines.description import CLASSES, is_withheld
 from fedlocal.data.tables.overview import (
     CLASS,
@@ -35,15 +35,7 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
     ranges, lone = dict[str, str](), dict[str, list[str]]()
     for name, parts in columns.items():
         ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
-        named = {file: part["values"] for file, part in parts.items() if "values" in part}
-        for text in sorted(texts_in(parts)):
-            # A machine with rare texts may have it among them.
-            lacks = [
-                file for file in named if text not in named[file] and not parts[file]["unnamed"]
-            ]
-            holders = [file for file in named if text in named[file]]
-            if lacks or len(holders) == 1 < len(named):
-                lone[f"{name} = {text}"] = holders
+        lone |= {f"{name} = {text}": files for text, files in _find_lone_texts(parts).items()}
     rare = [
         f"{file} has a class with too few rows to be listed, and its machine rejects that class"
         " unless another description lists it; describe that table with --least 1, or take these"
@@ -53,6 +45,38 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
         if part["kind"] == CLASSES and part["unnamed"]
     ]
     return [*rare, *mismatch_warnings(ranges, lone), *_explain_withheld(columns)]
+
+
+def _find_lone_texts(parts: Parts) -> dict[str, list[str]]:
+    """Return the machines that list each text which other machines may spell differently."""
+    named = {file: part for file, part in parts.items() if "values" in part}
+    texts = texts_in(parts)
+    # Descriptions have no frequencies, and among many categories some are absent by chance.
+    may_be_rare = len(texts) > FEW and all(part["kind"] != CLASSES for part in named.values())
+    lone = dict[str, list[str]]()
+    for text in sorted(texts):
+        holders = [file for file, part in named.items() if text in part["values"]]
+        others = [part for file, part in named.items() if file not in holders]
+        # A machine with rare texts may have it among them.
+        if not any(len(holders) == 1 or not part["unnamed"] for part in others):
+            continue
+        known = texts_in({file: named[file] for file in holders})
+        if (
+            not may_be_rare
+            or any(_has_substitute(part, known) for part in others)
+            or any(are_alike(text, other) for other in texts - {text})
+        ):
+            lone[text] = holders
+    return lone
+
+
+def _has_substitute(part: Mapping[str, Any], known: set[str]) -> bool:
+    """Return whether a machine seems to use a text of its own for a known one that it omits."""
+    own = set(part["values"])
+    if own <= known:
+        return False
+    # Rare texts explain a few differences between the lists.
+    return not part["unnamed"] or 2 * len(own & known) <= min(len(own), len(known))
 
 
 def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
