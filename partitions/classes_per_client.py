@@ -4,10 +4,10 @@ Every class is held by equally many clients and is divided evenly among them, so
 classes per client varies.
 """
 
+import logging
+
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
-
-from fedlocal.utils.run_warnings import get_logger
 
 from ._apportion import level_down, split_evenly
 from ._counting import encode_classes
@@ -17,7 +17,7 @@ from ._validation import check_arguments, check_at_least
 from .partition import IntArray, Partition
 from .statistics import label_histogram
 
-log = get_logger(__name__)
+log = logging.getLogger(__name__)
 
 
 def classes_per_client(

@@ -197,7 +197,7 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
         "has_forward": bool(find_forward(cfg)),
         "has_loss": names_loss(cfg),
         "has_own_loss": names_loss(cfg) and not cfg.loss._target_.startswith("fedlocal."),
-        "has_own_model": not cfg.model._target_.startswith("fedlocal."),
+        "has_own_model": not str(OmegaConf.select(cfg, "model._target_")).startswith("fedlocal."),
     }
 
 

@@ -58,7 +58,7 @@ def test_bold_stays_within_a_setting_and_has_no_gaps(tmp_path):
     results = {
         "vrl_sgd": (0.90, 0.91, 0.92),
         # Surely worse than the best, and better than the next, which may be as good.
-        "local_sgd": (0.891, 0.90, 0.909),
+        "local_sgd": (0.889, 0.90, 0.911),
         "mine": (0.80, 0.95, 0.88),
         "fedavg": (0.70, 0.71, 0.73),
     }
