@@ -109,7 +109,7 @@ def test_percent_in_tables(sweep, capsys):
         ["FedAvg", "57.6 ± 0.7", "0.424 ± 0.007", "2"],
     ]
     assert cells(sweep / "comparison.md")[1][:5] == [
-        "test accuracy (%)", "Mine", "FedAvg", "2", "**7.10**",
+        "test accuracy (%)", "Mine", "FedAvg", "2", "7.10",
     ]  # fmt: skip
     for name, value in (("groups", "57.6 ± 0.7"), ("summary", "57.1")):
         heads, first, *_ = cells(sweep / f"{name}.md")
