@@ -209,9 +209,7 @@ def objective_of(
         set_aligned(model, {*(aligned or ())} - {*writes.parameters})
     rowwise = separable = task is not None and task.is_rowwise
     if task is None:
-        # Gradient accumulation splits the batches of local steps, too.
-        largest = max(evaluation_size, batch) if steps.accumulate > 1 else evaluation_size
-        probes = iterate_probes(clients, examples, model, largest)
+        probes = iterate_probes(clients, examples, model, evaluation_size)
         verdicts = [_probe_batches(model, probe, traits.random[1]) for probe in probes]
         rowwise, separable = map(all, zip(*verdicts, strict=True))
     in_context = placed if takes_context(placed) else None

@@ -1,4 +1,4 @@
-"""Test on two clients, before the first round, whether clients can be batched with vmap."""
+"""Test on one or two clients whether clients can be batched with vmap."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ from fedlocal.rounds.runtime_interface import ClientParts
 from fedlocal.runtime.round_parts import begin_of_many, by_step, end_of_many, step_of_many
 from fedlocal.runtime.tracing.trace import in_a_line
 from fedlocal.utils.run_warnings import suppress_warnings
-from fedlocal.vectors.trees import Tree, leaves, take
+from fedlocal.vectors.trees import Tree, expand, leaves, like, take
 
 # torch.vmap raises these for operations that it cannot batch, and for user code that looks at
 # values (`if`, `.item()`).
@@ -26,11 +26,11 @@ class NotBatchable(Exception):
 def why_not_batched(
     client: ClientParts, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> str:
-    """Return why two clients cannot run as one batch; "" if they can.
+    """Return why clients cannot run as one batch; "" if they can.
 
     Args:
         client: The client's round.
-        states: States of the two, every tensor [2, ...].
+        states: States of one or two clients, every tensor [G, ...].
         broadcast: Their inboxes.
         work: Their work; steps come before clients.
 
@@ -42,27 +42,43 @@ def why_not_batched(
     reason = why_not_vmapped(client.gradients.step, points, client.gradients.precision)
     if reason:
         return reason
+    given = states, broadcast, work
+
+    def run_round(*tensors: Tensor) -> tuple[()]:
+        _run_short_round(client, *like(given, tensors))
+        return ()
+
     try:
         with suppress_warnings():
-            at_start, local = begin_of_many(client)(states, broadcast, work)
-            shared = at_start, work.mask, broadcast.correction
-            local = step_of_many(client)(local, take(by_step(work), 0), shared)
-            end_of_many(client)(states, at_start, local, broadcast.correction, work)
+            if len(broadcast.model) > 1:
+                _run_short_round(client, *given)
+            else:
+                # A group of one would bypass vmap.
+                torch.vmap(run_round)(*leaves(expand(given, 1)))
     except UNBATCHED as error:
         return in_a_line(error)
     return ""
 
 
+def _run_short_round(
+    client: ClientParts, states: ClientState, broadcast: Broadcast, work: PaddedWork
+) -> None:
+    at_start, local = begin_of_many(client)(states, broadcast, work)
+    shared = at_start, work.mask, broadcast.correction
+    local = step_of_many(client)(local, take(by_step(work), 0), shared)
+    end_of_many(client)(states, at_start, local, broadcast.correction, work)
+
+
 @comparable()
 def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str) -> str:
-    """Return why `torch.vmap` cannot compute two gradients at once; "" if it can.
+    """Return why `torch.vmap` cannot compute these gradients; "" if it can.
 
     Args:
         gradient: Gradient of a client.
-        points: Its arguments for two clients, every tensor [2, ...].
+        points: Its arguments for each client, every tensor [G, ...]; the first is the model.
         precision: See `Gradients`.
     """
-    alone = [gradient(*take(points, row)) for row in range(2)]
+    alone = [gradient(*take(points, row)) for row in range(len(points[0]))]
     try:
         with suppress_warnings():
             together = torch.vmap(gradient)(*points)

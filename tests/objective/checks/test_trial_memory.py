@@ -33,8 +33,13 @@ def exhaust(*_):
 def build_model(watch=lambda count: None, middle=None):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 4), middle or nn.Tanh(), nn.Linear(4, 3))
-    model.register_forward_pre_hook(lambda _, inputs: watch(len(inputs[0])))
+    model.register_forward_pre_hook(lambda _, inputs: watch(count_examples(inputs[0])))
     return model
+
+
+def count_examples(x):
+    """Count the examples of all clients that vmap computes together."""
+    return torch.func.debug_unwrap(x).numel() // X.shape[1]
 
 
 def run(model, batch=2, evaluation=2, method=None, client=(X, Y), **options):
@@ -45,10 +50,11 @@ def run(model, batch=2, evaluation=2, method=None, client=(X, Y), **options):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("batch", "evaluation"), [(1, 1), (4, 12), (32, 2)])
-def test_trials_follow_the_batch_sizes(kind, batch, evaluation):
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_trials_follow_the_batch_sizes(kind, batch, evaluation, accumulate):
     seen = {True: [], False: []}
     model = build_model(lambda count: seen[torch.is_grad_enabled()].append(count))
-    run(model, batch, evaluation, **KINDS[kind])
+    run(model, batch, evaluation, accumulate=accumulate, **KINDS[kind])
     assert max(seen[True]) <= max(3, batch + 1)
     assert max(seen[False]) <= max(8, evaluation)
 

@@ -97,4 +97,4 @@ def _of_vmap(client: Any, states: Any, broadcast: Any, work: Any) -> tuple[Hasha
     strategy = client.strategy
     kinds = tuple(type(part) for part in vars(strategy).values())
     shapes = tuple((t.dtype, t.dim()) for t in leaves((states, broadcast, work)))
-    return *_objective(client.gradients.step.__self__), kinds, shapes
+    return *_objective(client.gradients.step.__self__), kinds, shapes, len(broadcast.model)
