@@ -5,6 +5,7 @@ from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from dataclasses import fields, is_dataclass
+from functools import partial
 from inspect import ismodule
 from os.path import isabs
 from typing import Any
@@ -30,17 +31,32 @@ def is_plain_pair(value: Any) -> bool:
     )
 
 
-def map_arrays(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply a function to everything that nested dicts, lists and tuples hold."""
+def map_arrays(
+    function: Callable[[Any], Any], value: Any, is_leaf: Callable[[Any], bool] = lambda _: False
+) -> Any:
+    """Apply a function to everything that nested dicts, lists and tuples hold.
+
+    A list or tuple for which `is_leaf` is true is passed whole.
+    """
     if isinstance(value, dict | UserDict):
         mapped = copy(value)
         for key, part in value.items():
-            mapped[key] = map_arrays(function, part)
+            mapped[key] = map_arrays(function, part, is_leaf)
         return mapped
-    if not isinstance(value, tuple | list) or hasattr(value, "to"):
+    if not isinstance(value, tuple | list) or hasattr(value, "to") or is_leaf(value):
         return function(value)
-    parts = [map_arrays(function, part) for part in value]
+    parts = [map_arrays(function, part, is_leaf) for part in value]
     return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
+
+
+def map_fields(function: Callable[[Any], Any], value: Any) -> Any:
+    """Return a copy of a dataclass instance, with a function applied to each attribute."""
+    mapped = copy(value)
+    names = {field.name for field in fields(value) if hasattr(value, field.name)}
+    for name in names.union(getattr(value, "__dict__", ())):
+        # The dataclass may be frozen.
+        object.__setattr__(mapped, name, function(getattr(value, name)))
+    return mapped
 
 
 def place_batch(batch: Any, like: Tensor) -> Any:
@@ -63,13 +79,7 @@ def _move_value(value: Any, device: torch.device) -> Any:
         return value.to(device)
     if device.type == "cpu" or not is_dataclass(value) or isinstance(value, type):
         return value
-    moved = copy(value)
-    names = {field.name for field in fields(value) if hasattr(value, field.name)}
-    for name in names.union(getattr(value, "__dict__", ())):
-        part = map_arrays(lambda one: _move_value(one, device), getattr(value, name))
-        # The dataclass may be frozen.
-        object.__setattr__(moved, name, part)
-    return moved
+    return map_fields(partial(map_arrays, partial(_move_value, device=device)), value)
 
 
 def iterate_values(value: Any, depth: int = _DEPTH) -> Iterator[Any]:

@@ -4,16 +4,16 @@ A batch is split after its collation, so that padding and random masks are those
 Each micro-batch is weighted by the number by which its loss has divided.
 """
 
-from collections import UserDict
 from collections.abc import Callable, Iterable, Sequence
-from copy import copy
+from dataclasses import is_dataclass
+from functools import partial
 from math import isclose
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
+from fedlocal.data.lazy.structures import is_array, map_arrays, map_fields
 from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.loss_means import Mean, MeanTracker
 from fedlocal.utils.hook_error import HookError
@@ -83,23 +83,24 @@ def _count_examples(batch: Any) -> int:
     return sizes.pop()
 
 
-def _map_columns(function: Callable[[Any], Any], value: Any) -> Any:
+def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
     """Apply a function to each array of a batch, and to each list of strings or numbers."""
-    if isinstance(value, _PLAIN):
-        return value
-    if isinstance(value, Tensor | np.ndarray):
-        return function(value) if value.ndim else value
-    if isinstance(value, dict | UserDict):
-        mapped = copy(value)
-        for key, part in value.items():
-            mapped[key] = _map_columns(function, part)
-        return mapped
-    if not isinstance(value, tuple | list) or hasattr(value, "to"):
+
+    def map_entry(value: Any) -> Any:
+        if isinstance(value, _PLAIN) or (is_array(value) and not value.ndim):
+            return value
+        if is_array(value) or _is_plain_column(value):
+            return function(value)
+        if is_dataclass(type(value)):
+            return map_fields(partial(_map_columns, function), value)
         raise HookError(f"accumulate cannot split a batch with a {type(value).__name__}{REMEDY}")
-    if value and all(isinstance(one, _PLAIN) for one in value):
-        return function(value)
-    parts = [_map_columns(function, part) for part in value]
-    return type(value)(*parts) if hasattr(value, "_fields") else type(value)(parts)
+
+    return map_arrays(map_entry, batch, _is_plain_column)
+
+
+def _is_plain_column(value: Any) -> bool:
+    is_filled = isinstance(value, tuple | list) and len(value) > 0
+    return is_filled and all(isinstance(one, _PLAIN) for one in value)
 
 
 def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:

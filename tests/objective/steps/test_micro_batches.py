@@ -1,5 +1,7 @@
 """Gradient accumulation with `forward` takes the step of the whole batch."""
 
+from dataclasses import dataclass
+
 import pytest
 import torch
 from torch import nn
@@ -79,6 +81,22 @@ def test_the_step_is_that_of_the_whole_batch(kind, forward, caplog):
         losses = {key: one for key, one in whole.history[-1].items() if "loss" in key}
         assert {key: split.history[-1][key] for key in losses} == pytest.approx(losses)
     assert "accumulate" not in caplog.text
+
+
+@dataclass(frozen=True)
+class Texts:
+    tokens: torch.Tensor
+    labels: torch.Tensor
+    name: list[str]
+
+
+@BOTH
+def test_a_dataclass_is_split_by_its_fields(kind):
+    def collate(examples):
+        return Texts(**default_collate(examples))
+
+    split = run(kind, lambda model, batch: shift(model, vars(batch)), 3, collate=collate)
+    assert split.params.equal(run(kind, shift, 3).params)
 
 
 def test_penalties_clipping_and_personal_layers_act_once():
