@@ -28,17 +28,14 @@ from fedlocal.data.lazy.sources import ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.clients import LocalClients
 from fedlocal.methods.evaluation import find_direction
-from fedlocal.methods.hooks import HOOKS
 from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.augment import Augment, DenseTargets, NoAugment
-from fedlocal.objective.checks.dry_run import deep_copy
 from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK, check_micro_batches
 from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.checks.trial_examples import select_diverse_batch
 from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.dense_targets import dense_targets
-from fedlocal.objective.network.frozen import can_copy
 from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
@@ -80,7 +77,6 @@ def prepare_method(
     check_settings_apply(method, problem, algorithm, environment, observation)
     if method.epochs is None:
         check_whole("period (H)", method.period, 1)
-    problem = _protect_quantized(problem, method)
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
     first = create_model(as_dtype(environment.dtype), 0)
     like = find_like(first, pick_device(environment.device))
@@ -149,18 +145,6 @@ def prepare_method(
     check_clock(sim.clock, len(clients))
     sim = bind_fitted_clock(sim)
     return _resolve_goal(add_poison(sim), observation.checkpoint or Checkpointing())
-
-
-def _protect_quantized(problem: Problem, method: Method) -> Problem:
-    """Return the problem with a copy of the caller's quantized model, if a hook may write to it."""
-    model = problem.model
-    if not (isinstance(model, nn.Module) and problem.copies_frozen and overrides(method, *HOOKS)):
-        return problem
-    quantized = [*filter(is_quantized, model.parameters())]
-    if not (quantized and can_copy(quantized)):
-        return problem
-    others = (one for one in model.parameters() if not is_quantized(one))
-    return replace(problem, model=deep_copy(model, shared=others))
 
 
 def _check_accumulation(sim: MethodSimulation) -> None:

@@ -11,6 +11,7 @@ from fedlocal.methods.flags import Flag, compare_numbers, read_flags
 from fedlocal.methods.logs import AVERAGED
 from fedlocal.methods.packing import is_dense
 from fedlocal.methods.participants import Server, get_weights
+from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.objective.widening import widen
 
 
@@ -51,6 +52,9 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
     total = float(weights[server.selected].sum())
     for client, reply in replies.items() if isinstance(replies, Mapping) else replies:
         for name, value in _select_tensors(client, reply, entries).items():
+            # A sum of the shared base in float32 would take four times its memory.
+            if is_quantized(entries[name]) and value.data_ptr() == entries[name].data_ptr():
+                continue
             if name not in means:
                 means[name] = _RunningMean(entries[name])
             means[name].add(value, float(weights[client]) / total)

@@ -5,11 +5,13 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
+from torch import nn
 
 from fedlocal.methods.contexts import reset_modes
 from fedlocal.methods.errors import MethodError
-from fedlocal.methods.method import Method
+from fedlocal.methods.method import Method, overrides
 from fedlocal.methods.rate_reads import report_rate_reads
+from fedlocal.objective.network.quantized_base import QuantizedBase
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.utils.hook_error import HookError
 from fedlocal.utils.run_warnings import warn
@@ -35,11 +37,14 @@ class HookCall(NamedTuple):
 class HookRunner:
     """Runs the hooks of one method in one process."""
 
-    def __init__(self, method: Method, seed: int, device: torch.device, public: Any) -> None:
+    def __init__(
+        self, method: Method, seed: int, device: torch.device, public: Any, model: nn.Module | None
+    ) -> None:
         self._method, self._seed, self._device = method, seed, device
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
         self._settings = Snapshot(method, _COMPARED, classes)
         self._public, self._warned = public, set[str]()
+        self._base = QuantizedBase(nn.Module() if model is None else model)
         self.has_read_rate = False
 
     def warn_once(self, topic: str, message: str) -> None:
@@ -68,6 +73,8 @@ class HookRunner:
         self.check_settings(call)
         if self._count_public_writes() != writes:
             raise MethodError("the public data, which all share, were changed; change a clone()")
+        if self._base.parameters and overrides(self._method, call.hook):
+            self._base.check("the initial model")
         return result
 
     def check_settings(self, call: HookCall) -> None:

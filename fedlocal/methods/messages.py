@@ -9,22 +9,26 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.methods.flags import Flag, check_finite, compare_tensors, read_flags
-from fedlocal.methods.packing import Packed, copy_tensor
+from fedlocal.methods.packing import Constants, Packed, copy_tensor
+from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.messages.packing import OVERHEAD
 
 
-def find_constants(model: nn.Module) -> dict[str, Tensor]:
+def find_constants(model: nn.Module) -> Constants:
     """Return the frozen parameters and the buffers, except running statistics, by name.
 
     Every participant has them, so they cost no bytes while they keep their initial values.
     """
     layers = (layer for layer in model.modules() if getattr(layer, "track_running_stats", False))
     running = {id(buffer) for layer in layers for buffer in layer.buffers()}
-    return {
-        name: tensor.detach()
-        for name, tensor in model.state_dict(keep_vars=True).items()
+    entries = model.state_dict(keep_vars=True)
+    constants = Constants(
+        (name, tensor.detach())
+        for name, tensor in entries.items()
         if isinstance(tensor, Tensor) and not tensor.requires_grad and id(tensor) not in running
-    }
+    )
+    constants.shared = frozenset(name for name in constants if is_quantized(entries[name]))
+    return constants
 
 
 def count_bytes(message: Packed, dtype: torch.dtype) -> int:

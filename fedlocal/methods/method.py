@@ -28,7 +28,7 @@ class Method:
     and the server runs `aggregate`. The default hooks together are FedAvg.
 
     A message or reply nests dicts, lists and tuples of tensors, numbers, strings and None. Keys are
-    strings or integers. The receiver gets a copy on its own device.
+    strings or integers. The receiver gets a copy on its own device, except of quantized weights.
 
     `self` holds settings only, and a hook that changes it is refused. Keep everything else in
     `server.state` or `client.state`. To add settings, make the subclass a dataclass, or pass
@@ -160,7 +160,7 @@ class Method:
 
 
 def _read_weights(method: Method, model: nn.Module) -> dict[str, Any]:
-    """Return a `state_dict`; receivers copy it, so only custom hooks get the quantized entries."""
+    """Return a `state_dict`; the default hooks have no use for its quantized entries."""
     is_read = overrides(method, "broadcast", "train", "aggregate")
     return model.state_dict() if is_read else omit_quantized(model)
 

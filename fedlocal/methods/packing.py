@@ -30,6 +30,12 @@ class Packed(NamedTuple):
     tensors: tuple[Tensor, ...]
 
 
+class Constants(dict[str, Tensor]):
+    """Tensors that every participant has, by name. Receivers get no copy of the `shared` ones."""
+
+    shared: frozenset[str] = frozenset()
+
+
 @dataclass
 class Packer:
     """Collects the tensors of one message or state, without copying them.
@@ -141,7 +147,7 @@ def can_pack(value: Any) -> bool:
 
 
 def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
-    """Return the packed value, with a new copy of every tensor on a device."""
+    """Return the packed value, with copies of its tensors on a device; see `Constants`."""
     return rebuild(json.loads(packed.structure), create_readers(packed, constants, device))
 
 
@@ -164,10 +170,15 @@ def create_readers(
     objects: Sequence[Any] = (),
 ) -> dict[str, Callable[[Any], Any]]:
     """Return the `leaves` with which `rebuild` copies tensors; format 5 refers to `objects`."""
+    shared = constants.shared if isinstance(constants, Constants) else ()
+
+    def read_constant(name: str) -> Tensor:
+        return constants[name].detach() if name in shared else copy_tensor(constants[name], device)
+
     return {
         "tensor": lambda position: copy_tensor(packed.tensors[position], device),
         "cpu": lambda position: copy_tensor(packed.tensors[position], torch.device("cpu")),
-        "constant": lambda name: copy_tensor(constants[name], device),
+        "constant": read_constant,
         "object": objects.__getitem__,
     }
 

@@ -200,7 +200,7 @@ class MethodSimulation:
     @cached_property
     def hooks(self) -> HookRunner:
         """The runner of the method's hooks."""
-        return HookRunner(self.method, self.seed, self.device, self.public)
+        return HookRunner(self.method, self.seed, self.device, self.public, self.model)
 
     @cached_property
     def client_loss(self) -> Callable[..., Tensor]:

@@ -23,6 +23,7 @@ from fedlocal.methods.setup_objects import (
     list_named_hooks,
     list_named_items,
 )
+from fedlocal.objective.network.quantized import is_quantized
 
 Node = dict[str, Any]
 
@@ -95,7 +96,9 @@ class StateWriter:
                 if end - start == tensor.nbytes:
                     base, base_end, is_model = tensor, end, at < 0
             elif is_model and is_entry:
-                copied.append((path, base))
+                # Quantized weights never change, so a copy and a view are the same.
+                if not is_quantized(base):
+                    copied.append((path, base))
             elif at >= 0:
                 offset, reference = (start - base.data_ptr()) // base.itemsize, self.add(base, "")
                 self.nodes[at]["view"] = [reference, tensor.shape, tensor.stride(), offset]

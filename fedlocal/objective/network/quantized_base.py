@@ -35,9 +35,12 @@ class QuantizedBase:
             if self._compute_checksums(name) != checksums:
                 raise HookError(
                     f"a hook has changed the quantized parameter {name} of {path}, which all models"
-                    " of the run share; write only to trained tensors, or use load_state_dict()"
+                    " and messages share; write only to trained tensors, or use load_state_dict(),"
+                    " and load your base model again"
                 )
 
     def _compute_checksums(self, name: str) -> list[int]:
         held = list_held_tensors(self._module.get_parameter(name))
+        layer = self._module.get_submodule(name.rpartition(".")[0])
+        held += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]
         return [sum_bits(one.detach()) for one in held]

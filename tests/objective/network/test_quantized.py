@@ -33,6 +33,20 @@ class KeepsModels(fedlocal.Method):
     keeps_models = True
 
 
+class KeepsMessages(fedlocal.Method):
+    def train(self, client, message):
+        client.state["received"] = message
+        return super().train(client, message)
+
+
+class KeepsReplies(KeepsMessages):
+    keeps_models = True
+
+    def aggregate(self, server, replies):
+        server.state["replies"] = dict(replies)
+        super().aggregate(server, server.state["replies"])
+
+
 def build(bits):
     torch.manual_seed(0)
     if bits == 8:
@@ -89,7 +103,7 @@ def test_a_run_equals_a_plain_loop(bits, kind, options, tmp_path, caplog):
 
 
 @BITS
-@pytest.mark.parametrize("kind", [fedavg, fedlocal.Method, KeepsModels])
+@pytest.mark.parametrize("kind", [fedavg, fedlocal.Method, KeepsModels, KeepsMessages])
 def test_a_resume_is_exact(bits, kind, tmp_path):
     run(build(bits), kind(0.1, 2), 1, resume=tmp_path)
     resumed = run(build(bits), kind(0.1, 2), resume=tmp_path)
@@ -101,7 +115,7 @@ def test_a_resume_is_exact(bits, kind, tmp_path):
 def count_storages(like):
     addresses = set()
     for one in gc.get_objects():
-        if issubclass(type(one), torch.Tensor) and one.dtype == like.dtype:
+        if issubclass(type(one), torch.Tensor):
             with suppress(RuntimeError):
                 if one.shape == like.shape:
                     addresses.add(one.untyped_storage().data_ptr())
@@ -109,7 +123,9 @@ def count_storages(like):
 
 
 @BITS
-@pytest.mark.parametrize("kind", [fedavg, fedlocal.Method, KeepsModels])
+@pytest.mark.parametrize(
+    "kind", [fedavg, fedlocal.Method, KeepsModels, KeepsMessages, KeepsReplies]
+)
 def test_the_base_is_held_once(bits, kind):
     counts = set()
 
@@ -130,22 +146,32 @@ def test_the_base_is_held_once(bits, kind):
 
 
 @BITS
-def test_a_hook_cannot_change_the_base(bits):
-    class Overwrites(fedlocal.Method):
-        def aggregate(self, server, replies):
-            server.model.state_dict()["1.weight"].zero_()
+@pytest.mark.parametrize("hook", ["setup_server", "train", "aggregate"])
+@pytest.mark.parametrize("is_scale", [False, True])
+def test_a_write_to_the_base_stops_the_run(bits, hook, is_scale):
+    key = {8: "1.SCB", 4: "1.weight.absmax"}[bits] if is_scale else "1.weight"
 
+    def overwrite(self, owner, *_):
+        owner.model.state_dict()[key].zero_()
+
+    method = type("Overwrites", (fedlocal.Method,), {hook: overwrite})(0.1, 1)
+    with pytest.raises(ValueError, match=rf"{hook}.*quantized parameter 1\.weight.*model again"):
+        run(build(bits), method, 1)
+
+
+@BITS
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [(torch.zero_, "has changed the quantized parameter"), (torch.zeros_like, "other values for")],
+)
+def test_a_message_cannot_bring_another_base(bits, change, error):
     class LoadsZeros(fedlocal.Method):
         def train(self, client, message):
-            message["1.weight"].zero_()
+            message["1.weight"] = change(message["1.weight"])
             return super().train(client, message)
 
-    model = build(bits)
-    with pytest.raises(ValueError, match=r"has changed the quantized parameter 1\.weight"):
-        run(model, Overwrites(0.1, 1))
-    with pytest.raises(ValueError, match=r"other values for 1\.weight.*only the trained tensors"):
-        run(model, LoadsZeros(0.1, 1))
-    assert model(X).equal(build(bits)(X))
+    with pytest.raises(ValueError, match=rf"{error} 1\.weight.*trained tensors"):
+        run(build(bits), LoadsZeros(0.1, 1))
 
 
 def test_an_evaluation_does_not_repack_4_bit_weights():
