@@ -62,6 +62,7 @@ if TYPE_CHECKING:
         Pareto,
         RegionClock,
         ShiftedExponential,
+        read_arrivals,
         read_clock,
     )
     from fedlocal.rounds.clock import read_trace as read_step_times
@@ -166,6 +167,7 @@ __all__ = [
     "leave_out",
     "load_ledger",
     "predict",
+    "read_arrivals",
     "read_availability",
     "read_clock",
     "read_rows",
@@ -258,6 +260,7 @@ HOMES = {
     "read_availability": "rounds.extensions.availability_trace",
     "read_rows": "report.runs",
     "read_runs": "report.runs",
+    "read_arrivals": "rounds.clock",
     "read_clock": "rounds.clock",
     "read_step_times": "rounds.clock",
     "replay": "runs.results.retimed",

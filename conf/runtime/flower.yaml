@@ -12,6 +12,9 @@ patience_seconds: 600
 min_nodes: null
 # Mask the updates, so that the server learns only their sum; needs at least 3 SuperNodes.
 secure_aggregation: false
+# Order of an asynchronous method's updates: simulated follows the clock, and real applies each
+# update when it arrives; real needs one SuperNode per client.
+arrivals: simulated
 inner:
   _target_: fedlocal.runtime.Vmapped
   executor: auto

@@ -85,7 +85,7 @@ PASSED_IF_REQUIRED = {
     "partition/dirichlet": "self_balancing",
     "partition/dirichlet_prior": "per_example",
     "period/epochs": "max_epochs",
-    "runtime/flower": "min_nodes secure_aggregation",
+    "runtime/flower": "min_nodes secure_aggregation arrivals",
     "strategy/decoupled_diloco": "merge",
     "strategy/demo": "mean_over",
     "strategy/ef21": "first_message",

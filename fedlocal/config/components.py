@@ -24,7 +24,6 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.objective import Loss
 from fedlocal.objective.context_argument import BY_NAME, without_context
 from fedlocal.objective.losses import BinaryCrossEntropy, CrossEntropy, loss_for
-from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.slots import Companion, Component, Correction, InnerOptimiser, Period, Rate
@@ -124,11 +123,6 @@ def _steps(inner: InnerOptimiser, decay: float) -> dict[str, float]:
         "nesterov": getattr(inner, "nesterov", False),
         "weight_decay": ours(inner).decay_of_loss + decay,
     }
-
-
-def clock_of(cfg: DictConfig) -> Clock:
-    """Return the clock."""
-    return instantiate_group("clock", cfg.clock)
 
 
 def names_loss(cfg: DictConfig) -> bool:

@@ -101,7 +101,15 @@ def _list_hints(name: str, group: DictConfig) -> dict[str, Any]:
             hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
     if name == "dataset" and has_data_function(group) and not takes(name, group, "seed"):
         hints["seed"] = int | None
+    if name == "runtime" and offers_arrivals(group):
+        hints["arrivals"] = Literal["simulated", "real"]
     return hints
+
+
+def offers_arrivals(runtime: DictConfig) -> bool:
+    """Return whether a runtime is an engine, for which the run applies the key `arrivals`."""
+    is_engine = "_target_" in runtime and hasattr(locate("runtime", runtime._target_), "run_job")
+    return is_engine and not takes("runtime", runtime, "arrivals")
 
 
 def list_accepted_keys(name: str, group: DictConfig, given: Sequence[str]) -> list[str]:

@@ -22,8 +22,9 @@ from fedlocal.flower.gpu_needs import estimate_needs
 from fedlocal.flower.gpu_shares import assign_gpus
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
-from fedlocal.methods.simulation import MethodSimulation, get_device
+from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.runs import read_rows
+from fedlocal.rounds.clock.arrivals import is_live
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.results.devices import WITH_NODES, PlansDevices, describe_devices
@@ -33,6 +34,7 @@ from fedlocal.utils.checks import check_whole
 from fedlocal.utils.device import gpu_count
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.outputs import NOTICES
+from fedlocal.utils.plurals import count_of
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
 from fedlocal.utils.run_warnings import get_warning_log
@@ -100,6 +102,7 @@ class FlowerEngine(Engine, PlansDevices):
         if self.secure_aggregation:
             check_maskable(job.slots)
             check_sites(job.slots, self.supernodes, self.min_nodes)
+        check_clients_per_node(job.simulation, self.supernodes)
         needs = estimate_needs(job.simulation, self.supernodes)
         engine = assign_gpus(self, about["config"]["device"], get_device(job.simulation), needs)
         config = {
@@ -151,6 +154,15 @@ def _merge_warnings(folder: Path, nodes: int, is_private: bool) -> Iterator[str]
             if read_modification_time(folder / METRICS_CSV) != before and not is_in_use(folder):
                 for messages in (get_warning_log().messages, *map(read_warnings, outboxes)):
                     append_warnings(folder, messages, is_private)
+
+
+def check_clients_per_node(sim: AnySimulation, nodes: int) -> None:
+    """Raise ConfigError if a run with real arrivals has other than one client on each node."""
+    if is_live(sim.clock) and len(sim.clients) != nodes:
+        raise ConfigError(
+            f"runtime.arrivals=real needs one client on each node, but K={len(sim.clients)} and"
+            f" the run has {count_of(nodes, 'node')}; give K={nodes}"
+        )
 
 
 def is_masked(job: Job) -> bool:

@@ -11,8 +11,9 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.memory_needs import single_update_readers, trains_in_groups
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
+from fedlocal.rounds.real_order import run_real_round
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.simulation import Simulation, has_real_order
 from fedlocal.rounds.synchronous import barrier_round
 from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.slots import Timing
@@ -49,8 +50,9 @@ def advance(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecor
     _ = sim.cohort
     number = state.round_index + 1
     sim.tracing.begin_round(number, number == sim.rounds, get_eager_reason(state))
+    run_round = run_real_round if has_real_order(sim) else ROUNDS[sim.strategy.timing]
     with sim.watch.observe():
-        after, row, record = ROUNDS[sim.strategy.timing](sim, state)
+        after, row, record = run_round(sim, state)
     row["wall_seconds"] = state.wall_seconds + perf_counter() - began
     return sim.tracing.store(after)._replace(wall_seconds=row["wall_seconds"]), row, record
 

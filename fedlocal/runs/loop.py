@@ -29,7 +29,8 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
         for earlier in run.progress.history[-1:]:
             row |= {column: None for column in earlier if column not in row}
         run.progress.history.append(row)
-        if settings.goal.met(run.progress.history) and not settings.is_evaluated(state):
+        lacks_metrics = settings.defers_scores or not settings.is_evaluated(state)
+        if settings.goal.met(run.progress.history) and lacks_metrics:
             # A goal on `local_loss` can end the run between two evaluations.
             row |= {k: v for k, v in run.trainer.evaluate(state).items() if row.get(k) is None}
         _add_columns(run.progress.history)

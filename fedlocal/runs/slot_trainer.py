@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from torch import nn
 
+from fedlocal.rounds.clock.arrivals import is_live
 from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.memory_needs import stores_rows_once
@@ -43,6 +44,7 @@ class SlotTrainer(Trainer):
             guard=guard_of(sim),
             max_steps=sim.max_steps,
             model_nbytes=sim.start.nbytes,
+            defers_scores=is_live(sim.clock),
         )
         # The run with the clock and the byte count that it began with; the first step sets it.
         self.running: Simulation | None = None

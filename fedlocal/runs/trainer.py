@@ -37,6 +37,7 @@ class RunSettings:
         guard: Gives the growth of the loss at which the run warns.
         model_nbytes: Size of the model; a large model's freed memory is returned after the run.
         max_steps: Local steps after which no further round begins, or None.
+        defers_scores: Whether the evaluations before the last round lack the clients' scores.
     """
 
     rounds: int
@@ -47,6 +48,7 @@ class RunSettings:
     guard: Guard = field(default_factory=Guard)
     model_nbytes: int = 0
     max_steps: int | None = None
+    defers_scores: bool = False
 
     def is_evaluated(self, state: State) -> bool:
         """Return whether the round that ended in this state has an evaluation."""

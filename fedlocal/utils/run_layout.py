@@ -61,6 +61,8 @@ STOP = ".stop"
 SITE_MODEL = "site.json"
 # The dated log, also in a node's folder. It grows after the run has ended, so it has no checksum.
 EVENTS = "events.log"
+# The dispatches and arrivals of a run with `runtime.arrivals=real`.
+ARRIVALS = "arrivals.csv"
 # The steps of DP-SGD that the server has requested of each site.
 REQUESTED_STEPS = "requested_steps.json"
 

@@ -198,6 +198,7 @@ ADAPTED = [
 ]
 GIVEN = {
     **{f"strategy={name}": ADAPTED for name in OF_ADAPTERS},
+    "clock=arrivals": ["clock.path=arrivals.csv", "strategy=fedbuff"],
     "clock=fitted": ["clock.path=clock.json"],
     "clock=trace": ["clock.law.path=trace.csv"],
     "availability=trace": ["availability.path=there.csv"],
@@ -237,6 +238,8 @@ def test_every_option_builds(option, tmp_path, monkeypatch):
     (tmp_path / "trace.csv").write_text("0.1,0.2\n0.3,0.1\n")
     there = "".join(f"{client},0,100\n" for client in range(9))
     (tmp_path / "there.csv").write_text(f"client,start,end\n{there}")
+    events = "".join(f"0,dispatch,{client},2\n0,arrival,{client},2\n" for client in range(9))
+    (tmp_path / "arrivals.csv").write_text(f"seconds,event,client,steps\n{events * 2}")
     if option == "clock=fitted":
         plain = build(composed("dataset=quadratic", "K=9"))
         write_clock_for(plain.simulation, tmp_path / "clock.json")

@@ -22,8 +22,8 @@ GROUPS = (
 _NO_OPTIONS = ("own", "none")
 # Short names of large networks; smaller networks of their libraries are cases.
 _TOO_LARGE = ("model=resnet50", "model=vgg11")
-# A fitted clock needs runs on several ranks or sites.
-_LEFT_OUT = (*_TOO_LARGE, "clock=fitted")
+# These clocks need runs on several ranks or sites.
+_LEFT_OUT = (*_TOO_LARGE, "clock=arrivals", "clock=fitted")
 
 _RUN = "K=8 H=2 rounds=3 batch_size=8"
 _VECTORS = "dataset=npz dataset.path=vectors.npz partition=iid"

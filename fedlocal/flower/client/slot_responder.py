@@ -36,6 +36,7 @@ from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
 from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
 from fedlocal.rounds.run_state import Upload
+from fedlocal.rounds.simulation import find_schedule_round
 from fedlocal.vectors.trees import leaves, take
 
 
@@ -51,7 +52,8 @@ class SlotResponder(Responder):
         if is_training := not (plan.scores or task.message.kind == "evaluate"):
             check_requested(node.sim, plan, task.limits)
         # An evaluation has the index of the next round.
-        follow_server(node, content, plan.round_index + is_training)
+        number = find_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
+        follow_server(node, content, number)
         response = _compute_response(node, task)
         report_status(node, content, response.reply)
         return response

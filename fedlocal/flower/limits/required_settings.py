@@ -16,7 +16,7 @@ from fedlocal.flower.limits.settings import REQUIREMENT, Limits
 from fedlocal.flower.refusals import Declined, kept_at_site
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.simulation import Simulation, has_real_order
 from fedlocal.utils.arrays import IntArray
 
 # This key is compared with the noise that the site adds, which it may have calibrated.
@@ -46,6 +46,8 @@ def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None
     """Check the values of a training request, which other settings or the server may have set."""
     if not limits.require or len(plan.members) == 0:
         return
+    if isinstance(sim, Simulation) and has_real_order(sim):
+        _check_exchanges(sim, limits)
     if plan.round_index >= sim.rounds:
         check_value("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
@@ -59,6 +61,15 @@ def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None
     for key, values in requested.items():
         for value in (values.min(), values.max()):
             check_value(key, value.item(), limits)
+
+
+def _check_exchanges(sim: Simulation, limits: Limits) -> None:
+    try:
+        check_value("rounds", sim.rounds * len(sim.clients), limits)
+    except Declined as error:
+        raise Declined(
+            f"{error}: with runtime.arrivals=real, one site may send all K updates of each round"
+        ) from error
 
 
 def check_value(key: str, value: Any, limits: Limits) -> None:

@@ -1,4 +1,4 @@
-"""The rounds that each site took part in, for the summary and the closing message."""
+"""The rounds and updates of each site, for the summary and the closing message."""
 
 from collections.abc import Iterator, Sequence
 from itertools import groupby
@@ -7,8 +7,15 @@ from typing import Any
 import numpy as np
 
 from fedlocal.flower.node import partitions_of
+from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.ledger import RoundRecord
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
 
 # Ranges of rounds that the closing message lists for a site.
 SHOWN = 8
@@ -54,6 +61,29 @@ def attendance_lines(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator
         listed = ", ".join(ranges[:SHOWN] + ["..."] * (len(ranges) > SHOWN))
         which = f" ({listed})" if 0 < entry["rounds"] < rounds else ""
         yield f"site {entry['name']} took part in {entry['rounds']} of {rounds} rounds{which}"
+
+
+def count_updates(records: Sequence[RoundRecord], num_clients: int, num_sites: int) -> list[int]:
+    """Return the number of each site's updates in an asynchronous run."""
+    senders = np.concatenate([record.clients for record in records])
+    return np.bincount(partitions_of(num_clients, num_sites)[senders], minlength=num_sites).tolist()
+
+
+def report_attendance(
+    sim: AnySimulation, registry: SiteRegistry, records: Sequence[RoundRecord]
+) -> None:
+    """Report each site's rounds, or in an asynchronous run its share of the updates."""
+    sites = registry.sites
+    if not isinstance(sim, Simulation) or has_cohorts(sim):
+        for line in attendance_lines(site_entries(sites, records, len(sim.clients)), len(records)):
+            registry.report(line)
+        return
+    counts = count_updates(records, len(sim.clients), len(sites))
+    total = sum(counts)
+    for site, count in zip(sites, counts, strict=True):
+        registry.report(f"site {site.name} sent {count} of {total} updates ({count / total:.0%})")
+        if count == 0:
+            log.warning("the model has no update of site %s, and has not seen its data", site.name)
 
 
 def _stretches(numbers: Sequence[int]) -> Iterator[list[int]]:

@@ -7,7 +7,7 @@ from fedlocal.rounds.extensions.deadline import WithinDeadline
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.messages.traffic import has_neighbors
-from fedlocal.rounds.simulation import Simulation
+from fedlocal.rounds.simulation import Simulation, has_real_order
 from fedlocal.slots import Mixing, Timing
 from fedlocal.slots.capabilities import EncodesMessages
 from fedlocal.slots.compress import Identity
@@ -38,8 +38,8 @@ def _list_bytes(sim: Simulation) -> Iterator[str]:
 
 
 def _list_waits(sim: Simulation) -> Iterator[str]:
-    if not has_cohorts(sim):
-        yield "asynchrony (the server follows the simulated order of arrivals)"
+    if not has_cohorts(sim) and not has_real_order(sim):
+        yield "asynchrony (sites wait for the simulated order; see runtime.arrivals=real)"
     if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:
         yield "overlap (sites send after their local steps)"
     if sim.find(WithinDeadline) or sim.find(AtQuorum):

@@ -186,11 +186,7 @@ def ask(
     if record is not None:
         record.charge(plans)
     partitions = {registry.node_of(p): p for p in asked}
-    by_node = {node: registry.add_lost_sites(contents[p]) for node, p in partitions.items()}
-    for node, partition in partitions.items():
-        # Sites with an earlier version read only arrays.
-        if MARK in os.environ and registry.sites[partition].version == __version__:
-            inline_payloads(by_node[node])
+    by_node = {node: prepare_content(registry, p, contents[p]) for node, p in partitions.items()}
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(asked.values())).plan.round_index)
     replies, at_once = dict[int, RecordDict](), None if reader is None else reader.at_once
@@ -223,11 +219,20 @@ def ask(
         record.refund({p: plans[p] for p, one in replies.items() if cause_of(one) in NOT_COMPUTED})
     # The bytes of this exchange count even if its round is never completed.
     registry.save()
-    _check_declined(registry, replies)
+    check_declined(registry, replies)
     return replies
 
 
-def _check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> None:
+def prepare_content(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
+    """Give a request the form in which it travels to its site; return the content."""
+    # Sites with an earlier version read only arrays.
+    if MARK in os.environ and registry.sites[partition].version == __version__:
+        inline_payloads(content)
+    return registry.add_lost_sites(content)
+
+
+def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> None:
+    """Raise BudgetSpent or ConfigError if a site declines its request."""
     for partition, content in sorted(replies.items()):
         cause, text = read_refusal(content) or ("", "")
         if cause in (DECLINED, SPENT):

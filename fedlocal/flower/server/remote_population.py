@@ -29,6 +29,7 @@ from fedlocal.flower.sites import are_numbered
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client_columns import is_optional_score, list_client_metrics, metrics_of
+from fedlocal.rounds.clock.arrivals import is_live
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.exchanged_bytes import summarize_count
@@ -198,7 +199,9 @@ class FlowerNodes(RemoteSites):
 
 def needs_all_sites(sim: AnySimulation) -> bool:
     """Return whether the rounds or their evaluations need every client."""
-    return isinstance(sim, Simulation) and (sim.strategy.needs_everyone or has_own_models(sim))
+    if not isinstance(sim, Simulation) or is_live(sim.clock):
+        return False
+    return sim.strategy.needs_everyone or has_own_models(sim)
 
 
 def count_uploads(

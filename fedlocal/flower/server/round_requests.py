@@ -140,6 +140,16 @@ def upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
     return read
 
 
+def create_payload_reader(sim: Simulation, plan: RoundPlan) -> Read:
+    """Return a reader that checks the members' uploads, and returns their bytes."""
+
+    def read(client: int, data: bytes) -> bytes:
+        unpack_upload(sim.messages.upload, data, client, plan, sim.start)
+        return data
+
+    return read
+
+
 def model_reader(sim: Simulation, plan: RoundPlan) -> Read:
     """Return the reader of the members' models or gradients."""
 

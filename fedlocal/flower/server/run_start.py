@@ -10,7 +10,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.run_parts import describe_parts, digest_shared_run
-from fedlocal.flower.runtime import is_masked
+from fedlocal.flower.runtime import check_clients_per_node, is_masked
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.server.node_overrides import with_preparation
 from fedlocal.flower.server.remote_population import needs_all_sites
@@ -18,8 +18,11 @@ from fedlocal.flower.server.round_requests import RemoteClients
 from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, load_payload_count, load_sites, named
+from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
+from fedlocal.rounds.clock.arrivals import is_live
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.messages.payload import check_messages
 from fedlocal.rounds.metrics import check_measured, empty_columns
 from fedlocal.rounds.privacy.sites import SiteAccount
@@ -63,6 +66,15 @@ def _check_slots(sim: Simulation, has_masks: bool) -> None:
         )
 
 
+def check_same_arrivals(job: Job, folder: Path) -> None:
+    """Raise ConfigError for real arrivals in a run that has begun without them or their key."""
+    if is_live(job.simulation.clock):
+        if load_origin(folder).config["runtime"].get("arrivals") != "real":
+            raise ConfigError(
+                f"{folder} holds a run without runtime.arrivals=real; use another folder"
+            )
+
+
 def restore_sites(registry: SiteRegistry, folder: Path) -> int:
     """Give a registry the token, sites and byte count of a folder's run; return its rounds.
 
@@ -103,6 +115,7 @@ def meet_sites(
     def needed(count: int) -> int:
         if is_masked(job):
             check_sites(job.slots, count, min_nodes)
+        check_clients_per_node(sim, count)
         _check_min_nodes(sim, min_nodes, count)
         if is_new:
             return count if reason or min_nodes is None else min_nodes
@@ -123,9 +136,13 @@ def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> N
     if min_nodes > count:
         raise ConfigError(f"runtime.min_nodes={min_nodes} is more than the run's {count} sites")
     if needs_all_sites(sim):
+        is_asynchronous = isinstance(sim, Simulation) and not has_cohorts(sim)
+        other = (
+            "runtime.arrivals=real" if is_asynchronous else "a method such as fedavg or scaffold"
+        )
         raise ConfigError(
             f"runtime.min_nodes={min_nodes} is less than the run's {count} sites, and the method"
-            " needs every client; leave min_nodes out, or use a method such as fedavg or scaffold"
+            f" needs every client; leave min_nodes out, or use {other}"
         )
 
 

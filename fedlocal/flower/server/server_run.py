@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,10 @@ from fedlocal.flower.event_log import append_event
 from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.runtime import FlowerEngine, is_masked
-from fedlocal.flower.server.attendance import attendance_lines, site_entries
+from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
+from fedlocal.flower.server.asynchrony.population import AsynchronousNodes, RealOrderNodes
+from fedlocal.flower.server.asynchrony.update_store import UpdateStore
+from fedlocal.flower.server.attendance import report_attendance
 from fedlocal.flower.server.continuation import check_continuation, mark_lost_sites
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.method_population import MethodNodes
@@ -28,6 +32,7 @@ from fedlocal.flower.server.node_overrides import resolve_aliases
 from fedlocal.flower.server.notice import describe_simulated_savings
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.run_start import (
+    check_same_arrivals,
     create_registry,
     has_models_on_nodes,
     meet_sites,
@@ -53,8 +58,10 @@ from fedlocal.jobs.run import remove_checkpoint, run_job
 from fedlocal.jobs.stored_run import check_command, create_job_record
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, get_device
 from fedlocal.report.show import show_exchanged_bytes
+from fedlocal.rounds.clock.arrivals import is_live
 from fedlocal.rounds.exchanged_bytes import EXCHANGED_BYTES
-from fedlocal.rounds.ledger import RoundRecord, load_ledger
+from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress, with_whole_stacks
 from fedlocal.rounds.simulation import Simulation
@@ -184,8 +191,10 @@ class _ServerRun:
         """Print the closing message, and give the model to the sites."""
         folder = self.place.folder
         summary = read_json(folder / SUMMARY)
+        UpdateStore(folder / CHECKPOINT).clear()
         if (folder / LEDGER).exists():
-            self._print_attendance(load_ledger(folder / LEDGER).records)
+            records = load_ledger(folder / LEDGER).records
+            report_attendance(self.job.simulation, self.registry, records)
         if self.registry.step_record is not None:
             print_epsilons(summary["privacy"])
         count = self.registry.exchanged
@@ -216,7 +225,7 @@ class _ServerRun:
         self.registry.report(
             f"stopped after round {len(progress.history)}; repeat the command to resume"
         )
-        self._print_attendance(progress.records)
+        report_attendance(job.simulation, self.registry, progress.records)
         # An operator who stops the run does not want to wait for absent sites.
         self.registry.patience_seconds = 0
         try:
@@ -266,6 +275,8 @@ class _ServerRun:
         """Raise ConfigError at once if the folder holds another run."""
         folder = self.place.folder
         has_begun = (folder / SUMMARY).exists() or has_checkpoint(folder / CHECKPOINT)
+        if has_begun:
+            check_same_arrivals(self.job, folder)
         # Otherwise the warning about changed code would come twice.
         if has_begun and self.job.checkpoint.strict:
             now, unread = self._create_origin(self.composed.cfg)
@@ -309,7 +320,7 @@ class _ServerRun:
             sim = replace(sim, population=MethodNodes(self.registry, least))
         else:
             sim = self._count_requests(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
-            sim = replace(sim, population=FlowerNodes(self.registry, least))
+            sim = replace(sim, population=self._create_nodes(sim, least))
             sim = with_masks(sim, self.registry) if is_masked(job) else sim
         if has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
@@ -323,6 +334,18 @@ class _ServerRun:
             checkpoint=replace(job.checkpoint, every=1),
         )
         return job, cfg
+
+    def _create_nodes(self, sim: Simulation, least: int) -> FlowerNodes:
+        if has_cohorts(sim):
+            return FlowerNodes(self.registry, least)
+        store = UpdateStore(self.place.folder / CHECKPOINT)
+        if is_live(sim.clock):
+            return RealOrderNodes(self.registry, least, store=store, dispatcher=self._dispatcher)
+        return AsynchronousNodes(self.registry, least, store=store)
+
+    @cached_property
+    def _dispatcher(self) -> Dispatcher:
+        return Dispatcher(self.registry, self.min_nodes or 1, self.place.folder)
 
     def _follow_data(self) -> tuple[Job, DictConfig]:
         """Build the job with the sites' present data, and make the checkpoint one of that job."""
@@ -351,11 +374,6 @@ class _ServerRun:
         sim = as_resumed(sim, saved.progress) if isinstance(sim, Simulation) else sim
         folder, name = self.place.folder, self.place.name
         return deliver_models(sim, self.registry, state, folder, name, is_finished)
-
-    def _print_attendance(self, records: Sequence[RoundRecord]) -> None:
-        entries = site_entries(self.registry.sites, records, len(self.job.simulation.clients))
-        for line in attendance_lines(entries, len(records)):
-            self.registry.report(line)
 
 
 def _build_result(sim: AnySimulation, progress: Progress) -> Result:

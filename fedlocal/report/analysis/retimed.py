@@ -7,8 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from omegaconf import DictConfig
 
-from fedlocal.config.components import clock_of
-from fedlocal.config.errors import one_line
+from fedlocal.config.errors import instantiate_group, one_line
 from fedlocal.report.overrides import flat_text, is_unfinished
 from fedlocal.report.runs import FinishedRun
 from fedlocal.rounds import clock as clocks
@@ -192,7 +191,7 @@ def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
         raise ValueError(
             f"it needs {others[0]}, and a report never runs code that a run folder names"
         )
-    return clock_of(DictConfig({"clock": clock}))
+    return instantiate_group("clock", DictConfig({"clock": clock}).clock)
 
 
 def _find_targets(value: Any) -> Iterator[Any]:

@@ -1,5 +1,6 @@
 """The simulated clock: round times from bytes, steps and a distribution of compute times."""
 
+from fedlocal.rounds.clock.arrivals import read_arrivals
 from fedlocal.rounds.clock.clock import (
     Clock,
     Constant,
@@ -24,6 +25,7 @@ __all__ = [
     "ShiftedExponential",
     "Trace",
     "combined_seconds",
+    "read_arrivals",
     "read_clock",
     "read_trace",
 ]

@@ -4,8 +4,9 @@ import time
 
 import pytest
 
-from fedlocal.flower import transport
+from fedlocal.flower import pending_reply, transport
 from fedlocal.flower.server import quorum, site_registry
+from fedlocal.flower.server.asynchrony import dispatcher, readiness
 from tests.support.flower.lab import Lab
 
 
@@ -21,9 +22,9 @@ def pauses_cost_nothing(monkeypatch):
     def sleep(seconds: float) -> None:
         slept[0] += seconds
 
-    for module in (transport, site_registry):
+    for module in (transport, site_registry, dispatcher):
         monkeypatch.setattr(module, "sleep", sleep)
-    for module in (transport, site_registry, quorum):
+    for module in (transport, site_registry, quorum, dispatcher, readiness, pending_reply):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 

@@ -25,7 +25,7 @@ from tests.support.paths import ROOT
 CLOSED = ("attack", "experiment", "tracking")
 REFUSED = {
     "availability": "trace",
-    "clock": "fitted trace",
+    "clock": "arrivals fitted trace",
     "dataset": """cifar10 cifar100 csv emnist fashion_mnist femnist flamby_heart heart_disease
         huggingface imagefolder imagenet instructions kmnist leaf libsvm mnist npz shakespeare svhn
         text text_csv tiny_imagenet tiny_shakespeare tokens""",

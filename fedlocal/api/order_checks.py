@@ -1,0 +1,90 @@
+"""Check that a run can follow a real order of arrivals."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.clock.arrivals import EventKind, RealClock, StoredClock, is_live
+from fedlocal.rounds.extensions.attack import ByzantineAttack
+from fedlocal.rounds.extensions.base import defined
+from fedlocal.rounds.extensions.order import of_users
+from fedlocal.rounds.extensions.regions import RegionLinks
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import Timing
+from fedlocal.slots.capabilities import GroupsArrivals, ScalesSteps
+from fedlocal.slots.period.around import layer_of
+from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import get_logger
+from fedlocal.vectors.trees import leaves
+
+log = get_logger(__name__)
+
+
+def fit_to_real_order(sim: AnySimulation) -> AnySimulation:
+    """Return the run with at most the rounds of its stored order, if it has one.
+
+    Raises:
+        ValueError: The run asks for a real order, and cannot follow one.
+    """
+    if not isinstance(sim.clock, RealClock):
+        return sim
+    key = "runtime.arrivals=real" if is_live(sim.clock) else "clock=arrivals"
+    if not isinstance(sim, Simulation) or sim.strategy.timing is not Timing.ASYNCHRONOUS:
+        raise ValueError(
+            f"{key} needs an asynchronous strategy, such as async_local_sgd, fedasync or fedbuff"
+        )
+    if obstacle := next(_list_obstacles(sim), None):
+        raise ValueError(f"{key} does not support {obstacle}")
+    if isinstance(sim.clock, StoredClock):
+        return _limit_rounds(sim, sim.clock)
+    _check_watched_columns(sim)
+    return sim
+
+
+def _list_obstacles(sim: Simulation) -> Iterator[str]:
+    strategy = sim.strategy
+    if sim.find(RegionLinks):
+        yield "regions, whose servers exist only on the simulated clock"
+    for kind in (GroupsArrivals, ScalesSteps):
+        if (layer := layer_of(strategy.period, kind)) is not None:
+            yield f"period={type(layer).__name__}, which reads the simulated times of the clients"
+    if strategy.companion is not None:
+        yield "a personalized model beside the global model (companion)"
+    if sim.find(ByzantineAttack):
+        yield "a simulated attack"
+    for extension in of_users(sim):
+        for hook in defined(extension, "examples", "arrive"):
+            yield f"the hook {hook} of the extension {type(extension).__name__}"
+    for component in (strategy.inner, strategy.correction):
+        if next(leaves(component.control(sim.start)), None) is not None:
+            yield f"{type(component).__name__}, whose state the server sends with the model"
+
+
+def _check_watched_columns(sim: Simulation) -> None:
+    watched = {
+        "goal.metric": sim.goal.column if sim.goal.is_set else None,
+        "checkpoint.best": sim.keep_best.column if sim.keep_best else None,
+        "period.loss": sim.period.column,
+    }
+    for key, column in watched.items():
+        if column and column.startswith("client_"):
+            raise ValueError(
+                f"runtime.arrivals=real does not support {key}={column}, because the sites score"
+                " only the final model; use local_loss, or a test set on the server"
+            )
+
+
+def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
+    count = len(sim.clients)
+    last = max((event.client for event in clock.events), default=0)
+    if last >= count:
+        raise ValueError(f"the stored order has at least {last + 1} clients, and the run K={count}")
+    senders = [event.client for event in clock.events if event.kind is EventKind.ARRIVAL]
+    rounds = min(sim.rounds, len(senders) // count)
+    if rounds == 0:
+        raise ValueError(f"the stored order has fewer arrivals than one round of K={count} needs")
+    if silent := sorted(set(range(count)) - set(senders[: rounds * count])):
+        log.warning("the stored order has no update of the clients %s; check K", silent)
+    if rounds < sim.rounds and not (sim.goal.is_set or sim.max_steps):
+        log.warning("the run ends with its stored order, after %s", count_of(rounds, "round"))
+    return replace(sim, rounds=rounds)

@@ -1,0 +1,36 @@
+"""Instantiate a run's runtime, and its clock, which `runtime.arrivals=real` replaces."""
+
+from copy import deepcopy
+from typing import Any
+
+from omegaconf import DictConfig, open_dict
+
+from fedlocal.config.errors import instantiate_group
+from fedlocal.config.type_checks import offers_arrivals
+from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.clock.arrivals import RealClock, StoredClock
+from fedlocal.utils.run_warnings import get_logger, log_once
+
+log = get_logger(__name__)
+
+
+def instantiate_runtime(cfg: DictConfig) -> Any:
+    """Return the runtime or the engine."""
+    group = cfg.runtime
+    if offers_arrivals(group):
+        group = deepcopy(group)
+        with open_dict(group):
+            group.pop("arrivals", None)
+    return instantiate_group("runtime", group)
+
+
+def instantiate_clock(cfg: DictConfig) -> Clock:
+    """Return the clock; raise ValueError if the run asks for a stored order and for a new one."""
+    clock = instantiate_group("clock", cfg.clock)
+    if cfg.runtime.get("arrivals") != "real" or not offers_arrivals(cfg.runtime):
+        return clock
+    if isinstance(clock, StoredClock):
+        raise ValueError("clock=arrivals follows a stored order; leave runtime.arrivals=real out")
+    if clock != Clock():
+        log_once(log, "clock has no effect, because runtime.arrivals=real measures the times")
+    return RealClock()

@@ -1,0 +1,75 @@
+"""Send a message to one node, and look for its reply without waiting for it."""
+
+from concurrent.futures import Future, wait
+from contextvars import copy_context
+from threading import Thread
+from time import monotonic
+
+from flwr.app import Message, RecordDict
+from flwr.serverapp import Grid
+
+from fedlocal.flower.sites import PayloadCount
+from fedlocal.flower.transport import choose_pause, count_payload_bytes, open_reply
+
+# Seconds for which a poll waits for its download, which then continues in the background.
+_DOWNLOAD_SECONDS = 0.5
+
+
+class PendingReply:
+    """The reply to a message that has been sent.
+
+    Flower's download of a reply lasts as long as the node's upload, which may stall. Each poll
+    therefore has its own thread.
+
+    Attributes:
+        node: Flower's id of the node.
+        content: The reply, once it has arrived.
+        failure: The reason why no reply will arrive; "" while one may.
+    """
+
+    def __init__(self, grid: Grid, message: Message, count: PayloadCount) -> None:
+        """Send a message, whose time to live is the timeout; add all payloads to `count`."""
+        self.node = message.metadata.dst_node_id
+        self.content: RecordDict | None = None
+        self._grid = grid
+        self._count = count
+        self._timeout = message.metadata.ttl
+        self._id = next(iter(grid.push_messages([message])), None) or ""
+        self.failure = "" if self._id else "the message could not be sent"
+        count.total += count_payload_bytes(message.content) if self._id else 0
+        self._sent = monotonic()
+        self._next_poll = self._sent
+        self._download: Future[list[Message]] | None = None
+
+    def poll(self) -> bool:
+        """Return whether the reply has arrived or failed."""
+        if self.content is not None or self.failure:
+            return True
+        waited = monotonic() - self._sent
+        is_late = waited >= self._timeout
+        if self._download is None and (is_late or monotonic() >= self._next_poll):
+            self._next_poll = monotonic() + choose_pause(waited)
+            self._download = self._start_download()
+            wait([self._download], _DOWNLOAD_SECONDS)
+        if self._download is not None and self._download.done():
+            messages = self._download.result()
+            self._download = None
+            if messages:
+                self.content, self.failure = open_reply(messages[0], self._count)
+                return True
+        if is_late:
+            self.failure = f"no reply within {self._timeout:g} s"
+        return is_late
+
+    def _start_download(self) -> Future[list[Message]]:
+        download = Future[list[Message]]()
+
+        def pull() -> None:
+            try:
+                download.set_result([*self._grid.pull_messages([self._id])])
+            except BaseException as error:
+                download.set_exception(error)
+
+        # An executor's thread would keep the process alive while a download stalls.
+        Thread(target=copy_context().run, args=(pull,), daemon=True).start()
+        return download

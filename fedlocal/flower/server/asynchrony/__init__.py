@@ -1,0 +1,1 @@
+"""The server of an asynchronous run: stored updates, and requests in their real order."""

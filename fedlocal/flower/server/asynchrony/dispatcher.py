@@ -1,0 +1,185 @@
+"""Give each site new work as soon as its update has arrived, and store the resulting events."""
+
+from collections.abc import Callable
+from math import inf
+from pathlib import Path
+from time import monotonic, sleep
+
+from flwr.app import Message, RecordDict
+
+from fedlocal.flower.eager_steps import follow_node
+from fedlocal.flower.inline_payloads import restore_payloads
+from fedlocal.flower.node import FRESH
+from fedlocal.flower.pending_reply import PendingReply
+from fedlocal.flower.refusals import CHANGES, cause_of
+from fedlocal.flower.server.asynchrony.event_file import EventFile
+from fedlocal.flower.server.asynchrony.readiness import Readiness
+from fedlocal.flower.server.asynchrony.update_store import UpdateStore
+from fedlocal.flower.server.quorum import check_declined, prepare_content
+from fedlocal.flower.server.round_requests import Request, create_payload_reader, settle
+from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.transport import SHORTEST_PAUSE
+from fedlocal.rounds.clock.arrivals import Event, EventKind
+from fedlocal.rounds.real_order import (
+    build_request,
+    choose_steps,
+    count_events,
+    list_busy_clients,
+    open_request,
+)
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.run_layout import ARRIVALS, CHECKPOINT
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+# Seconds between two looks for nodes that have come or gone.
+_LOOK_SECONDS = 2.0
+
+# See `FlowerNodes.write_requests`.
+WriteRequests = Callable[[Simulation, RunState, dict[int, Request]], dict[int, RecordDict]]
+
+
+class Dispatcher:
+    """The open requests of one server process. Each site has one client, with the same index.
+
+    It outlives the `Simulation`, which is built again when a site joins or its data change.
+    """
+
+    def __init__(self, registry: SiteRegistry, min_nodes: int, folder: Path) -> None:
+        self._registry = registry
+        self._folder = folder
+        self._store = UpdateStore(folder / CHECKPOINT)
+        self._readiness = Readiness(registry, min_nodes)
+        # In the order of their dispatch, so that a fast site cannot starve the others.
+        self._pending = dict[int, PendingReply]()
+        self._file: EventFile | None = None
+        self._start_time = 0.0
+        self._last_look = -inf
+        self._round_index = -1
+
+    def await_event(self, sim: Simulation, state: RunState, write: WriteRequests) -> Event:
+        """Return the event after a state: a stored one, or else the next one that happens.
+
+        Raises:
+            NodesMissing: Too few sites answer within the patience, or a site has a lasting fault.
+            Stopped: The operator has asked the run to stop.
+        """
+        position = count_events(state)
+        file = self._file or self._open_file(position)
+        if state.round_index != self._round_index:
+            self._round_index = state.round_index
+            self._registry.check_stop()
+            self._look_for_sites()
+        while position == len(file.events):
+            if monotonic() - self._last_look >= _LOOK_SECONDS:
+                self._look_for_sites()
+            if not self._act(sim, state, write):
+                if self._readiness.is_paused:
+                    self._registry.check_stop()
+                sleep(SHORTEST_PAUSE / 10)
+        return file.events[position]
+
+    def _open_file(self, applied: int) -> EventFile:
+        """Open the file at the first event, when this process holds the folder's lock."""
+        self._file = EventFile(self._folder / ARRIVALS, applied)
+        events = self._file.events
+        self._start_time = monotonic() - (events[-1].seconds if events else 0.0)
+        return self._file
+
+    def _look_for_sites(self) -> None:
+        registry = self._registry
+        registry.present()
+        registry.check_data_faults(range(len(registry.sites)), {}, self._readiness.spare)
+        self._last_look = monotonic()
+
+    def _act(self, sim: Simulation, state: RunState, write: WriteRequests) -> bool:
+        """Store the most urgent event; return False if there is none."""
+        for site in list_busy_clients(state):
+            if site not in self._pending:
+                # The reply to an earlier server process cannot be downloaded.
+                self._close_request(state, site, EventKind.ABANDON)
+                return True
+        self._readiness.update(set(self._pending))
+        for site in self._readiness.list_ready():
+            if site not in self._pending:
+                self._dispatch(sim, state, site, write)
+                return True
+        for site, reply in self._pending.items():
+            if reply.poll() or reply.node != self._registry.node_of(site):
+                del self._pending[site]
+                self._settle(sim, state, site, reply)
+                return True
+        return False
+
+    def _dispatch(self, sim: Simulation, state: RunState, site: int, write: WriteRequests) -> None:
+        registry = self._registry
+        event = self._create_event(EventKind.DISPATCH, site, choose_steps(sim, state, site))
+        as_read, plan = build_request(open_request(sim, state, event), site)
+        content = write(sim, as_read, {site: Request(plan, whole=True)})[site]
+        message = Message(
+            prepare_content(registry, site, content),
+            registry.node_of(site),
+            "train",
+            ttl=registry.timeout_seconds,
+            group_id=str(state.round_index),
+        )
+        self._append(event)
+        self._pending[site] = PendingReply(registry.grid, message, registry.exchanged)
+        registry.save()
+
+    def _settle(self, sim: Simulation, state: RunState, site: int, reply: PendingReply) -> None:
+        """Close a request that was answered, has timed out or has lost its node."""
+        registry = self._registry
+        if reply.content is None:
+            reason = reply.failure or "its node has disconnected"
+            log.warning("site %s has not answered: %s", registry.sites[site].name, reason)
+            if reply.node == registry.node_of(site):
+                registry.dismiss(site)
+            kind = EventKind.ABANDON
+        else:
+            kind = self._read_reply(sim, state, site, reply.content)
+        self._close_request(state, site, kind)
+        if kind is EventKind.ARRIVAL:
+            self._readiness.record_update(site)
+        elif kind is EventKind.ABANDON:
+            self._readiness.record_failure(site)
+        registry.save()
+
+    def _read_reply(
+        self, sim: Simulation, state: RunState, site: int, content: RecordDict
+    ) -> EventKind:
+        """Store the reply's update, if it has a usable one; return the kind of its event."""
+        registry = self._registry
+        name = registry.sites[site].name
+        replies = {site: content}
+        restore_payloads(content)
+        follow_node(sim.tracing, content, name)
+        check_declined(registry, replies)
+        _, plan = build_request(state, site)
+        is_fresh = state.clients.counted[site] == FRESH
+        # Warnings name the round of this plan.
+        request = Request(plan._replace(round_index=state.round_index), whole=True, afresh=is_fresh)
+        read = create_payload_reader(sim, plan)
+        settled = settle(sim, {site: request}, replies, read, registry.sites)
+        answered = [name] if settled.values else []
+        registry.faults.count_round(answered, {name: content}, gradients_only=False)
+        if settled.values:
+            self._store.save(state, plan, settled.values)
+            return EventKind.ARRIVAL
+        registry.check_data_faults(range(len(registry.sites)), replies, self._readiness.spare)
+        if cause_of(content) in CHANGES:
+            registry.dismiss(site)
+        needs_reset = settled.again[site].afresh and not is_fresh
+        return EventKind.RESET if needs_reset else EventKind.ABANDON
+
+    def _close_request(self, state: RunState, site: int, kind: EventKind) -> None:
+        self._append(self._create_event(kind, site, int(state.in_flight.steps[site])))
+
+    def _create_event(self, kind: EventKind, site: int, steps: int) -> Event:
+        return Event(round(monotonic() - self._start_time, 3), kind, site, steps)
+
+    def _append(self, event: Event) -> None:
+        assert self._file is not None
+        self._file.append(event)

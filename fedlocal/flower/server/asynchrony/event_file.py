@@ -1,0 +1,42 @@
+"""Append the events of a run to `arrivals.csv`, each before it takes effect."""
+
+import os
+from pathlib import Path
+
+from fedlocal.rounds.clock.arrivals import HEADER, Event, format_events, parse_events
+from fedlocal.utils.atomic import sync_folder, write_atomically
+from fedlocal.utils.reading import FileRefused, parsing, read_text
+
+
+class EventFile:
+    """The stored events of a run, which may reach beyond its checkpoint."""
+
+    def __init__(self, path: Path, applied: int) -> None:
+        """Open the file of a run whose checkpoint has applied so many events; 0 begins a new one.
+
+        Raises:
+            FileRefused: The file is damaged, or lacks events of the checkpoint.
+        """
+        self._path = path
+        self.events = _read_whole_lines(path) if applied else []
+        if len(self.events) < applied:
+            raise FileRefused(
+                f"{path} has {len(self.events)} of the checkpoint's {applied} events; restore it"
+            )
+        write_atomically(path, f"{HEADER}\n{format_events(self.events)}".encode())
+        sync_folder(path.parent)
+
+    def append(self, event: Event) -> None:
+        """Store an event durably."""
+        with self._path.open("ab") as file:
+            file.write(format_events([event]).encode())
+            file.flush()
+            os.fsync(file.fileno())
+        self.events.append(event)
+
+
+def _read_whole_lines(path: Path) -> list[Event]:
+    """Return the events, without a last line that a crash has cut off before it took effect."""
+    with parsing(path, "the order of arrivals", "restore it"):
+        text = read_text(path)
+    return parse_events(text.rpartition("\n")[0], path)

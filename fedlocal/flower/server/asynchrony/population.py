@@ -1,0 +1,88 @@
+"""The clients of an asynchronous run on Flower, whose updates are stored before they count."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
+from fedlocal.flower.server.asynchrony.update_store import UpdateStore
+from fedlocal.flower.server.attendance import count_updates
+from fedlocal.flower.server.remote_population import FlowerNodes, count_uploads
+from fedlocal.flower.server.round_requests import (
+    RemoteClients,
+    create_payload_reader,
+    upload_reader,
+)
+from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.clock.arrivals import Event
+from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.real_order import EventSource, count_events
+from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.reading import FileRefused
+from fedlocal.utils.run_layout import ARRIVALS
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class AsynchronousNodes(FlowerNodes):
+    """Nodes that the server asks in a simulated or stored order, waiting for each."""
+
+    store: UpdateStore
+
+    def train(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> tuple[RemoteClients, Answers]:
+        """See `Population.train`."""
+        uploads = self._obtain_uploads(sim, state, plan)
+        remote = state.clients._replace(machines=self.registry.machines())
+        return count_uploads(sim, remote, plan, uploads, plan.invited)
+
+    def _obtain_uploads(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> dict[int, Upload]:
+        if self.store.locate(state, plan).exists():
+            try:
+                return _unpack_uploads(sim, plan, self.store.load(state, plan))
+            except ValueError as error:
+                log.warning("a stored update is requested again: %s", error)
+        payloads, _ = self._train(sim, state, plan, create_payload_reader(sim, plan))
+        self.store.save(state, plan, payloads)
+        return _unpack_uploads(sim, plan, payloads)
+
+    def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+        entries = super()._summary(sim, ledger)
+        counts = count_updates(ledger.records, len(sim.clients), len(self.registry.sites))
+        for entry, count in zip(entries["sites"], counts, strict=True):
+            entry["updates"] = count
+            entry["update_share"] = count / sum(counts)
+        return entries
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class RealOrderNodes(AsynchronousNodes, EventSource):
+    """Nodes whose updates count in the order in which they really arrive."""
+
+    dispatcher: Dispatcher
+
+    def await_event(self, sim: Simulation, state: RunState) -> Event:
+        return self.dispatcher.await_event(sim, state, self.write_requests)
+
+    def _obtain_uploads(
+        self, sim: Simulation, state: RunState, plan: RoundPlan
+    ) -> dict[int, Upload]:
+        try:
+            return _unpack_uploads(sim, plan, self.store.load(state, plan))
+        except ValueError as error:
+            raise FileRefused(
+                f"{error}. Restore the file, or give up the rest of this round by keeping only the"
+                f" first {count_events(state)} lines of {ARRIVALS}"
+            ) from error
+
+
+def _unpack_uploads(
+    sim: Simulation, plan: RoundPlan, payloads: dict[int, bytes]
+) -> dict[int, Upload]:
+    read = upload_reader(sim, plan)
+    return {client: read(client, data) for client, data in payloads.items()}

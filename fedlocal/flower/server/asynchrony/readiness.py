@@ -1,0 +1,81 @@
+"""Decide which sites get work in a real order, and when the run gives up waiting for them."""
+
+from collections import Counter
+from math import inf
+from time import monotonic
+
+from fedlocal.flower.server.quorum import LONGEST_RETRY
+from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.sites import named
+from fedlocal.utils.plurals import count_of
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+# After so many failed requests in a row, only an update shows that a site answers again.
+_MOST_FAILURES = 2
+
+
+class Readiness:
+    """The sites that answer: they are connected, and have not let a request time out since.
+
+    Attributes:
+        is_paused: True while fewer sites answer than the run needs.
+        spare: Number of sites that the run can do without.
+    """
+
+    def __init__(self, registry: SiteRegistry, min_nodes: int) -> None:
+        self._registry = registry
+        self._min_nodes = min_nodes
+        self._failures = Counter[int]()
+        self._retry_times = dict[int, float]()
+        self._last_quorum = monotonic()
+        self.is_paused = False
+        self.spare = len(registry.sites) - min_nodes
+
+    def update(self, busy: set[int]) -> None:
+        """Pause or continue the dispatch; raise NodesMissing if a pause outlasts the patience.
+
+        Args:
+            busy: The sites with an open request.
+        """
+        registry = self._registry
+        answering = {site for site in registry.greetings if not self._is_failing(site)}
+        missing = sorted(set(range(len(registry.sites))) - answering)
+        sites = [registry.sites[site] for site in missing]
+        is_paused = len(answering) < self._min_nodes
+        if not self.is_paused:
+            self._last_quorum = monotonic()
+        if is_paused != self.is_paused:
+            self.is_paused = is_paused
+            registry.mark_awaited(missing if is_paused else ())
+            registry.save()
+            if is_paused:
+                needed = count_of(self._min_nodes, "site")
+                log.warning("the run needs %s, and waits for %s", needed, named(sites))
+        # A failing site may still finish the request that it has.
+        extra = registry.timeout_seconds if busy - answering else 0
+        if is_paused and monotonic() - self._last_quorum >= registry.patience_seconds + extra:
+            raise registry.missing_error(sites, self._min_nodes)
+
+    def list_ready(self) -> list[int]:
+        """Return the sites that may get work; in a pause, only those that must prove themselves."""
+        return [
+            site
+            for site in sorted(self._registry.greetings)
+            if monotonic() >= self._retry_times.get(site, -inf)
+            and (not self.is_paused or self._is_failing(site))
+        ]
+
+    def record_update(self, site: int) -> None:
+        """Note that a site has sent a usable update."""
+        del self._failures[site]
+        self._registry.sites[site].note_answer()
+
+    def record_failure(self, site: int) -> None:
+        """Note that a request to a site has failed; the next ones follow ever less often."""
+        self._retry_times[site] = monotonic() + min(self._failures[site] ** 2, LONGEST_RETRY)
+        self._failures[site] += 1
+
+    def _is_failing(self, site: int) -> bool:
+        return self._failures[site] >= _MOST_FAILURES

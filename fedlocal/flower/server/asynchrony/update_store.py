@@ -1,0 +1,62 @@
+"""Keep the updates of the current round on disk until a checkpoint contains them.
+
+A node holds only the two latest states of a client, but a fast client makes several exchanges in
+one round. A resumed server therefore takes that round's updates from here instead of asking again.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedlocal.rounds.run_state import RoundPlan, RunState
+from fedlocal.utils.atomic import sync_folder, write_atomically
+from fedlocal.utils.formats import FORMAT, check_format
+from fedlocal.utils.reading import parsing
+
+_PREFIX = "update-"
+
+
+@dataclass(frozen=True)
+class UpdateStore:
+    """The stored updates in the folder of a checkpoint, which is saved after every round."""
+
+    folder: Path
+
+    def save(self, state: RunState, plan: RoundPlan, payloads: Mapping[int, bytes]) -> None:
+        """Store the payloads of a plan's members durably, and remove those of earlier rounds."""
+        arrays: dict[str, Any] = {
+            str(client): np.frombuffer(data, np.uint8) for client, data in payloads.items()
+        }
+        self.folder.mkdir(exist_ok=True)
+        file = self.locate(state, plan)
+        write_atomically(file, lambda path: np.savez(path, format=FORMAT, **arrays))
+        # This also makes the last checkpoint durable, which replaces the earlier updates.
+        sync_folder(self.folder)
+        for other in self.folder.glob(f"{_PREFIX}*"):
+            if not other.name.startswith(_name_round(state)):
+                other.unlink()
+
+    def load(self, state: RunState, plan: RoundPlan) -> dict[int, bytes]:
+        """Return the payloads of a plan's members; raise FileRefused if any is not stored."""
+        file = self.locate(state, plan)
+        with parsing(file, "stored updates"), file.open("rb") as raw, np.load(raw) as archive:
+            check_format(file, int(archive["format"]))
+            return {client: archive[str(client)].tobytes() for client in plan.members.tolist()}
+
+    def locate(self, state: RunState, plan: RoundPlan) -> Path:
+        """Return the file of a plan's updates."""
+        return self.folder / f"{_name_round(state)}{plan.members[0]}-{plan.round_index}.npz"
+
+    def clear(self) -> None:
+        """Remove all updates."""
+        for file in self.folder.glob(f"{_PREFIX}*"):
+            file.unlink()
+
+
+def _name_round(state: RunState) -> str:
+    # The state of a request has the request's index in place of the server's round.
+    index = state.in_flight.exchanges // len(state.clients.counted)
+    return f"{_PREFIX}{state.clients.run}-{index}-"
