@@ -110,6 +110,7 @@ nav:
       - flower.md
       - deployment.md
       - deployment/services.md
+      - asynchrony.md
       - site-data.md
       - site-keys.md
       - site-rules.md

@@ -121,6 +121,10 @@ def meet_sites(
             return count if reason or min_nodes is None else min_nodes
         return 0 if is_finished else count if needs_all else min_nodes or 1
 
+    # Sites that answer together are judged by their majority, so a start with all of them waits.
+    starts_with_all = is_new and min_nodes is None
+    if is_live(sim.clock) and not (is_finished or starts_with_all):
+        registry.greet_in_background()
     registry.meet(needed, None if sim.clients.here is None else len(sim.clients))
     registry.faults.needs_all_sites = needs_all or len(registry.sites) == 1
     if is_new:

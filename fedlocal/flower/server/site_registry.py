@@ -22,6 +22,7 @@ from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import is_data_fault
 from fedlocal.flower.run_parts import PARTS
 from fedlocal.flower.server.objections import objection_to
+from fedlocal.flower.server.open_handshakes import OpenHandshakes
 from fedlocal.flower.server.site_faults import SiteFaults
 from fedlocal.flower.server.split_checks import warn_of_earlier_split
 from fedlocal.flower.server.step_record import StepRecord
@@ -103,6 +104,7 @@ class SiteRegistry:
     _left_out: dict[int, _LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
+    _handshakes: OpenHandshakes | None = field(default=None, init=False)
     _absent: set[int] = field(default_factory=set, init=False)
 
     def node_of(self, partition: int) -> int:
@@ -197,6 +199,11 @@ class SiteRegistry:
         """Require a new handshake of a site before it is asked again."""
         self.greetings.pop(partition, None)
 
+    def greet_in_background(self) -> None:
+        """Stop waiting for handshakes; a site then joins at the first look after its answer."""
+        if self._handshakes is None:
+            self._handshakes = OpenHandshakes(self.grid, self.timeout_seconds, self.exchanged)
+
     def wait(self, seconds: float) -> None:
         """Pause; raise Stopped if the operator has asked the run to stop."""
         self.check_stop()
@@ -243,6 +250,8 @@ class SiteRegistry:
         """
         nodes = [*self.grid.get_node_ids()]
         online, now = {*nodes}, monotonic()
+        if self._handshakes is not None:
+            self._handshakes.keep_only(online)
         # A node that returns may have been repaired, or may have other data.
         self._left_out = {node: one for node, one in self._left_out.items() if node in online}
         self.greetings = {p: one for p, one in self.greetings.items() if one.machine.node in online}
@@ -259,9 +268,17 @@ class SiteRegistry:
         if self.parts:
             handshake[PARTS] = ConfigRecord({PARTS: self.parts})
         contents = dict.fromkeys(nodes, handshake)
-        replies = exchange(
-            self.grid, "query", contents, "hello", self.timeout_seconds, self.exchanged
-        )
+        if self._handshakes is None:
+            replies = exchange(
+                self.grid, "query", contents, "hello", self.timeout_seconds, self.exchanged
+            )
+            self._judge_handshakes(nodes, replies)
+        else:
+            ended = self._handshakes.advance(contents)
+            self._judge_handshakes([*ended], {node: one for node, one in ended.items() if one})
+
+    def _judge_handshakes(self, nodes: list[int], replies: Mapping[int, RecordDict]) -> None:
+        """Admit or leave out each node, given the replies of those that have answered."""
         answers = {node: read_greeting(node, content) for node, content in replies.items()}
         greetings = [one for node in nodes if isinstance(one := answers.get(node), Greeting)]
         if self._claims is not None and greetings:

@@ -90,6 +90,7 @@ class Dispatcher:
 
     def _look_for_sites(self) -> None:
         registry = self._registry
+        registry.greet_in_background()
         registry.present()
         registry.check_data_faults(range(len(registry.sites)), {}, self._readiness.spare)
         self._last_look = monotonic()
