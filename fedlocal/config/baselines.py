@@ -8,6 +8,7 @@ OF_METHOD = (
     *("strategy", "name", "uplink", "downlink", "mixing", "sampling", "companion", "correction"),
     *("period", "privacy", "attack", "faults", "deadline", "availability", "participation"),
     *("extensions", "model.personal", "model.personal_steps", "inner", "outer_rate"),
+    "runtime.arrivals",
 )
 
 
@@ -47,7 +48,7 @@ def with_baselines(
             " takes as many steps as the other methods"
         )
     tested = [[*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs]
-    common = [[one for one in job if not is_of_method(override_key(one))] for job in tested]
+    common = [_select_common(job) for job in tested]
     added = dict.fromkeys(
         (*complete(job, [f"strategy={method}", *others]),)
         for method in BASELINES
@@ -55,6 +56,14 @@ def with_baselines(
     )
     there = {frozenset(job) for job in tested}
     return [*tested, *([*job] for job in added if frozenset(job) not in there)]
+
+
+def _select_common(job: Sequence[str]) -> list[str]:
+    """Return the overrides of a job that its baselines, which are synchronous, get too."""
+    of_order = ("clock", "clock.path") if "clock=arrivals" in job else ()
+    keys = map(override_key, job)
+    pairs = zip(keys, job, strict=True)
+    return [one for key, one in pairs if not is_of_method(key) and key not in of_order]
 
 
 def override_key(override: str) -> str:

@@ -58,6 +58,7 @@ from fedlocal.utils.run_layout import (
     METRICS_CSV,
     PUBLIC_TEMPLATE,
     SUMMARY,
+    UPDATE_PREFIX,
 )
 
 # A finished run keeps a checkpoint below this many bytes by default.
@@ -221,6 +222,8 @@ def remove_checkpoint(job: Job, folder: Path) -> None:
     """
     keep = job.checkpoint.keep
     if keep is None and job.simulation.account is None and not read_divergence(folder):
-        keep = sum(path.stat().st_size for path in (folder / CHECKPOINT).glob("*")) < SMALL
+        paths = (folder / CHECKPOINT).glob("*")
+        sizes = [path.stat().st_size for path in paths if not path.name.startswith(UPDATE_PREFIX)]
+        keep = sum(sizes) < SMALL
     if not keep:
         shutil.rmtree(folder / CHECKPOINT, ignore_errors=True)

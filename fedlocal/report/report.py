@@ -16,6 +16,7 @@ from fedlocal.report.analysis.comparison_keys import (
 )
 from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
 from fedlocal.report.analysis.final_metrics import Finals
+from fedlocal.report.analysis.measured_seconds import note_measured_seconds
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.swept_keys import note_identical_weights, note_missing_keys
 from fedlocal.report.analysis.target import (
@@ -182,7 +183,7 @@ def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = F
     target, reason = _target(select_finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
     remarks = data_notes(runs) + training_notes(runs) + notes
-    remarks += list_scoring_notes(runs)
+    remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
     remarks += _step_notes(runs) + ([] if priced else _batch_notes(runs))
     return Report(
         runs,

@@ -37,6 +37,8 @@ STATE = "state.pt"
 # Only up to format 6.
 CALL_SETTINGS = "settings.json"
 NODE_STATES = "nodes"
+# The updates of an asynchronous round on Flower, until the run has finished.
+UPDATE_PREFIX = "update-"
 # An empty file, which records that another version was killed before its first checkpoint.
 KILLED = "killed"
 

@@ -16,7 +16,7 @@ from fedlocal.flower.limits.settings import REQUIREMENT, Limits
 from fedlocal.flower.refusals import Declined, kept_at_site
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.rounds.simulation import Simulation, has_real_order
+from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 
 # This key is compared with the noise that the site adds, which it may have calibrated.
@@ -33,6 +33,8 @@ def check_required(composed: Composed, limits: Limits) -> None:
         # `check_batch_sizes` judges a list, once the site's clients are known.
         if not (key == "batch_size" and is_per_client(value)):
             check_value(key, value, limits)
+        if key == "rounds" and composed.cfg.runtime.get("arrivals") == "real":
+            _check_exchanges(composed.cfg.rounds * (composed.cfg.K or 1), limits)
 
 
 def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> None:
@@ -46,8 +48,6 @@ def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None
     """Check the values of a training request, which other settings or the server may have set."""
     if not limits.require or len(plan.members) == 0:
         return
-    if isinstance(sim, Simulation) and has_real_order(sim):
-        _check_exchanges(sim, limits)
     if plan.round_index >= sim.rounds:
         check_value("rounds", plan.round_index + 1, limits)
     if isinstance(sim, Simulation):
@@ -63,9 +63,9 @@ def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None
             check_value(key, value.item(), limits)
 
 
-def _check_exchanges(sim: Simulation, limits: Limits) -> None:
+def _check_exchanges(count: int, limits: Limits) -> None:
     try:
-        check_value("rounds", sim.rounds * len(sim.clients), limits)
+        check_value("rounds", count, limits)
     except Declined as error:
         raise Declined(
             f"{error}: with runtime.arrivals=real, one site may send all K updates of each round"

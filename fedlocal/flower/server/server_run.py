@@ -209,6 +209,8 @@ class _ServerRun:
             show_exchanged_bytes(summary)
 
     def _deliver_final_model(self) -> None:
+        if is_live(self.job.simulation.clock):
+            self._dispatcher.drain()
         folder = self.place.folder
         job, saved = self._with_sites()[0], self._checkpoint()
         if saved is None or read_divergence(folder) or self._deliver(job, saved, is_finished=True):

@@ -11,6 +11,9 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.client import slot_responder
 from fedlocal.flower.inprocess import InProcessGrid
+from fedlocal.flower.limits.required_settings import check_required
+from fedlocal.flower.limits.settings import Limits
+from fedlocal.flower.refusals import Declined
 from fedlocal.flower.server.asynchrony.event_file import EventFile
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.report.runs import read_rows
@@ -265,6 +268,21 @@ def test_a_study_with_a_late_site_is_repeated_on_the_sites_tables(lab):
     again.run(f"{overrides} clock=arrivals clock.path={lab.folder}")
     assert again.weights() == lab.weights()
     assert scores == [None] * 5 + [again.summary()["client_loss_mean"]]
+
+
+def test_the_final_scores_wait_for_a_slow_site_and_name_a_silent_one(shared, monkeypatch, caplog):
+    delay_replies(shared, monkeypatch, south=100)
+    shared.carry = lambda one: () if name_site(shared, one) == "west" else (one,)
+    shared.run(f"{PLAIN} evaluate.clients=true", f"{REAL} runtime.min_nodes=1")
+    assert "the final scores do not include site west" in caplog.messages
+    assert "south" in (shared.folder / "clients.csv").read_text()
+
+
+def test_a_rule_on_rounds_bounds_the_updates_of_a_site():
+    composed = compose(f"{PLAIN} {REAL} K=3 rounds=6")
+    check_required(composed, Limits(require=("rounds<=18",)))
+    with pytest.raises(Declined, match="one site may send all K updates"):
+        check_required(composed, Limits(require=("rounds<=17",)))
 
 
 def test_the_sites_score_a_model_that_has_reached_its_goal(shared):

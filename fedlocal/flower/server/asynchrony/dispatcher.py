@@ -18,7 +18,6 @@ from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.quorum import check_declined, prepare_content
 from fedlocal.flower.server.round_requests import Request, create_payload_reader, settle
 from fedlocal.flower.server.site_registry import SiteRegistry
-from fedlocal.flower.transport import SHORTEST_PAUSE
 from fedlocal.rounds.clock.arrivals import Event, EventKind
 from fedlocal.rounds.real_order import (
     build_request,
@@ -36,6 +35,8 @@ log = get_logger(__name__)
 
 # Seconds between two looks for nodes that have come or gone.
 _LOOK_SECONDS = 2.0
+# Each `PendingReply` limits its own polls of the SuperLink.
+_PAUSE_SECONDS = 0.05
 
 # See `FlowerNodes.write_requests`.
 WriteRequests = Callable[[Simulation, RunState, dict[int, Request]], dict[int, RecordDict]]
@@ -58,6 +59,7 @@ class Dispatcher:
         self._start_time = 0.0
         self._last_look = -inf
         self._round_index = -1
+        self._failed_in_round = set[int]()
 
     def await_event(self, sim: Simulation, state: RunState, write: WriteRequests) -> Event:
         """Return the event after a state: a stored one, or else the next one that happens.
@@ -70,6 +72,7 @@ class Dispatcher:
         file = self._file or self._open_file(position)
         if state.round_index != self._round_index:
             self._round_index = state.round_index
+            self._failed_in_round.clear()
             self._registry.check_stop()
             self._look_for_sites()
         while position == len(file.events):
@@ -78,8 +81,16 @@ class Dispatcher:
             if not self._act(sim, state, write):
                 if self._readiness.is_paused:
                     self._registry.check_stop()
-                sleep(SHORTEST_PAUSE / 10)
+                sleep(_PAUSE_SECONDS)
         return file.events[position]
+
+    def drain(self) -> None:
+        """Wait for the open requests and drop their updates, so that the next request is first."""
+        while self._pending:
+            for site, reply in [*self._pending.items()]:
+                if reply.poll():
+                    self._release_site(site)
+            sleep(_PAUSE_SECONDS)
 
     def _open_file(self, applied: int) -> EventFile:
         """Open the file at the first event, when this process holds the folder's lock."""
@@ -109,8 +120,7 @@ class Dispatcher:
                 return True
         for site, reply in self._pending.items():
             if reply.poll() or reply.node != self._registry.node_of(site):
-                del self._pending[site]
-                self._settle(sim, state, site, reply)
+                self._settle(sim, state, site)
                 return True
         return False
 
@@ -130,23 +140,27 @@ class Dispatcher:
         self._pending[site] = PendingReply(registry.grid, message, registry.exchanged)
         registry.save()
 
-    def _settle(self, sim: Simulation, state: RunState, site: int, reply: PendingReply) -> None:
-        """Close a request that was answered, has timed out or has lost its node."""
+    def _release_site(self, site: int) -> RecordDict | None:
+        """Remove an open request and return its reply; a site without one needs a new handshake."""
         registry = self._registry
+        reply = self._pending.pop(site)
         if reply.content is None:
             reason = reply.failure or "its node has disconnected"
             log.warning("site %s has not answered: %s", registry.sites[site].name, reason)
             if reply.node == registry.node_of(site):
                 registry.dismiss(site)
-            kind = EventKind.ABANDON
-        else:
-            kind = self._read_reply(sim, state, site, reply.content)
+        return reply.content
+
+    def _settle(self, sim: Simulation, state: RunState, site: int) -> None:
+        """Close a request that was answered, has timed out or has lost its node."""
+        content = self._release_site(site)
+        kind = EventKind.ABANDON if content is None else self._read_reply(sim, state, site, content)
         self._close_request(state, site, kind)
         if kind is EventKind.ARRIVAL:
             self._readiness.record_update(site)
         elif kind is EventKind.ABANDON:
             self._readiness.record_failure(site)
-        registry.save()
+        self._registry.save()
 
     def _read_reply(
         self, sim: Simulation, state: RunState, site: int, content: RecordDict
@@ -164,11 +178,13 @@ class Dispatcher:
         request = Request(plan._replace(round_index=state.round_index), whole=True, afresh=is_fresh)
         read = create_payload_reader(sim, plan)
         settled = settle(sim, {site: request}, replies, read, registry.sites)
-        answered = [name] if settled.values else []
-        registry.faults.count_round(answered, {name: content}, gradients_only=False)
         if settled.values:
+            registry.faults.count_round([name], {}, gradients_only=False)
             self._store.save(state, plan, settled.values)
             return EventKind.ARRIVAL
+        if site not in self._failed_in_round:
+            self._failed_in_round.add(site)
+            registry.faults.count_round([], {name: content}, gradients_only=False)
         registry.check_data_faults(range(len(registry.sites)), replies, self._readiness.spare)
         if cause_of(content) in CHANGES:
             registry.dismiss(site)

@@ -12,12 +12,15 @@ from fedlocal.flower.server.round_requests import (
     create_payload_reader,
     upload_reader,
 )
+from fedlocal.flower.sites import named
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.arrivals import Event
+from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.real_order import EventSource, count_events
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_layout import ARRIVALS
 from fedlocal.utils.run_warnings import get_logger
@@ -68,6 +71,14 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
 
     def await_event(self, sim: Simulation, state: RunState) -> Event:
         return self.dispatcher.await_event(sim, state, self.write_requests)
+
+    def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
+        """See `Population.scores`."""
+        self.dispatcher.drain()
+        scores = super().scores(sim, state, ids)
+        if missing := [self.registry.sites[site] for site in ids.tolist() if site not in scores]:
+            log.warning("the final scores do not include %s", named(missing))
+        return scores
 
     def _obtain_uploads(
         self, sim: Simulation, state: RunState, plan: RoundPlan

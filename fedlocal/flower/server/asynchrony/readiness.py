@@ -20,7 +20,6 @@ class Readiness:
     """The sites that answer: they are connected, and have not let a request time out since.
 
     Attributes:
-        is_paused: True while fewer sites answer than the run needs.
         spare: Number of sites that the run can do without.
     """
 
@@ -30,8 +29,13 @@ class Readiness:
         self._failures = Counter[int]()
         self._retry_times = dict[int, float]()
         self._last_quorum = monotonic()
-        self.is_paused = False
+        self._awaited = list[int]()
         self.spare = len(registry.sites) - min_nodes
+
+    @property
+    def is_paused(self) -> bool:
+        """True while fewer sites answer than the run needs."""
+        return bool(self._awaited)
 
     def update(self, busy: set[int]) -> None:
         """Pause or continue the dispatch; raise NodesMissing if a pause outlasts the patience.
@@ -46,9 +50,10 @@ class Readiness:
         is_paused = len(answering) < self._min_nodes
         if not self.is_paused:
             self._last_quorum = monotonic()
-        if is_paused != self.is_paused:
-            self.is_paused = is_paused
-            registry.mark_awaited(missing if is_paused else ())
+        awaited = missing if is_paused else []
+        if awaited != self._awaited:
+            self._awaited = awaited
+            registry.mark_awaited(awaited)
             registry.save()
             if is_paused:
                 needed = count_of(self._min_nodes, "site")

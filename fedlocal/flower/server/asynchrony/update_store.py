@@ -15,8 +15,7 @@ from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.utils.atomic import sync_folder, write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import parsing
-
-_PREFIX = "update-"
+from fedlocal.utils.run_layout import UPDATE_PREFIX
 
 
 @dataclass(frozen=True)
@@ -35,7 +34,7 @@ class UpdateStore:
         write_atomically(file, lambda path: np.savez(path, format=FORMAT, **arrays))
         # This also makes the last checkpoint durable, which replaces the earlier updates.
         sync_folder(self.folder)
-        for other in self.folder.glob(f"{_PREFIX}*"):
+        for other in self.folder.glob(f"{UPDATE_PREFIX}*"):
             if not other.name.startswith(_name_round(state)):
                 other.unlink()
 
@@ -52,11 +51,11 @@ class UpdateStore:
 
     def clear(self) -> None:
         """Remove all updates."""
-        for file in self.folder.glob(f"{_PREFIX}*"):
+        for file in self.folder.glob(f"{UPDATE_PREFIX}*"):
             file.unlink()
 
 
 def _name_round(state: RunState) -> str:
     # The state of a request has the request's index in place of the server's round.
     index = state.in_flight.exchanges // len(state.clients.counted)
-    return f"{_PREFIX}{state.clients.run}-{index}-"
+    return f"{UPDATE_PREFIX}{state.clients.run}-{index}-"
