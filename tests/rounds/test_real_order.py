@@ -131,4 +131,4 @@ def test_a_sweep_follows_an_order_beside_its_baselines(cli, here):
     methods = "-m strategy=fedasync lr=0.1,0.01 K=3 H=2 steps=4 baselines=true"
     done = cli(*methods.split(), "clock=arrivals", f"clock.path={here}")
     assert done.code == 0
-    assert "cannot be compared: those of 2 of 6 runs" in " ".join(done.out.split())
+    assert "cannot be compared: those of 2 of 6 runs" in done.err
