@@ -25,18 +25,12 @@ from fedlocal.jobs.run import run_job
 from tests.support.code_blocks import BLOCK
 from tests.support.flower.ruled_lab import RuledLab, write_budget
 from tests.support.flower.site_examples import create_sets
-from tests.support.flower.site_files import read_scores, write_images
+from tests.support.flower.site_files import MODULE, read_scores, write_function, write_images
 from tests.support.paths import ROOT
 
-MODULE = "tests.support.flower.site_examples"
 PLAIN = "dataset.input_shape=[3] dataset.num_classes=2"
 STRUCTURED = "dataset.structured=true dataset.num_classes=2"
 METHOD = "strategy=fedlocal.Method"
-
-
-def write_function(folder, body):
-    (folder / "loader.py").write_text(f"from {MODULE} import *\ndef load():\n    {body}\n")
-    return f"{folder}/loader.py:load"
 
 
 def give_functions(lab, form, settings=PLAIN):
@@ -151,7 +145,9 @@ def test_a_changed_example_stops_a_method_with_state(lab):
         lab.run("strategy=vrl_sgd batch_size=0")
 
 
-@pytest.mark.parametrize(("held", "reason"), [("bc", "site west has b, c"), ("1", "class_to_idx")])
+@pytest.mark.parametrize(
+    ("held", "reason"), [("bc", "but 'b' in site west"), ("1", "class_to_idx")]
+)
 def test_sites_must_number_their_classes_alike(lab, held, reason):
     give_functions(lab, "arrays")
     for name, classes in (("north", "ab"), ("west", held)):
@@ -203,7 +199,7 @@ def test_a_random_split_is_the_same_in_every_run(tmp_path):
 def test_doctor_tries_the_function(tmp_path, form, line):
     write_function(tmp_path, f"return create_sets({form!r}, [0])")
     (tmp_path / "node.toml").write_text('superlink = ""\n[node-config]\ndata = "loader.py:load"')
-    assert checks.data(load_node(tmp_path).node_config) == line
+    assert checks.data(load_node(tmp_path).node_config).startswith(f"{line}; ")
 
 
 @pytest.mark.parametrize("data", ["loader.py:load", "images", "train.csv"])

@@ -1,35 +1,40 @@
 """Warn when sets that are joined by class number give the same number to different classes."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from numbers import Integral
 from pathlib import Path
 from typing import Any
 
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 from fedlocal.data.hf_columns import find_target, is_hugging_face
+from fedlocal.data.tables.machines.class_numbering import Numbering, find_difference, number_names
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-_ONE_LIST = "give all of them one list of classes"
+ONE_LIST = "give all of them one list of classes"
 
 
 def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
-    """Compare the class names of Hugging Face and torchvision datasets, given by their roles."""
-    _warn_of_conflict(_list_class_names(sets), _ONE_LIST)
+    """Compare the class names of Hugging Face and torch datasets, given by their roles."""
+    _warn_of_difference(list_numberings(sets), ONE_LIST)
 
 
-def find_class_names(sets: Mapping[str, Any]) -> Sequence[str]:
-    """Return the class names behind some sets, if any; raise ValueError if they conflict."""
-    lists = _list_class_names(sets)
-    if conflict := _find_conflict(lists):
-        raise ValueError(f"{conflict} {_ONE_LIST}")
-    return max(lists.values(), key=len)
+def list_numberings(sets: Mapping[str, Any]) -> list[Numbering]:
+    """Return the distinct numberings behind some sets, loaders, subsets and concatenations."""
+    return _list_distinct(sets, {})
 
 
-def _list_class_names(sets: Mapping[str, Any]) -> dict[str, Sequence[str]]:
-    return {name: _class_names(part) for named in sets.items() for name, part in _unwrap(*named)}
+def _list_distinct(sets: Mapping[str, Any], known: dict[int, Numbering]) -> list[Numbering]:
+    """See `list_numberings`; `known` caches each set by its id, since many subsets may share it."""
+    distinct = dict[object, Numbering]()
+    for name, given in sets.items():
+        for one in _find_numberings(name, given, known):
+            distinct.setdefault((one.is_strict, *one.numbers.items()), one)
+    return [*distinct.values()]
 
 
 def compare_parquet_classes(files: Sequence[Path]) -> None:
@@ -37,49 +42,77 @@ def compare_parquet_classes(files: Sequence[Path]) -> None:
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
     found = {file: _stored_class_names(file) for file in files} if len(files) > 1 else {}
     for column in dict.fromkeys(column for names in found.values() for column in names):
-        lists = {f"{file}, column {column}": names.get(column, ()) for file, names in found.items()}
-        _warn_of_conflict(lists, "store the names themselves, or use dataset=huggingface")
+        numberings = (
+            Numbering(f"{file}, column {column}", number_names(names.get(column, ())))
+            for file, names in found.items()
+        )
+        _warn_of_difference(numberings, "store the names themselves, or use dataset=huggingface")
 
 
-def _warn_of_conflict(lists: Mapping[str, Sequence[str]], advice: str) -> None:
-    if conflict := _find_conflict(lists):
-        log.warning("%s %s", conflict, advice)
+def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
+    earlier = list[Numbering]()
+    names = set[str]()
+    for one in numberings:
+        for other in earlier:
+            if difference := find_difference(other, one):
+                log.warning("%s; labels are joined by number, so %s", difference, advice)
+                return
+        # Thousands of clients are not compared in pairs.
+        if one.numbers.keys() - names:
+            earlier.append(one)
+            names.update(one.numbers)
 
 
-def _find_conflict(lists: Mapping[str, Sequence[str]]) -> str:
-    first = dict[int, tuple[str, str]]()
-    for source, names in lists.items():
-        for number, name in enumerate(names):
-            other_source, other = first.setdefault(number, (source, name))
-            if other != name:
-                return (
-                    f"class {number} is {other!r} in {other_source}, but {name!r} in {source};"
-                    " labels are joined by number, so"
-                )
-    return ""
-
-
-def _unwrap(name: str, given: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the datasets behind loaders, subsets and concatenations, with their names."""
+def _find_numberings(name: str, given: Any, known: dict[int, Numbering]) -> list[Numbering]:
+    """Return the numberings of a set's parts, or else its own; none if a transform may renumber."""
+    if _has_target_transform(given):
+        return []
+    parts = {}
     if isinstance(given, Subset | DataLoader):
-        yield from _unwrap(name, given.dataset)
+        parts = {name: given.dataset}
     elif isinstance(given, ConcatDataset):
-        for number, part in enumerate(given.datasets):
-            yield from _unwrap(f"part {number} of {name}", part)
-    else:
-        yield name, given
+        parts = {f"part {number} of {name}": one for number, one in enumerate(given.datasets)}
+    if id(given) not in known:
+        known[id(given)] = _read_numbering(name, given)
+    own = known[id(given)]
+    if not own.numbers or any(map(_has_target_transform, parts.values())):
+        return _list_distinct(parts, known)
+    read = getattr(type(given), "__getitem__", None)
+    keeps_labels = read in (None, Subset.__getitem__, ConcatDataset.__getitem__)
+    return (keeps_labels and _list_distinct(parts, known)) or [own]
 
 
-def _class_names(given: Any) -> Sequence[str]:
-    """Return the names of a dataset's class numbers; none if a transform may renumber them."""
+def _read_numbering(name: str, given: Any) -> Numbering:
+    """Read one set. Only the forms that version 0.7 compared are strict, since the others ran."""
     if is_hugging_face(given):
-        if given.format["type"] == "custom":
-            return ()
-        return getattr(given.features.get(find_target(given)), "names", None) or ()
-    numbers = getattr(given, "class_to_idx", None)
-    if not isinstance(numbers, dict) or getattr(given, "target_transform", None) is not None:
-        return ()
-    return [*numbers] if [*numbers.values()] == [*range(len(numbers))] else ()
+        is_transformed = given.format["type"] == "custom"
+        target = None if is_transformed else given.features.get(find_target(given))
+        return Numbering(name, number_names(getattr(target, "names", None) or ()), is_strict=True)
+    stated = _read_attribute(given, "class_to_idx")
+    if isinstance(stated, Mapping) and all(map(_is_whole, stated.values())):
+        numbers = {str(key): int(number) for key, number in stated.items() if number >= 0}
+        is_wrapper = isinstance(given, Subset | DataLoader | ConcatDataset)
+        is_ordered = [*stated.values()] == [*range(len(stated))]
+        return Numbering(name, numbers, is_strict=is_ordered and not is_wrapper)
+    names = _read_attribute(given, "classes")
+    names = names.tolist() if hasattr(names, "tolist") else names
+    # The attribute may also be a count, the labels that occur, or the label of each example.
+    are_names = isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)
+    return Numbering(name, number_names(names) if are_names and len({*names}) == len(names) else {})
+
+
+def _has_target_transform(given: Any) -> bool:
+    return _read_attribute(given, "target_transform") is not None
+
+
+def _is_whole(number: object) -> bool:
+    return isinstance(number, Integral) or (isinstance(number, float) and number.is_integer())
+
+
+def _read_attribute(given: Any, key: str) -> Any:
+    # Training does not need the attribute, so a property that fails must not end the run.
+    with suppress(Exception):
+        return getattr(given, key)
 
 
 def _stored_class_names(file: Path) -> dict[str, Sequence[str]]:

@@ -19,6 +19,7 @@ from fedlocal.data.loaders.nodes.setup_checks import LOADING_NOTE, OwnTableError
 from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, split_function
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.data.tables.machines.schema import add_schema
 from fedlocal.data.tables.preparation import COLUMNS
 from fedlocal.flower.client.data_needs import check_data_needs
 from fedlocal.flower.client.method_node import MethodNode
@@ -228,7 +229,8 @@ def _outline_data(job: Job, client: int, data: str) -> str:
     reading = job.images and job.images.reading
     has_images = Path(data).expanduser().is_dir() or bool(reading and reading.scaling == IMAGENET)
     scoring = describe_decision(job.simulation)
-    return outline(job.preparation, tested, has_images=has_images, scoring=scoring)
+    facts = outline(job.preparation, tested, has_images=has_images, scoring=scoring)
+    return add_schema(facts, job.schema)
 
 
 @lru_cache(maxsize=64)

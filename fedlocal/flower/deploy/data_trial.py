@@ -4,7 +4,10 @@ from functools import partial
 from traceback import print_exception
 
 from fedlocal.data.dataset import Dataset
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.loaders.nodes.input_summary import summarize_inputs
 from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_schema import list_stored_columns
 from fedlocal.data.loaders.nodes.node_dataset import is_plain
 from fedlocal.data.loaders.nodes.site_function import (
     NO_FUNCTION,
@@ -14,6 +17,10 @@ from fedlocal.data.loaders.nodes.site_function import (
 from fedlocal.data.loaders.vision.image_cache import UnequalSizes
 from fedlocal.data.tables.columns import listed
 from fedlocal.flower.event_log import describe_error
+
+# Height and width at which images of different sizes are summarized.
+_SIZE = 224
+_MOST_COLUMNS = 100
 
 
 def try_data(data: str, classes: str | None, columns: str | None, is_pinned: bool) -> str:
@@ -29,7 +36,10 @@ def try_data(data: str, classes: str | None, columns: str | None, is_pinned: boo
     try:
         return _describe_data(read())
     except UnequalSizes:
-        return _describe_data(read(size=1), "of different sizes (a run needs dataset.size)")
+        # This finds a damaged file, which the sample of a stream may miss.
+        read(size=1)
+        resized = read(size=_SIZE, stream=True)
+        return _describe_data(resized, "of different sizes (a run needs dataset.size)")
 
 
 def _try_function(data: str) -> str:
@@ -38,10 +48,18 @@ def _try_function(data: str) -> str:
     except Exception as error:
         print_exception(error)
         raise ValueError(f"{data} fails with {describe_error(error)}") from error
-    if is_plain(held):
-        return _describe_data(held)
-    sizes = f"{len(held.y_train)} examples, {0 if held.y_test is None else len(held.y_test)}"
-    return f"{sizes} test examples; a run needs dataset.structured=true"
+    found = _describe_data(held) if is_plain(held) else _describe_structured(held)
+    for kind, names in zip(("inputs", "targets"), held.columns, strict=True):
+        if names:
+            found += f"; the {kind} are {listed(names, _MOST_COLUMNS)}"
+    return found
+
+
+def _describe_structured(held: Dataset) -> str:
+    x = held.x_train
+    shape = "" if isinstance(x, CollatedInputs) else f" {list(x.shape[1:])}"
+    sizes = f"{len(x)} examples{shape}, {0 if held.y_test is None else len(held.y_test)}"
+    return f"{sizes} test examples; a run needs dataset.structured=true; {summarize_inputs(x)}"
 
 
 def _describe_data(held: Dataset, form: str = "") -> str:
@@ -52,7 +70,8 @@ def _describe_data(held: Dataset, form: str = "") -> str:
     found = f"{len(y)} examples {form or list(held.input_shape)}, {kind}"
     if held.y_test is not None:
         found += f"; {len(held.y_test)} test examples"
+    found += f"; {summarize_inputs(held.x_train)}"
     if preparation is None or not preparation.columns:
         return found
-    names = listed([column.name for column in preparation.columns])
+    names = listed(list_stored_columns(held), _MOST_COLUMNS)
     return f"{found}; the target is {preparation.target.name}, the inputs are {names}"

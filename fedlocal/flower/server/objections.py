@@ -21,7 +21,7 @@ def objection_to(
         greeting: The node's handshake.
         sites: The run's sites, by partition id.
         greetings: The handshakes of the connected sites, by partition id.
-        outline: How the server reads tables.
+        outline: The outline of the server's preprocessing and test set.
         has_begun: Whether the run has settled which site holds which partition.
     """
     machine = greeting.machine
@@ -37,16 +37,20 @@ def objection_to(
     is_number = str(machine.partition) in (before.name, greeting.name)
     if has_begun and before.last_answer and before.name != greeting.name and not is_number:
         return Objection(f"its partition {machine.partition} belongs to site {before.name}")
-    if machine.outline in ("", *(site.outline for site in sites)):
+    if not machine.outline:
         return None
     outlines = {
         f"site {site.name}{' before' * (p == machine.partition)}": site.outline
         for p, site in enumerate(sites)
     }
+    own = f"site {greeting.name}"
+    if outlines.get(own):
+        own += f" on node {machine.node}"
+    # Sites without an outline have provisional names, and the new site must come last.
+    outlines = {name: text for name, text in outlines.items() if text}
     try:
         read_decision(machine.outline)
-        own = {f"site {greeting.name}": machine.outline}
-        check_alike({"the server": outline} | outlines | own)
+        check_alike({"the server": outline} | outlines | {own: machine.outline})
     except ValueError as error:
         return Objection(str(error), is_lasting=True)
     return None

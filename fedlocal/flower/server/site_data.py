@@ -11,7 +11,7 @@ from omegaconf import DictConfig, open_dict
 from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.clients import Clients
-from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.data.tables.machines.agreement import read_outline, warn_of_differences
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.node_data import describe_change
 from fedlocal.flower.runtime import is_masked
@@ -93,6 +93,13 @@ def adopt_data(registry: SiteRegistry, done: int) -> None:
             log.warning("site %s joins after round %d with %d rows", site.name, done, rows)
         site.examples, site.data_version = rows, greeting.data_version
         site.outline = greeting.machine.outline
+    compare_sites(registry)
+
+
+def compare_sites(registry: SiteRegistry) -> None:
+    """Warn of differences between the data of the admitted sites and the server's test set."""
+    outlines = {f"site {site.name}": site.outline for site in registry.sites}
+    warn_of_differences({"the server": registry.outline} | outlines)
 
 
 def needs_all_counts(sim: AnySimulation) -> str:

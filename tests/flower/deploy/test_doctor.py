@@ -29,7 +29,9 @@ def test_all_is_well(deployment, superlink_like, tmp_path):
         for folder in (deployment, deployment / "superlink", node):
             assert failures(folder) == {}
         found = findings(node)
-        assert found["data"].text == "5 examples [3], classes [0, 1]"
+        assert (
+            found["data"].text == "5 examples [3], classes [0, 1]; inputs from 0 to 0 with mean 0"
+        )
         assert found["partition"].text == "0 of 2"
         assert "running" in findings(deployment / "superlink")["port"].text
     assert str(found["reach"]).startswith("ok    reach: 127.0.0.1:")
@@ -195,7 +197,8 @@ def test_data_and_state(deployment, superlink_like, tmp_path):
         set_node(node, data=str(tmp_path / "d.csv"), state=str(tmp_path / "file/state"))
         found = findings(node)
         assert found["data"].text == (
-            "1 examples [1], regression targets [1, 1]; the target is y, the inputs are a"
+            "1 examples [1], regression targets [1, 1]; inputs from 1 to 1 with mean 1;"
+            " the target is y, the inputs are a"
         )
         assert "cannot be written" in found["state"].text
         assert found["keys"].text == "no unknown key in node.toml"

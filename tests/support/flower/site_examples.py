@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import torch
 from torch import nn
 from torch.nn.utils.rnn import pad_sequence
@@ -23,6 +24,18 @@ class Rows(Dataset):
     def __getitem__(self, index):
         row = self.rows[index]
         return (row[0] + self.noise * torch.randn(3), row[1]) if self.noise else row
+
+
+def labeled(labels=(0, 1), **attributes):
+    """Return a set with these labels, and with attributes such as `class_to_idx`."""
+    rows = Rows([(torch.arange(3.0).add(k).sin(), y) for k, y in enumerate([*labels] * 4)])
+    vars(rows).update(attributes)
+    return rows
+
+
+def frame(columns):
+    """Return a DataFrame with three named columns, and its labels."""
+    return pd.DataFrame(np.arange(24.0).reshape(8, 3) / 10, columns=[*columns]), np.arange(8) % 2
 
 
 def pad(rows):

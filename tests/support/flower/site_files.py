@@ -14,6 +14,7 @@ COMMON = (
     "dataset=on_nodes dataset.input_shape=[4] dataset.num_classes=3 K=3 H=2 rounds=3"
     " batch_size=4 dtype=float64 model=mlp model.hidden=[5] runtime=loop strategy=fedavg"
 )
+MODULE = "tests.support.flower.site_examples"
 SIZES = (9, 5, 12)
 
 
@@ -35,6 +36,13 @@ def machines(tmp_path):
         paths.append({"data": str(path)})
         held.append((torch.from_numpy(x), torch.from_numpy(y)))
     return paths, held
+
+
+def write_function(folder, body):
+    (folder / "loader.py").write_text(f"from {MODULE} import *\ndef load():\n    {body}\n")
+    # Python trusts the bytecode of a file that has kept its size within one second.
+    shutil.rmtree(folder / "__pycache__", ignore_errors=True)
+    return f"{folder}/loader.py:load"
 
 
 def write_images(folder, classes="ab", count=3, seed=0):

@@ -14,6 +14,7 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.loaders.custom import OpenedDataset
 from fedlocal.data.loaders.vision.scaling import ScaledImages
 from fedlocal.data.split_constraints import Ties
+from fedlocal.data.tables.machines.schema import Schema
 from fedlocal.utils.arrays import IntArray
 
 
@@ -24,9 +25,11 @@ class NodeDataset(ScaledImages, OpenedDataset):
     Attributes:
         stated_shape: The model's `input_shape` for examples of any form, which only a trial of the
             model can check; None for plain pairs.
+        schema: The meaning of the inputs and labels; None if the machine has no examples.
     """
 
     stated_shape: tuple[int, ...] | None = None
+    schema: Schema | None = None
 
     def validate(self) -> None:
         if self.stated_shape is None:
@@ -47,9 +50,15 @@ class NodeDataset(ScaledImages, OpenedDataset):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class FunctionDataset(NodeDataset):
-    """The examples of a site's function, with the `Dataset`s that they come from, if any."""
+    """The examples of a site's function.
+
+    Attributes:
+        sets: The `Dataset`s that they come from, if any.
+        columns: The names of the input columns and of the target columns, which stay at the site.
+    """
 
     sets: Sequence[Any] = ()
+    columns: tuple[Sequence[str], Sequence[str]] = ((), ())
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -64,6 +73,11 @@ class NamedTies(Ties):
     """The groups of a site's table, with the name of each row's group, or "" for none."""
 
     names: Sequence[str] = ()
+
+
+def get_schema(data: Dataset) -> Schema | None:
+    """Return the schema of a machine's own examples; None for any other dataset."""
+    return data.schema if isinstance(data, NodeDataset) else None
 
 
 def is_plain(data: Dataset) -> bool:

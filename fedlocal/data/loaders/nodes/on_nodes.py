@@ -12,6 +12,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.data.loaders.custom import get_origin
 from fedlocal.data.loaders.nodes.local_files import read_local
+from fedlocal.data.loaders.nodes.local_schema import describe_schema
 from fedlocal.data.loaders.nodes.local_tables import (
     apply_table_settings,
     describe_raw_tables,
@@ -167,7 +168,9 @@ def on_nodes(
         if kept:
             mine = kept[0]
         elif own is not None and split_function(own)[1]:
-            mine = load_from_function(own, stream=stream, workers=workers, **own_options or {})
+            mine = load_from_function(
+                own, num_classes, stream=stream, workers=workers, **own_options or {}
+            )
             check_class_count(own, mine, num_classes)
         else:
             mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
@@ -201,6 +204,7 @@ def on_nodes(
     told = tuple(dict.fromkeys([*(shared.learnt if shared else ()), *learnt]))
     origin = DataOrigin() if mine is None else get_origin(mine)
     lazy = {"client_test" if role == "test" else role: one for role, one in origin.lazy.items()}
+    local = mine or held_out
     return NodeDataset(
         *("on_nodes", x_train, y_train, x_test, y_test),
         num_classes=num_classes,
@@ -215,6 +219,7 @@ def on_nodes(
         scaling=IMAGENET if has_images and mine is None else read and scaling_of(read),
         origin=replace(origin, lazy=lazy, is_structured=structured),
         stated_shape=shape if structured else None,
+        schema=None if local is None else describe_schema(local),
     )
 
 

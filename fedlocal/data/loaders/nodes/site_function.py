@@ -18,12 +18,16 @@ from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.inputs import StreamedInputs, load_inputs
 from fedlocal.data.lazy.stream import Pairs, Stream, stack_pairs
 from fedlocal.data.lazy.structures import digest_values
-from fedlocal.data.loaders.class_lists import find_class_names
 from fedlocal.data.loaders.custom import as_dataset, get_origin
+from fedlocal.data.loaders.nodes.local_schema import (
+    describe_function,
+    find_columns,
+    find_numberings,
+)
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
 from fedlocal.data.loaders.vision.scaling import scaling_of
 from fedlocal.data.pixels import standardise
+from fedlocal.data.tables.machines.class_numbering import Numbering
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import IntArray
@@ -42,8 +46,13 @@ def split_function(data: str) -> tuple[Path, str]:
     return Path(path).expanduser(), name
 
 
-def load_from_function(data: str, **options: Any) -> Dataset:
-    """Call the function without arguments, and return `as_dataset` of its result with `options`."""
+def load_from_function(
+    data: str, num_classes: int | None = None, **options: Any
+) -> FunctionDataset:
+    """Call the function without arguments, and return `as_dataset` of its result with `options`.
+
+    `num_classes` is the run's number of classes, if it is known.
+    """
     file, name = split_function(data)
     # With the run's seed, the coordinator could vary a split that the function draws.
     with seed_globals(0):
@@ -52,6 +61,8 @@ def load_from_function(data: str, **options: Any) -> Dataset:
         except SystemExit as error:
             raise ValueError(f"{data} has called sys.exit({error.code!r})") from error
         dataset = as_dataset(made, name, least_classes=2, **options)
+    numberings = find_numberings(made, dataset, num_classes)
+    columns = find_columns(made, dataset)
     parts = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
     for key in ("x_train", "x_test"):
         if (x := parts[key]) is not None and (pixels := dataset.pixels) is not None:
@@ -59,13 +70,15 @@ def load_from_function(data: str, **options: Any) -> Dataset:
         elif isinstance(x, StreamedInputs):
             _digest_all_examples(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
-    target = Target("class", _list_classes(made, dataset))
+    target = Target("class", _list_classes(numberings, dataset))
     parts |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
     return FunctionDataset(
         **parts,
         scaling=scaling_of(dataset),
         origin=get_origin(dataset),
         stated_shape=dataset.input_shape,
+        schema=describe_function(dataset, numberings, columns, num_classes),
+        columns=columns,
         sets=_list_sets(made, dataset),
     )
 
@@ -94,14 +107,10 @@ def _import_function(file: Path, name: str) -> Callable[[], Any]:
     return function
 
 
-def _list_classes(made: Any, dataset: Dataset) -> tuple[str, ...] | None:
-    """Return the names of the classes, which all sites must number alike; None for regression."""
-    if dataset.preparation is not None:
-        return dataset.preparation.target.classes
-    vocabulary, sets = vocabulary_of(dataset), made if isinstance(made, tuple) else (made,)
-    named = dict[str, Any](zip(("the training set", "the test set"), sets, strict=False))
-    names = vocabulary.classes if vocabulary else find_class_names(named)
-    return (*map(str, names),) if names or dataset.num_classes else None
+def _list_classes(numberings: list[Numbering], dataset: Dataset) -> tuple[str, ...] | None:
+    """Return the names of the longest strict numbering, if any; None for regression."""
+    names = max(((*one.numbers,) for one in numberings if one.is_strict), key=len, default=())
+    return names if names or dataset.num_classes else None
 
 
 def _digest_all_examples(stream: Stream) -> None:

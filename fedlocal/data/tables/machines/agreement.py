@@ -1,17 +1,27 @@
 """Check that all machines have the same columns, scaling and order of classes."""
 
 import json
-from collections.abc import Mapping
-from itertools import pairwise
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations
+from typing import Any, NamedTuple
 
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.inputs import Category, Kind, Number
+from fedlocal.data.tables.machines.class_numbering import (
+    Numbering,
+    find_conflict,
+    find_difference,
+    fold_name,
+    number_names,
+)
+from fedlocal.data.tables.machines.schema import Schema, are_permuted, digest_columns, read_schema
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.units import common_unit
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
+
+_DOCTOR = "`fedlocal-deploy doctor` prints"
 
 
 def outline(preparation: Preparation | None, tested: int | None = None, **facts: object) -> str:
@@ -62,8 +72,32 @@ def read_outline(text: str) -> dict[str, Any]:
     return told
 
 
+class _Machine(NamedTuple):
+    """A machine's outline. If it states no schema, its classes and columns give one."""
+
+    name: str
+    facts: dict[str, Any]
+    schema: Schema
+    has_schema: bool
+
+    @property
+    def numbering(self) -> Numbering:
+        is_strict = bool(self.facts.get("classes"))
+        return Numbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
+
+
+def _read_machine(name: str, text: str) -> _Machine:
+    facts = read_outline(text)
+    stated = read_schema(text)
+    schema = stated or Schema(
+        classes=number_names(facts.get("classes", ())),
+        input_columns=digest_columns(facts.get("columns", ())),
+    )
+    return _Machine(name, facts, schema, stated is not None)
+
+
 def check_alike(outlines: Mapping[str, str]) -> None:
-    """Refuse machines that would give a model different numbers for the same patient.
+    """Refuse the last machine if it and another would give a model different numbers for a patient.
 
     Args:
         outlines: See `outline`, by the machines' names for messages.
@@ -71,35 +105,123 @@ def check_alike(outlines: Mapping[str, str]) -> None:
     Raises:
         ValueError: One line that names two machines and the remedy.
     """
-    told = {machine: read_outline(text) for machine, text in outlines.items()}
-
-    def differing(key: str) -> tuple[str, str, list[str], list[str]] | None:
-        known = [(machine, each[key]) for machine, each in told.items() if each.get(key)]
-        pairs = ((one, other, a, b) for (one, a), (other, b) in pairwise(known) if a != b)
-        return next(pairs, None)
-
-    units = {machine: each.get("units", {}) for machine, each in told.items()}
+    machines = [_read_machine(*named) for named in outlines.items()]
+    units = {one.name: one.facts.get("units", {}) for one in machines}
     for name in {name: None for own in units.values() for name in own}:
         common_unit(name, {machine: own.get(name, "") for machine, own in units.items()})
-    if found := differing("scaling"):
+    for check in (_check_scaling, _check_classes, _check_columns):
+        for earlier in machines[:-1]:
+            check(earlier, machines[-1])
+
+
+def _check_scaling(one: _Machine, other: _Machine) -> None:
+    if _are_different(one.facts.get("scaling"), other.facts.get("scaling")):
         raise ValueError(
-            f"{found[0]} and {found[1]} preprocess their tables with different statistics; each"
+            f"{one.name} and {other.name} preprocess their tables with different statistics; each"
             " needs the same columns.json"
         )
-    if found := differing("classes"):
-        one, other, a, b = found
+
+
+def _check_classes(one: _Machine, other: _Machine) -> None:
+    if not (conflict := find_conflict(one.numbering, other.numbering)):
+        return
+    if one.schema.is_function or other.schema.is_function:
         raise ValueError(
-            f"{one} has the classes {listed(a)}, and {other} has {listed(b)}; list all of them in"
-            " classes.txt next to the data, the same on every machine"
+            f"{conflict}; let each site's function label its examples with the same numbers as the"
+            " other machines, and state them in class_to_idx (docs/site-data.md)"
         )
-    if found := differing("columns"):
-        one, other, a, b = found
-        if sorted(a) == sorted(b):
-            raise ValueError(
-                f"{one} has the columns {listed(a)}, and {other} has {listed(b)}; `fedlocal-deploy"
-                " describe` puts them in the same order"
+    raise ValueError(
+        f"{one.name} has the classes {listed(one.schema.classes)}, and {other.name} has"
+        f" {listed(other.schema.classes)}; list all of them in classes.txt, next to a file or"
+        " inside a folder of images, the same on every machine"
+    )
+
+
+def _check_columns(one: _Machine, other: _Machine) -> None:
+    for kind, first, second in _pair_columns(one, other):
+        if not are_permuted(first, second):
+            continue
+        if names := _name_columns(one, other):
+            raise ValueError(f"{names}; `fedlocal-deploy describe` puts them in the same order")
+        raise ValueError(
+            f"{one.name} and {other.name} have the same {kind} columns in different orders; let"
+            f" each site's function select them in one order, as in table[COLUMNS]. {_DOCTOR} a"
+            " site's columns"
+        )
+
+
+def _pair_columns(one: _Machine, other: _Machine) -> Iterator[tuple[str, str, str]]:
+    yield "input", one.schema.input_columns, other.schema.input_columns
+    yield "target", one.schema.target_columns, other.schema.target_columns
+
+
+def _name_columns(one: _Machine, other: _Machine) -> str:
+    """Return the columns of two tables; "" if a machine has sent only digests."""
+    first, second = (listed(each.facts.get("columns", ())) for each in (one, other))
+    return first and second and f"{one.name} has the columns {first}, and {other.name} has {second}"
+
+
+def _are_different(one: object, other: object) -> bool:
+    return bool(one and other and one != other)
+
+
+def warn_of_differences(outlines: Mapping[str, str]) -> None:
+    """Warn of differences that may be harmless, between machines that `check_alike` accepts."""
+    machines = [_read_machine(name, text) for name, text in outlines.items() if text]
+    for describe in (_describe_other_classes, _describe_other_columns):
+        for one, other in combinations(machines, 2):
+            if difference := describe(one, other):
+                log.warning("%s", difference)
+                break
+    described = [one for one in machines if one.has_schema]
+    _warn_of_short_lists(described)
+    _warn_of_mixed_images(described)
+
+
+def _describe_other_classes(one: _Machine, other: _Machine) -> str:
+    found = find_difference(one.numbering, other.numbering)
+    return found and f"{found}; labels are joined by number, so both must mean the same class"
+
+
+def _describe_other_columns(one: _Machine, other: _Machine) -> str:
+    for kind, first, second in _pair_columns(one, other):
+        if _are_different(first, second):
+            found = _name_columns(one, other) or (
+                f"{one.name} and {other.name} have different names for their {kind} columns, which"
+                f" {_DOCTOR} at each site"
             )
+            return f"{found}; the columns are matched by position"
+    return ""
+
+
+def _warn_of_short_lists(machines: Sequence[_Machine]) -> None:
+    """Warn of a site that may have numbered only its own classes, unless others confirm them."""
+    for one in (one for one in machines if one.schema.is_short):
+        confirmed = {
+            fold_name(name)
+            for other in machines
+            if not other.schema.is_short
+            for name in other.schema.classes
+        }
+        is_shared = all(other.schema.classes == one.schema.classes for other in machines)
+        if not is_shared and not confirmed.issuperset(map(fold_name, one.schema.classes)):
+            log.warning(
+                "%s numbers only the classes %s, from 0 on, and no other machine confirms these"
+                " numbers; state all classes in the class_to_idx of its function",
+                one.name,
+                listed(one.schema.classes),
+            )
+
+
+def _warn_of_mixed_images(machines: Sequence[_Machine]) -> None:
+    standardized = [one.name for one in machines if one.schema.is_standardized]
+    others = [one.name for one in machines if not one.schema.is_standardized]
+    if standardized and others:
         log.warning(
-            "%s has the columns %s, and %s has %s; the columns are matched by position",
-            *(one, listed(a), other, listed(b)),
+            "fedlocal scales the images of %s with ImageNet's mean and std, but not the inputs of"
+            " %s; make sure that all have one scaling (docs/site-data.md). %s a site's range and"
+            " mean",
+            listed(standardized),
+            listed(others),
+            _DOCTOR,
         )

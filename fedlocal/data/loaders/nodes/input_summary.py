@@ -1,0 +1,92 @@
+"""Summarize the values of a site's inputs for its operator. No run sends this summary."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from math import inf
+from time import monotonic
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedlocal.data.lazy.collated import CollatedInputs
+from fedlocal.data.lazy.inputs import StreamedInputs
+from fedlocal.data.lazy.structures import iterate_values
+from fedlocal.data.loaders.nodes.site_function import read_alone
+
+# Loaded inputs with up to this many values are summarized exactly, and all others by a sample.
+_MOST_VALUES = 1 << 24
+_SAMPLE_SIZE = 256
+_SAMPLE_SECONDS = 5.0
+# Tensors of a structured batch that are shown.
+_MOST_TENSORS = 8
+
+
+@dataclass
+class _Summary:
+    """The shapes and the finite values of one tensor of several batches."""
+
+    shapes: list[list[int]] = field(default_factory=list)
+    low: float = inf
+    high: float = -inf
+    total: float = 0.0
+    count: int = 0
+
+    def add(self, batch: Tensor) -> None:
+        self.shapes.append([*batch.shape])
+        values = batch.detach().cpu().double().numpy()
+        is_finite = np.isfinite(values)
+        self.low = values.min(initial=self.low, where=is_finite)
+        self.high = values.max(initial=self.high, where=is_finite)
+        self.total += values.sum(where=is_finite)
+        self.count += int(is_finite.sum())
+
+    def describe_shape(self) -> str:
+        smallest = min(self.shapes)
+        largest = max(self.shapes)
+        return str(smallest) if smallest == largest else f"{smallest} to {largest}"
+
+    def describe_values(self) -> str:
+        if not self.count:
+            return "without finite values"
+        return f"from {self.low:.4g} to {self.high:.4g} with mean {self.total / self.count:.4g}"
+
+
+def summarize_inputs(x: Tensor) -> str:
+    """Describe the range and mean of inputs [n, ...], or of each tensor of structured batches."""
+    summaries = defaultdict[int, _Summary](_Summary)
+    count = 0
+    for size, batch in _read_sample(x):
+        count += size
+        for place, tensor in enumerate(_list_tensors(batch)):
+            summaries[place].add(tensor)
+    sample = f" (sample of {count})" if count < len(x) else ""
+    if not isinstance(x, CollatedInputs):
+        return f"inputs {summaries[0].describe_values()}{sample}"
+    parts = [f"{one.describe_shape()} {one.describe_values()}" for one in summaries.values()]
+    return f"the smallest batches hold {', and '.join(parts) or 'no dense tensor'}{sample}"
+
+
+def _read_sample(x: Tensor) -> Iterator[tuple[int, Any]]:
+    """Yield batches, each with its number of examples."""
+    if not isinstance(x, StreamedInputs) and x.numel() <= _MOST_VALUES:
+        yield len(x), x
+        return
+    deadline = monotonic() + _SAMPLE_SECONDS
+    # The rows may be sorted by class, and the deadline may end the sample early.
+    rows = np.random.default_rng(0).choice(len(x), min(len(x), _SAMPLE_SIZE), replace=False)
+    for row in rows.tolist():
+        if isinstance(x, CollatedInputs):
+            yield 1, read_alone(x.stream.examples, int(x.rows[row]))
+        else:
+            yield 1, x[row : row + 1]
+        if monotonic() > deadline:
+            return
+
+
+def _list_tensors(batch: Any) -> list[Tensor]:
+    tensors = (one for one in iterate_values(batch) if isinstance(one, Tensor))
+    dense = (one for one in tensors if one.layout == torch.strided and not one.is_nested)
+    return [one for one in dense if not one.is_complex()][:_MOST_TENSORS]

@@ -1,0 +1,163 @@
+"""The classes and columns of sites' functions are found and compared."""
+
+import json
+
+import pytest
+
+from fedlocal.data import on_nodes
+from fedlocal.data.tables.machines.agreement import check_alike, outline, warn_of_differences
+from fedlocal.data.tables.machines.schema import Schema, add_schema
+from tests.support.flower.site_files import write_function, write_images
+from tests.support.paths import ROOT
+
+AB = "labeled(class_to_idx=dict(a=0, b=1))"
+ABC = "labeled((0, 1, 2), class_to_idx=dict(a=0, b=1, c=2))"
+BA = "labeled(class_to_idx=dict(a=1, b=0))"
+IMPORTS = "from torch.utils.data import ConcatDataset, Subset; from types import SimpleNamespace"
+
+
+@pytest.fixture
+def compare(tmp_path, caplog):
+    """Return a function that admits sites with these results, and returns the warnings."""
+
+    def admit(*results, classes=2, **options):
+        outlines = {}
+        for number, result in enumerate(results):
+            own = write_function(tmp_path, f"{IMPORTS}; return {result}")
+            data = on_nodes(1, [3], classes, own=own, **options)
+            outlines[f"site {number}"] = add_schema(outline(data.preparation), data.schema)
+            check_alike(outlines)
+        warn_of_differences(outlines)
+        return "\n".join(one for one in caplog.messages if "have no examples" not in one)
+
+    return admit
+
+
+@pytest.mark.parametrize(
+    "swapped",
+    [
+        BA,
+        "labeled(class_to_idx=dict(a=np.int64(1), b=np.int64(0), unknown=-1))",
+        "labeled(classes=['B', 'A'])",
+        "labeled(classes=np.array(['b', 'a']))",
+        f"DataLoader(Subset(ConcatDataset([labeled(), {BA}]), range(12)), 2)",
+        f"labeled(), {BA}",
+        "type('Own', (Subset,), dict(classes=['b', 'a']))(labeled(), range(4))",
+    ],
+)
+def test_swapped_classes_are_refused(compare, swapped):
+    with pytest.raises(ValueError, match="'a' has the number 0 in site 0, but 1 in site 2; let"):
+        compare(AB, "labeled()", swapped)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        "labeled(class_to_idx=dict(c=2, b=1, a=0))",
+        AB,
+        "labeled((0, 2), class_to_idx=dict(a=0, c=2))",
+        "labeled((0, 2), classes=['a', 'c'])",
+        "labeled(class_to_idx=dict(a=0, x=1, b=1, c=2))",
+        "labeled(classes=['b', 'a', 'c'], target_transform=int)",
+        "labeled(classes=['d', 'c', 'b', 'a'])",
+        "labeled(classes=['b', 'a'] * 4)",
+        "labeled(classes=['0', '1', '2'])",
+        "labeled(classes=3)",
+        f"{ABC}, labeled((2,), class_to_idx=dict(c=2))",
+    ],
+)
+def test_consistent_or_unknown_numbers_are_quiet(compare, other):
+    assert compare(other, "labeled()", ABC, classes=3) == ""
+
+
+@pytest.mark.parametrize(
+    ("one", "other"), [("abc", "bc"), ("ab", "ac"), ("012", "12"), ("aAb", "Aab")]
+)
+def test_a_site_may_not_count_its_classes_by_itself(compare, one, other):
+    with pytest.raises(ValueError, match="state them in class_to_idx"):
+        compare(*(f"labeled(classes={[*names]})" for names in (one, other)), classes=3)
+
+
+def test_translated_classes_get_a_warning(compare):
+    assert "class 1 is 'b' in site 0, but 'x' in site 1" in compare(AB, "labeled(classes=[*'ax'])")
+
+
+def test_shifted_digits_are_refused_only_if_classes_are_missing(compare):
+    results = "labeled(classes=['0', '1'])", "labeled(classes=['1', '2'])"
+    assert "class 0 is '0' in site 0, but '1' in site 1" in compare(*results)
+    with pytest.raises(ValueError, match="class 0 is '0' in site 0"):
+        compare(*results, classes=3)
+
+
+def test_an_unconfirmed_short_list_gets_a_warning(compare):
+    assert compare(AB, AB, classes=3) == ""
+    assert "site 0 numbers only the classes a, b" in compare(AB, "labeled()", classes=3)
+
+
+@pytest.mark.parametrize(
+    ("result", "reason"),
+    [
+        (f"{AB}, {BA}", "number 0 in the training set, but 1 in the test set"),
+        (f"ConcatDataset([{AB}, {BA}])", "but 1 in part 1 of the training set"),
+        ("frame('abc'), frame('acb')", "the test set has a, c, b; give both the same order"),
+        ("*frame('abc'), *frame('acb')", "the test set has a, c, b; give both the same order"),
+        (ABC, "numbers more than dataset.num_classes=2 classes"),
+    ],
+)
+def test_a_site_checks_its_own_sets(compare, result, reason):
+    with pytest.raises(ValueError, match=reason):
+        compare(result)
+
+
+@pytest.mark.parametrize(
+    "permuted",
+    [
+        "frame('CBA')",
+        "[*frame('cba')]",
+        "labeled(), frame('cba')",
+        "SimpleNamespace(x_train=frame('cba')[0], y_train=np.arange(8) % 2, x_test=None,"
+        " y_test=None, num_classes=2)",
+    ],
+)
+def test_permuted_columns_are_refused(compare, permuted):
+    with pytest.raises(ValueError, match="site 0 and site 2 have the same input columns in diff"):
+        compare("frame('abc')", "frame('xyz')", permuted)
+
+
+@pytest.mark.slow
+def test_permuted_hugging_face_columns_are_refused(compare):
+    pytest.importorskip("datasets")
+    table = "__import__('datasets').Dataset.from_pandas(frame('cba')[0].assign(label=[0, 1] * 4))"
+    with pytest.raises(ValueError, match="the same input columns"):
+        compare("frame('abc')", table)
+
+
+def test_permuted_targets_are_refused(compare):
+    results = (f"frame('abc')[0], frame({names!r})[0]" for names in ("xyz", "zyx"))
+    with pytest.raises(ValueError, match="the same target columns"):
+        compare(*results, classes=None, structured=True)
+
+
+def test_other_columns_get_a_warning(compare):
+    assert compare("frame('abc')", "frame('ABC')", "frame(range(3))", "labeled()") == ""
+    assert "different names for their input columns" in compare("frame('abc')", "frame('abx')")
+    assert "has a, b, x; the columns are matched" in compare("frame('abc'), frame('abx')")
+
+
+@pytest.mark.parametrize("entry", [[], {}, vars(Schema(classes={"a": []}))])
+def test_an_invalid_schema_is_refused(entry):
+    with pytest.raises(ValueError, match="no schema of columns and classes"):
+        check_alike({"site": json.dumps({"schema": entry})})
+
+
+def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
+    blocks = (ROOT / "docs/site-data.md").read_text().split("```")
+    source = next(one for one in blocks if "class Scans" in one).partition("\n")[2]
+    folder = write_images(tmp_path / "images", ["benign", "normal"], 1)
+    (tmp_path / "own.py").write_text(
+        f"import torch\nfrom torchvision.datasets import ImageFolder\n{source}\n"
+        f"load = lambda: Scans({folder!r}, lambda image: torch.ones(3))"
+    )
+    data = on_nodes(1, [3], 3, own=f"{tmp_path}/own.py:load")
+    assert data.y_train.tolist() == [0, 2]
+    assert data.schema.classes == {"benign": 0, "normal": 2}
