@@ -32,7 +32,9 @@ def remove_schemas(lab):
     file.write_text(json.dumps(stored))
 
 
-@pytest.mark.parametrize("strategy", ["fedavg", "fedlocal.Method"])
+@pytest.mark.parametrize(
+    "strategy", [pytest.param("fedavg", marks=pytest.mark.slow), "fedlocal.Method"]
+)
 def test_a_swap_is_refused_until_the_remedy_is_followed(lab, strategy):
     give(lab, AB, AB, BA)
     with pytest.raises(NodesMissing, match=f"{SWAP}; let each site's function") as error:
@@ -78,6 +80,7 @@ def test_a_late_site_is_compared(lab, caplog, late, message, count):
     assert message in caplog.text and lab.answered() == [2, count]
 
 
+@pytest.mark.slow
 def test_a_returning_site_is_compared_with_its_earlier_data(lab):
     give(lab, "labeled()", "labeled()", "frame('abc')")
     lab.run("rounds=1 checkpoint.keep=true runtime.min_nodes=3")

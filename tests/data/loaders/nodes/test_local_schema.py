@@ -150,6 +150,7 @@ def test_an_invalid_schema_is_refused(entry):
         check_alike({"site": json.dumps({"schema": entry})})
 
 
+@pytest.mark.slow
 def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
     blocks = (ROOT / "docs/site-data.md").read_text().split("```")
     source = next(one for one in blocks if "class Scans" in one).partition("\n")[2]
