@@ -8,6 +8,7 @@ from flwr.serverapp import Grid
 from fedlocal.config.build import Job
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.tables.machines.agreement import outline
+from fedlocal.data.tables.machines.schema import add_schema
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.run_parts import describe_parts, digest_shared_run
 from fedlocal.flower.runtime import check_clients_per_node, is_masked
@@ -15,7 +16,7 @@ from fedlocal.flower.secure.maskable import check_maskable, check_sites
 from fedlocal.flower.server.node_overrides import with_preparation
 from fedlocal.flower.server.remote_population import needs_all_sites
 from fedlocal.flower.server.round_requests import RemoteClients
-from fedlocal.flower.server.site_data import adopt_data, needs_all_counts
+from fedlocal.flower.server.site_data import adopt_data, compare_sites, needs_all_counts
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, load_payload_count, load_sites, named
 from fedlocal.jobs.provenance import load_origin
@@ -48,7 +49,7 @@ def create_registry(
     if isinstance(sim, Simulation):
         _check_slots(sim, is_masked(job))
     run_spec = RunSpec(with_preparation(overrides), digest_shared_run(sim))
-    own = outline(job.preparation)
+    own = add_schema(outline(job.preparation), job.schema)
     return SiteRegistry(
         grid, run_spec, timeout_seconds, patience_seconds, outline=own, parts=describe_parts(sim)
     )
@@ -129,6 +130,8 @@ def meet_sites(
     registry.faults.needs_all_sites = needs_all or len(registry.sites) == 1
     if is_new:
         adopt_data(registry, 0)
+    else:
+        compare_sites(registry)
     late = [site for site in registry.sites if not site.examples]
     if sim.clients.here is not None and late and not is_finished:
         log.warning("%s can join later; the next line counts one example for each", named(late))

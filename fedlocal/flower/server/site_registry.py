@@ -10,6 +10,7 @@ from uuid import uuid4
 from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
+from fedlocal.data.tables.machines.schema import add_schema, read_schema
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.handshake import (
     Greeting,
@@ -313,7 +314,7 @@ class SiteRegistry:
         self._left_out.pop(machine.node, None)
         site = self.sites[machine.partition]
         site.name, site.version, site.device = greeting.name, greeting.version, greeting.device
-        site.outline = site.outline or machine.outline
+        site.outline = add_schema(site.outline or machine.outline, read_schema(machine.outline))
         site.keeps_models = greeting.keeps_models
         warn_of_earlier_split(site, greeting)
         site.note_answer()
