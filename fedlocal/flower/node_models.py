@@ -1,7 +1,7 @@
 """Write the trained model into a node's folder, when the server sends its closing message."""
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +12,10 @@ from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
 from fedlocal.methods.simulation import get_decision
-from fedlocal.rounds.messages.payload import pack_model, unpack_model
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.rounds.messages.formats import Format
+from fedlocal.rounds.messages.packing import Header, dense_layout, nbytes, pack
+from fedlocal.rounds.messages.payload import open_message
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
 from fedlocal.runs.results.own_models import fill_model_in_place, own_models
@@ -24,7 +27,7 @@ from fedlocal.runs.scoring_record import (
 )
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.run_layout import IMAGE_FORMAT, PREPARATION, SCORING
-from fedlocal.vectors.trees import take
+from fedlocal.vectors.trees import Tree, take
 
 if TYPE_CHECKING:
     from fedlocal.flower.client.method_node import MethodNode
@@ -48,9 +51,12 @@ def closing_records(name: str, is_finished: bool, guarantee: Guarantee | None = 
     return RecordDict({CLOSING: ConfigRecord({"name": name, "finished": is_finished, **privacy})})
 
 
-def write_global_model(sim: Simulation, params: Tensor, round_index: int) -> RecordDict:
-    """Return the closing message's record with the global model [P] after these rounds."""
-    data = pack_model(sim.messages.model, params, 0, round_index)
+def write_global_model(
+    sim: Simulation, params: Tensor, buffers: Tree, round_index: int
+) -> RecordDict:
+    """Return the closing message's record with the global model [P] and its averaged buffers."""
+    layout = _build_format(sim).layout
+    data = pack(Header(0, round_index), (params, buffers), layout, params.dtype)
     return RecordDict({GLOBAL_MODEL: ArrayRecord({GLOBAL_MODEL: bytes_array(data)})})
 
 
@@ -64,13 +70,22 @@ def keep_models(
         LostError: The node has lost its clients' states.
     """
     sim, layout = node.sim, node.sim.objective.layout
-    params = _global_model(sim, content, request.delivery.plan.round_index)
+    plan = request.delivery.plan
+    is_personalized = GLOBAL_MODEL not in content
+    if is_personalized:
+        rows = _compute_own_models(node, state, request)
+    else:
+        rows = [_read_global_model(sim, content, plan.round_index)] * len(plan.members)
     trained = sorted({name for spec in layout for name in spec.names} - layout.shared.held)
     models = (
-        (model, trained, merged_changes(sim.objective.spec, sim.start, shared))
-        for model, shared in _models(node, state, request, params)
+        (
+            fill_model_in_place(copy_initial_model(sim), layout, shared, parts),
+            trained,
+            merged_changes(sim.objective.spec, sim.start, shared),
+        )
+        for shared, parts in rows
     )
-    write_models(models, params is None, node, request, content, site, home)
+    write_models(models, is_personalized, node, request, content, site, home)
 
 
 def write_models(
@@ -127,29 +142,35 @@ def _for_predictions(config: dict[str, Any]) -> dict[str, Any]:
     return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
 
 
-def _global_model(sim: Simulation, content: RecordDict, round_index: int) -> Tensor | None:
-    if GLOBAL_MODEL not in content:
-        return None
+def _build_format(sim: Simulation) -> Format:
+    """Return the format of the global model's parameters and averaged buffers."""
+    sample = sim.start, sim.averaged_buffers
+    layout = dense_layout(sample)
+    size = nbytes(layout, sim.start.dtype)
+    return Format(sample, layout, size, size)
+
+
+def _read_global_model(
+    sim: Simulation, content: RecordDict, round_index: int
+) -> tuple[Tensor, LocalParts]:
     array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
     data = array_bytes(array, len(array.data))
-    return unpack_model(sim.messages.model, data, 0, round_index, sim.start)
+    _, (params, buffers) = open_message(_build_format(sim), data, 0, round_index, sim.start)
+    return params, LocalParts((), buffers)
 
 
-def _models(
-    node: Node, state: NodeState, request: TrainRequest, params: Tensor | None
-) -> Iterator[tuple[nn.Module, Tensor]]:
-    """Yield each member's model, and its shared parameters [P]."""
+def _compute_own_models(
+    node: Node, state: NodeState, request: TrainRequest
+) -> list[tuple[Tensor, LocalParts]]:
+    """Return the shared parameters [P] and the other parts of each member's model."""
     sim, plan = node.sim, request.delivery.plan
     members = node.receivers(state, request.delivery)
-    rows = members.models() if params is None else params.expand(len(plan.members), -1)
+    rows = members.models()
     parts = members.own
     if (companion := sim.strategy.companion) is not None:
         end = plan.round_index, plan.first_step
         rows, parts = own_models(companion, sim, plan.members, members.states, rows, parts, end)
-    del members  # with the unpacked broadcast
-    for index, row in enumerate(rows):
-        model = copy_initial_model(sim)
-        yield fill_model_in_place(model, sim.objective.layout, row, take(parts, index)), row
+    return [(row, take(parts, index)) for index, row in enumerate(rows)]
 
 
 def _folder(models: Path, name: str, run: str) -> Path:

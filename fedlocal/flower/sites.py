@@ -65,10 +65,21 @@ class Site:
 
 @dataclass
 class PayloadCount:
-    """The bytes of a run's messages in both directions, and the first round that they include."""
+    """The bytes of a run's messages in both directions.
+
+    Attributes:
+        total: The bytes of all messages.
+        first_round: The first round that the count includes.
+        training: The part of `total` that trained the clients.
+        evaluation: The part of `total` that filled the columns of evaluations.
+        is_reported: True once this command has said that `evaluation` is the larger; not stored.
+    """
 
     total: int = 0
     first_round: int = 1
+    training: int = 0
+    evaluation: int = 0
+    is_reported: bool = False
 
 
 def named(sites: Iterable[Site], most: int = 10) -> str:
@@ -92,6 +103,7 @@ def save_sites(folder: Path, sites: Sequence[Site], exchanged: PayloadCount | No
     content = {"format": FORMAT, "sites": [*map(asdict, sites)]}
     if exchanged is not None:
         content["exchanged"] = asdict(exchanged)
+        del content["exchanged"]["is_reported"]
     write_atomically(folder / SITES, json.dumps(content, indent=1) + "\n")
 
 
@@ -121,4 +133,9 @@ def load_payload_count(folder: Path, done: int) -> PayloadCount:
         stored = read_json(path).get("exchanged") if path.exists() else None
         if stored is None:
             return PayloadCount(first_round=done + 1)
-        return PayloadCount(index(stored["total"]), index(stored["first_round"]))
+        return PayloadCount(
+            total=index(stored["total"]),
+            first_round=index(stored["first_round"]),
+            training=index(stored.get("training", 0)),
+            evaluation=index(stored.get("evaluation", 0)),
+        )

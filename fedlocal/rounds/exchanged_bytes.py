@@ -1,12 +1,31 @@
 """The payload bytes that the processes of a run really exchanged, as opposed to the ledger's."""
 
+from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager, nullcontext
+
 from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
 
 # Keys in a run's summary.
 EXCHANGED_BYTES = "exchanged_bytes"
 EXCHANGED_FROM_ROUND = "exchanged_from_round"
 # Key in `RunState.extensions` of the number of bytes, and of the first round that they include.
 _KEY = "exchanged bytes"
+
+
+class CountsEvaluations(ABC):
+    """A population that counts the bytes of evaluations apart from those of training."""
+
+    @abstractmethod
+    def _count_evaluation(self, done: int, every: int) -> AbstractContextManager[None]:
+        """Return the context of the evaluation after `done` rounds; `every` is its interval."""
+
+
+def count_evaluation(sim: Simulation, state: RunState) -> AbstractContextManager[None]:
+    """Return a context in which all exchanged bytes belong to the evaluation of this state."""
+    if not isinstance(sim.population, CountsEvaluations):
+        return nullcontext()
+    return sim.population._count_evaluation(state.round_index, sim.evaluate.every)
 
 
 def add_exchanged_bytes(state: RunState, nbytes: int) -> RunState:

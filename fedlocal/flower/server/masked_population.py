@@ -79,10 +79,10 @@ class MaskedNodes(FlowerNodes):
         write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)
         try:
-            sums = self._exchange.sum(requests, write, shares, summands.shapes)
+            with self._count_training(sim.evaluate.every):
+                sums = self._exchange.sum(requests, write, shares, summands.shapes)
             means, failed = summands.means(sums, sim.start), []
         except OutOfRange as error:
             means, failed = summands.filled(nan, sim.start), error.partitions
-        self.registry.save()
         partitions = partitions_of(len(sim.clients), len(self.registry.sites))
         return means, np.isin(partitions[plan.members], failed)

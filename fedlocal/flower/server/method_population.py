@@ -50,8 +50,8 @@ class MethodNodes(RemoteSites, MethodPopulation):
         self.registry.check_stop()
         requests = self.create_requests(sim, state, [*messages], steps)
         write = partial(self._write_with_data, state, messages)
-        updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
-        self.registry.save()
+        with self._count_training(sim.evaluate.every):
+            updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
         ids = sorted(updates)
         return ids, map(updates.pop, ids)
 
@@ -68,7 +68,10 @@ class MethodNodes(RemoteSites, MethodPopulation):
 
         requests = self.create_requests(sim, state, ids)
         write = partial(self._write_with_data, state, dict.fromkeys(ids, model or NOTHING))
-        scores, _ = gather(sim, self.registry, "evaluate", requests, write, read, self.min_nodes)
+        with self._count_evaluation(state.round_index, sim.evaluate.every):
+            scores, _ = gather(
+                sim, self.registry, "evaluate", requests, write, read, self.min_nodes
+            )
         return dict(sorted(scores.items()))
 
     def create_requests(

@@ -9,8 +9,9 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from fedlocal.flower.method_payloads import NOTHING
-from fedlocal.flower.node import FRESH, clients_of
+from fedlocal.flower.node import FRESH, Delivery, clients_of
 from fedlocal.flower.node_models import closing_records, write_global_model
+from fedlocal.flower.records import RunSpec, TrainRequest, write_train_request
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.quorum import Write, gather
 from fedlocal.flower.server.round_requests import Request, request_contents, round_requests
@@ -68,10 +69,14 @@ def deliver_models(
         is_personal = sim.keeps_models
         requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())
     else:
-        if not (is_personal := is_personalized(sim, state)):
-            closing.update(write_global_model(sim, _global_model(sim, state, folder), done))
+        is_personal = is_personalized(sim, state)
         requests = round_requests(sim, state.clients, evaluation_plan(state, ids))
-        write_requests = partial(request_contents, sim, state, registry.run_spec, sites=sites)
+        if is_personal:
+            write_requests = partial(request_contents, sim, state, registry.run_spec, sites=sites)
+        else:
+            params = _global_model(sim, state, folder)
+            closing.update(write_global_model(sim, params, state.server.buffers, done))
+            write_requests = partial(_write_without_broadcast, state, registry.run_spec)
 
     def write(requests: dict[int, Request]) -> dict[int, RecordDict]:
         return {p: RecordDict({**one, **closing}) for p, one in write_requests(requests).items()}
@@ -91,6 +96,19 @@ def deliver_models(
     if lacking := [sites[p] for p in clients if p not in served]:
         log.warning("the model has not reached %s; repeat the command later", named(lacking))
     return not lacking
+
+
+def _write_without_broadcast(
+    state: RunState, run_spec: RunSpec, requests: dict[int, Request]
+) -> dict[int, RecordDict]:
+    """Return requests that only name the run and the clients, to accompany the global model."""
+    contents = {}
+    for partition, request in requests.items():
+        counted = state.clients.counted[request.plan.members]
+        delivery = Delivery(request.plan, counted, rows=np.arange(0), whole=True, payloads=())
+        train_request = TrainRequest(state.clients.run, run_spec, delivery)
+        contents[partition] = write_train_request(train_request)
+    return contents
 
 
 def _prepare_method_requests(

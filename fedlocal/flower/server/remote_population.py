@@ -1,17 +1,21 @@
 """Clients on Flower's nodes, as seen by the server."""
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 from flwr.app import RecordDict
+from rich.filesize import decimal
 from torch import Tensor
 
 from fedlocal.flower.node import FRESH, partitions_of
 from fedlocal.flower.records import read_score
 from fedlocal.flower.server.attendance import site_entries
+from fedlocal.flower.server.evaluation_cache import EvaluationCache
 from fedlocal.flower.server.large_uploads import are_summed, spill_uploads, sum_uploads
 from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.round_requests import (
@@ -32,7 +36,7 @@ from fedlocal.rounds.client_columns import is_optional_score, list_client_metric
 from fedlocal.rounds.clock.arrivals import is_live
 from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.exchanged_bytes import summarize_count
+from fedlocal.rounds.exchanged_bytes import CountsEvaluations, summarize_count
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.messages.formats import link_noise
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
@@ -44,7 +48,7 @@ from fedlocal.vectors.trees import expand, stack, tree_map
 
 
 @dataclass(frozen=True, eq=False)
-class RemoteSites(OnSites):
+class RemoteSites(OnSites, CountsEvaluations):
     """Clients spread over W sites, in blocks of nearly equal size.
 
     Attributes:
@@ -64,6 +68,49 @@ class RemoteSites(OnSites):
     def create_clients(self, count: int) -> RemoteClients:
         """Return the server's state of this many clients before the first round."""
         return RemoteClients(self.registry.token, self.registry.machines(), np.full(count, FRESH))
+
+    @contextmanager
+    def _count_training(self, every: int) -> Iterator[None]:
+        """Count the exchanged bytes as training, and save the sites; `every` is evaluate.every."""
+        # The next evaluation of a resumed run may be many rounds away.
+        self._report_evaluations(every)
+        count = self.registry.exchanged
+        before = count.total
+        try:
+            yield
+        finally:
+            count.training += count.total - before
+            self.registry.save()
+
+    @contextmanager
+    def _count_evaluation(self, done: int, every: int) -> Iterator[None]:
+        count = self.registry.exchanged
+        before = count.total
+        # If the count began between two evaluations, the second one must not outweigh the few
+        # rounds that were counted.
+        is_partial = not count.evaluation and (done - 1) // every * every + 1 < count.first_round
+        try:
+            yield
+        finally:
+            if count.total > before:
+                if is_partial:
+                    count.training = 0
+                else:
+                    count.evaluation += count.total - before
+                self.registry.save()
+        self._report_evaluations(every)
+
+    def _report_evaluations(self, every: int) -> None:
+        """Say once that a deployment's evaluations have moved more bytes than its training."""
+        count = self.registry.exchanged
+        is_deployed = self.registry.folder is not None
+        if is_deployed and not count.is_reported and count.evaluation > count.training > 0:
+            count.is_reported = True
+            self.registry.report(
+                "evaluations have moved more bytes than training so far"
+                f" ({decimal(count.evaluation)} against {decimal(count.training)});"
+                f" evaluate.every={every} sets the number of rounds between them"
+            )
 
     def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         sites = self.registry.sites
@@ -89,6 +136,8 @@ class RemoteSites(OnSites):
 @dataclass(frozen=True, eq=False)
 class FlowerNodes(RemoteSites):
     """The `Population` of a `Strategy`'s run on Flower."""
+
+    cache: EvaluationCache = field(default_factory=EvaluationCache, kw_only=True, repr=False)
 
     def init(self, sim: Simulation) -> RemoteClients:
         """See `Population.init`."""
@@ -132,7 +181,7 @@ class FlowerNodes(RemoteSites):
         raise NotImplementedError
 
     def models(self, sim: Simulation, state: RunState) -> Tensor:
-        """See `Population.models`. These transfers serve the evaluation and are not counted."""
+        """See `Population.models`. The ledger does not count these transfers."""
         everyone = np.arange(len(sim.clients))
         if not has_own_models(sim):
             # Clients without a state of their own start from the broadcast.
@@ -140,7 +189,7 @@ class FlowerNodes(RemoteSites):
             return broadcast_rows(state.server.anchor, ids)
         plan = evaluation_plan(state, everyone)
         read = model_reader(sim, plan)
-        models, _ = self._gather("evaluate", sim, state, plan, read, least=None)
+        models = self._evaluate(sim, state, plan, read, least=None)
         return torch.stack([models[int(c)] for c in everyone])
 
     def own(self, sim: Simulation, state: RunState) -> LocalParts | None:
@@ -158,17 +207,27 @@ class FlowerNodes(RemoteSites):
             return read_score(data, names, lambda name: is_optional_score(sim, name))
 
         plan = evaluation_plan(state, ids, scores=True)
-        scores, _ = self._gather("evaluate", sim, state, plan, read, self.min_nodes)
+        scores = self._evaluate(sim, state, plan, read, self.min_nodes)
         return {int(client): scores[client] for client in ids if client in scores}
+
+    def _evaluate(
+        self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read, least: int | None
+    ) -> dict[int, Any]:
+        """Return the members' models or scores, for which the sites are asked once per state."""
+
+        def ask() -> dict[int, Any]:
+            return self._gather("evaluate", sim, state, plan, read, least)[0]
+
+        return self.cache.fetch(state, self.registry.sites, plan, ask)
 
     def _train(
         self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
     ) -> tuple[dict[int, Any], IntArray]:
         self.registry.check_stop()
         least = None if needs_all_sites(sim) else self.min_nodes
-        found = self._gather("train", sim, state, plan, read, least)
-        self.registry.save()
-        return found
+        self.cache.clear()
+        with self._count_training(sim.evaluate.every):
+            return self._gather("train", sim, state, plan, read, least)
 
     def _gather(
         self,

@@ -98,10 +98,10 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
 
     None where personal parts of the model are on other machines.
     """
-    x = consensus(sim, state)
     parts = sim.population.own(sim, state)
     if parts is None:
         return None
+    x = consensus(sim, state)
     clients = sim.honest
     nothing = np.zeros_like(clients)
     plan = RoundPlan(0, 0, clients, clients, nothing, nothing > 0)

@@ -11,7 +11,7 @@ from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.rounds.client_columns import list_names
 from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
-from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows, lazy_client_models
+from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows
 from fedlocal.rounds.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
@@ -22,7 +22,7 @@ from fedlocal.runs.results.own_models import strip_simulation
 from fedlocal.runs.results.pretrained import merged_changes
 from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.shared_model import SharedModel
-from fedlocal.runs.results.sites import client_sites
+from fedlocal.runs.results.sites import client_sites, defer_client_models
 from fedlocal.runs.results.trained_models import Separate
 from fedlocal.runs.results.training_protocol import attach_protocol
 from fedlocal.runs.results.workload import summarize_workload
@@ -39,7 +39,8 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         evaluate: Whether to compute the clients' test scores if the last round did not.
     """
     state, history, _, best, executor = progress
-    models, params = lazy_client_models(sim, state), consensus(sim, state)
+    models = defer_client_models(sim, state)
+    params = consensus(sim, state)
     result = Result(
         history=history,
         model=SharedModel(consensus_model(sim, state)),  # type: ignore[arg-type]

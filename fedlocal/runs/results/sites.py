@@ -1,10 +1,19 @@
-"""The hook by which a population on other machines adds its sites to a run's summary."""
+"""The parts of a result that come from a population on other machines."""
 
 from abc import ABC, abstractmethod
+from functools import cache, partial
 from typing import Any
 
+import numpy as np
+from torch import Tensor
+
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.evaluations.evaluated_model import has_own_models, lazy_client_models
 from fedlocal.rounds.ledger import Ledger
+from fedlocal.rounds.run_state import RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.runs.results.result import Result
+from fedlocal.vectors.lazy_rows import LazyRows
 
 
 class OnSites(ABC):
@@ -17,6 +26,26 @@ class OnSites(ABC):
     @abstractmethod
     def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         """Return the name of each client's site, [K]; None if the sites have only numbers."""
+
+
+class _RowsOnSites(LazyRows):
+    """The clients' models, all of which are fetched when the first one is read."""
+
+
+def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
+    """Return `lazy_client_models`; models at sites travel only if one of them is read."""
+    if not (isinstance(sim.population, OnSites) and has_own_models(sim)):
+        return lazy_client_models(sim, state)
+    fetch = cache(partial(lazy_client_models, sim, state))
+    return _RowsOnSites(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
+
+
+def fetch_client_models(result: Result) -> Result:
+    """Complete a result that may be read after its round, whose state the sites do not keep."""
+    rows = vars(result)["client_params"]
+    if isinstance(rows, _RowsOnSites):
+        vars(result)["client_params"] = rows[:]
+    return result
 
 
 def client_sites(sim: AnySimulation) -> tuple[str, ...] | None:

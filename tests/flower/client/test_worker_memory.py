@@ -49,7 +49,7 @@ def serve_run(folder: Path, width: int) -> None:
     send("query", write_handshake(spec, "run"))
     for index in range(ROUNDS):
         send("train", write_request(index))
-    closing = {**closing_records("run", True), **write_global_model(sim, sim.start, ROUNDS)}
+    closing = {**closing_records("run", True), **write_global_model(sim, sim.start, (), ROUNDS)}
     send("evaluate", RecordDict({**write_request(ROUNDS), **closing}))
 
 

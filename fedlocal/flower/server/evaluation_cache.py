@@ -1,0 +1,50 @@
+"""Keep the sites' models and scores of the latest state, so that they are fetched only once."""
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+from fedlocal.flower.sites import Site
+from fedlocal.rounds.run_state import RoundPlan, RunState
+from fedlocal.runs.checkpoints.fingerprint import params_sha256
+from fedlocal.vectors.shared_rows import distinct_rows
+from fedlocal.vectors.trees import leaves
+
+
+class EvaluationCache:
+    """The answers to the evaluation requests for one state of a run."""
+
+    def __init__(self) -> None:
+        self._state_key: Hashable = None
+        self._answers: dict[Hashable, dict[int, Any]] = {}
+
+    def fetch(
+        self,
+        state: RunState,
+        sites: Sequence[Site],
+        plan: RoundPlan,
+        ask: Callable[[], dict[int, Any]],
+    ) -> dict[int, Any]:
+        """Return the answers to a plan by client; `ask` is called unless they are known."""
+        state_key = _identify_state(state, sites)
+        if state_key != self._state_key:
+            self.clear()
+            self._state_key = state_key
+        request = plan.scores, plan.members.tobytes()
+        if request not in self._answers:
+            self._answers[request] = ask()
+        return self._answers[request]
+
+    def clear(self) -> None:
+        """Free the answers, which may hold a model for each client."""
+        self._answers.clear()
+
+
+def _identify_state(state: RunState, sites: Sequence[Site]) -> Hashable:
+    """Return a key of all that the answers depend on; a state's checkpoint has the same key."""
+    broadcast = distinct_rows((state.server.anchor, state.server.buffers))
+    return (
+        state.round_index,
+        state.clients.counted.tobytes(),
+        tuple(map(params_sha256, leaves(broadcast))),
+        tuple((site.examples, site.data_version) for site in sites),
+    )
