@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from fedlocal.flower.server.asynchrony.population import AsynchronousNodes, Real
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.attendance import report_attendance
 from fedlocal.flower.server.continuation import check_continuation, mark_lost_sites
+from fedlocal.flower.server.evaluation_cache import EvaluationCache
 from fedlocal.flower.server.masked_population import with_masks
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
@@ -153,6 +154,7 @@ class _ServerRun:
     registry: SiteRegistry
     min_nodes: int | None
     place: RunLocation
+    cache: EvaluationCache = field(default_factory=EvaluationCache)
 
     def train(self) -> None:
         """Run to the last round; raise Stopped at the operator's request."""
@@ -339,7 +341,7 @@ class _ServerRun:
 
     def _create_nodes(self, sim: Simulation, least: int) -> FlowerNodes:
         if has_cohorts(sim):
-            return FlowerNodes(self.registry, least)
+            return FlowerNodes(self.registry, least, cache=self.cache)
         store = UpdateStore(self.place.folder / CHECKPOINT)
         if is_live(sim.clock):
             return RealOrderNodes(self.registry, least, store=store, dispatcher=self._dispatcher)

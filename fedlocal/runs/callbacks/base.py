@@ -12,6 +12,7 @@ from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress, is_finished, with_whole_stacks
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result import Result
+from fedlocal.runs.results.sites import fetch_client_models
 from fedlocal.runs.slot_trainer import as_trainer
 from fedlocal.runs.trainer import Trainer
 
@@ -62,7 +63,7 @@ class Snapshot:
     @cached_property
     def result(self) -> Result:
         """The result as if the run ended after this round; computed on first access."""
-        return self._trainer.build_result(stored_progress(self))
+        return fetch_client_models(self._trainer.build_result(stored_progress(self)))
 
     @property
     def model(self) -> nn.Module:

@@ -208,3 +208,34 @@ def test_masked_rounds_count_as_training(lab):
     lab.pin_keys()
     lab.run(f"{SECURE} rounds=1")
     assert read_count(lab)["training"] == count_bytes(lab, "train") > 0
+
+
+@pytest.mark.slow
+def test_a_stop_reuses_the_models_of_the_last_evaluation(lab):
+    lab.events[1] = (lab.folder / STOP).touch
+    lab.run("strategy=choco_sgd diagnostics=consensus_distance")
+    assert count_by_round(lab, "models") == {1: 1, 2: 1}
+    assert lab.weights() == lab.undisturbed("strategy=choco_sgd rounds=2")
+
+
+class ResultKeeper:
+    """Saves the clients' models of the first round at the end of the run."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def on_round(self, run):
+        if run.round == 1:
+            self.result = run.result
+
+    def on_end(self, run):
+        torch.save(self.result.client_params, self.path)
+
+
+@pytest.mark.slow
+def test_a_callback_can_read_the_models_of_a_result_in_a_later_round(tmp_path):
+    for rounds in (1, 4):
+        keeper = f"+callbacks.keep._target_={__name__}.ResultKeeper"
+        path = f"+callbacks.keep.path={tmp_path}/{rounds}.pt"
+        Lab(tmp_path / str(rounds)).run(f"strategy=easgd rounds={rounds} {keeper} {path}")
+    assert torch.equal(torch.load(tmp_path / "1.pt"), torch.load(tmp_path / "4.pt"))

@@ -138,7 +138,6 @@ class Dispatcher:
         )
         self._append(event)
         self._pending[site] = PendingReply(registry.grid, message, registry.exchanged)
-        registry.save()
 
     def _release_site(self, site: int) -> RecordDict | None:
         """Remove an open request and return its reply; a site without one needs a new handshake."""
@@ -160,7 +159,6 @@ class Dispatcher:
             self._readiness.record_update(site)
         elif kind is EventKind.ABANDON:
             self._readiness.record_failure(site)
-        self._registry.save()
 
     def _read_reply(
         self, sim: Simulation, state: RunState, site: int, content: RecordDict

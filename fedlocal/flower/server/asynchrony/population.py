@@ -70,7 +70,8 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
     dispatcher: Dispatcher
 
     def await_event(self, sim: Simulation, state: RunState) -> Event:
-        return self.dispatcher.await_event(sim, state, self.write_requests)
+        with self._count_training(sim.evaluate.every):
+            return self.dispatcher.await_event(sim, state, self.write_requests)
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """See `Population.scores`."""
