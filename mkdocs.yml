@@ -111,6 +111,7 @@ nav:
       - deployment.md
       - deployment/services.md
       - asynchrony.md
+      - deployment/small-devices.md
       - site-data.md
       - site-keys.md
       - site-rules.md

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 
 from fedlocal.data.tables.machines.agreement import read_outline
+from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.noise_reports import read_noise_report
 from fedlocal.flower.records import RunSpec, run_token, write_run_spec
 from fedlocal.flower.refusals import DIFFERENT, read_refusal
@@ -19,6 +20,12 @@ MOST_PARTITIONS = 100_000
 # Characters that are kept of a node's name, version and device.
 LONGEST_TEXT = 100
 _KNOWN_SITES = "known sites"
+_SOFTWARE = "software"
+# A warning, which follows the name of a site.
+OTHER_CODE = (
+    f"runs other code of fedlocal {__version__} than the server, which may change the results;"
+    " install the same commit on all machines, and restart their services"
+)
 
 
 class Greeting(NamedTuple):
@@ -47,7 +54,20 @@ class Objection(NamedTuple):
 
 def write_handshake(run_spec: RunSpec, run: str) -> RecordDict:
     """Return the content of the server's first message to a node; `run` is the run's token."""
-    return RecordDict({"pact": ConfigRecord({**write_run_spec(run_spec), "run": run})})
+    spec = ConfigRecord({**write_run_spec(run_spec), "run": run})
+    software = ConfigRecord({"version": __version__, "code": digest_code()})
+    return RecordDict({"pact": spec, _SOFTWARE: software})
+
+
+def read_code_digest(content: RecordDict) -> str:
+    """Return the sender's `digest_code` in a handshake or a greeting; "" if it sent none."""
+    return _line(content.config_records.get(_SOFTWARE, {}), "code")
+
+
+def explain_server_version(handshake: RecordDict) -> str:
+    """Return both versions if the server states another one than this node's; otherwise ""."""
+    version = _line(handshake.config_records.get(_SOFTWARE, {}), "version")
+    return "" if version in ("", __version__) else _describe_versions(__version__, version)
 
 
 def add_known_sites(handshake: RecordDict, partitions: list[int]) -> None:
@@ -83,7 +103,8 @@ def write_greeting(
         "data-version": data_version,
         "keeps-models": keeps_models,
     }
-    return RecordDict({"machine": ConfigRecord(about)})
+    software = ConfigRecord({"code": digest_code()})
+    return RecordDict({"machine": ConfigRecord(about), _SOFTWARE: software})
 
 
 def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
@@ -93,10 +114,7 @@ def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
     if (refused := read_refusal(content)) is not None:
         cause, reason = refused
         if cause == DIFFERENT and version != __version__:
-            reason = (
-                f"it has fedlocal {version or '0.4 or earlier'}, and the server has {__version__};"
-                " install the same version on all machines"
-            )
+            reason = _describe_versions(version or "0.4 or earlier", __version__)
         return Objection(visible(reason), cause == DIFFERENT, name, version)
     try:
         about = content.config_records["machine"]
@@ -108,6 +126,13 @@ def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
     device, keeps_models = _line(about, "device") or UNKNOWN_DEVICE, bool(about.get("keeps-models"))
     name = name or str(machine.partition)
     return Greeting(machine, name, version, device, data_version, keeps_models)
+
+
+def _describe_versions(at_site: str, at_server: str) -> str:
+    return (
+        f"it has fedlocal {at_site}, and the server has {at_server};"
+        " install the same version on all machines, and restart their services"
+    )
 
 
 def _machine(node: int, about: Mapping[str, Any]) -> Machine:

@@ -59,6 +59,16 @@ def is_data_fault(content: RecordDict) -> bool:
     return bool(content.config_records.get("refused", {}).get("data-fault"))
 
 
+def mark_transient(refusal: RecordDict) -> None:
+    """State in a refusal that its cause, such as an outage of the storage, may pass by itself."""
+    refusal.config_records["refused"]["transient"] = True
+
+
+def is_transient(content: RecordDict) -> bool:
+    """Return whether a reply has the mark of `mark_transient`."""
+    return bool(content.config_records.get("refused", {}).get("transient"))
+
+
 def read_refusal(content: RecordDict) -> tuple[str, str] | None:
     """Return cause and text if the reply is a refusal."""
     refused = content.config_records.get("refused")

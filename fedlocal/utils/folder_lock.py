@@ -58,6 +58,15 @@ def has_lock_of_other_version(folder: Path) -> bool:
     return owner != b"" and not owner.endswith(_describe_code().encode())
 
 
+def read_lock_version(folder: Path) -> str:
+    """Return the `identify_code` of the process that took the lock; "" if it is unknown."""
+    try:
+        owner = (folder / LOCK).read_text(encoding="utf-8", errors="replace")
+    except FileNotFoundError:
+        return ""
+    return owner.partition(" (fedlocal ")[2].removesuffix(")")
+
+
 def _describe_code() -> str:
     """Return the end of the text in the lock file; versions before 0.5 did not write it."""
     return f" (fedlocal {identify_code()})"

@@ -316,6 +316,14 @@ def downloaded():
     )
 
 
+def retried():
+    from flwr.supernode import fleet_http_connection as connection
+
+    assert "retry_invoker = make_simple_http_retry_invoker()" in inspect.getsource(connection)
+    invoker = connection.make_simple_http_retry_invoker()
+    assert callable(invoker.should_giveup) and isinstance(invoker.recoverable_exceptions, tuple)
+
+
 def pulled():
     from fedlocal.flower.deploy.allow import runtime_api
 
@@ -477,6 +485,7 @@ CHECKS = {
     "flwr-clientapp": claimed,
     "flwr.supernode.runtime.run_clientapp.pull_task_input": pulled,
     "flwr.supernode.start_client_internal._pull_and_store_message": downloaded,
+    "flwr.supernode.fleet_http_connection.make_simple_http_retry_invoker": retried,
     "hydra.core.utils.run_job": launching,
     "hydra.core.utils.JobReturn": returned,
     "hydra._internal.core_plugins.basic_sweeper.BasicSweeper": sweeping,

@@ -20,6 +20,7 @@ from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.client.responder import SiteTask
 from fedlocal.flower.client.site_split import SiteSplit
 from fedlocal.flower.client.slot_responder import SlotResponder
+from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.event_log import (
     add_time,
     append_error,
@@ -27,7 +28,13 @@ from fedlocal.flower.event_log import (
     list_causes,
     record_site_warnings,
 )
-from fedlocal.flower.handshake import read_token, write_greeting
+from fedlocal.flower.handshake import (
+    OTHER_CODE,
+    explain_server_version,
+    read_code_digest,
+    read_token,
+    write_greeting,
+)
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
 from fedlocal.flower.node_data import DATA, DataHistory, expected_data
@@ -50,6 +57,7 @@ from fedlocal.flower.refusals import (
     Refused,
     kept_at_site,
     mark_data_fault,
+    mark_transient,
     with_sender,
     write_refusal,
 )
@@ -85,12 +93,12 @@ def _build_and_answer(
     try:
         node, digest, deterministic, split = node_of(node_request, limits)
     except Refused as error:
-        _log(site, f"this site refuses the run: {error}")
+        _log_refusal(site, node_request, str(error))
         refusal = with_sender(write_refusal(DIFFERENT, str(error)), site.name)
         # A refusal by a rule has no cause.
         if node_request.data and error.__cause__ is not None:
             append_error(site.folder, error.__cause__)
-            _mark_if_lasting(refusal, error)
+            _mark_read_error(refusal, error)
         return refusal, node_request.kept
     with cudnn_mode(deterministic):
         return answer_as(node, digest, node_request, site, limits, split)
@@ -110,6 +118,9 @@ def answer_as(
         digests = [digest, read_run_spec(node_request.content).digest]
         if reason := explain_mismatch(node.sim, digests, node_request.content, kept):
             reply = write_refusal(DIFFERENT, reason)
+            # After any other message, the server sends a handshake, which may still succeed.
+            if node_request.kind == "query":
+                _log_refusal(site, node_request, reason)
         else:
             reply = _reply(node, node_request._replace(kept=kept), site, limits, split)
     except StaleError as error:
@@ -129,14 +140,21 @@ def answer_as(
         append_error(site.folder, error)
         reply = write_refusal(BROKEN, _failure(node, error))
         if is_read_error(error):
-            _mark_if_lasting(reply, error)
+            _mark_read_error(reply, error)
     return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
 
 
-def _mark_if_lasting(refusal: RecordDict, error: Exception) -> None:
-    """Mark a data fault, unless a lack of memory or an outage of the storage has caused it."""
+def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
+    """Log why the site refuses a run; another version explains all other differences."""
+    reason = explain_server_version(node_request.content) or reason
+    _log(site, f"this site refuses the run: {reason}")
+
+
+def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
+    """Mark a lack of memory or an outage of the storage as transient, and else a data fault."""
     for cause in list_causes(error):
         if isinstance(cause, _TRANSIENT) or getattr(cause, "errno", None) == ESTALE:
+            mark_transient(refusal)
             return
     mark_data_fault(refusal)
 
@@ -176,6 +194,8 @@ def _reply(
         if split is None or split.status == RECORDED or not history.is_empty:
             version = history.find_version(node.data_digest, rows, report)
     if node_request.kind == "query":
+        if read_code_digest(content) != digest_code():
+            report(f"warning: this site {OTHER_CODE}")
         machine = Machine(0, node_request.partition, node_request.num_partitions, rows, outline)
         device = describe_device(get_device(node.sim))
         return write_greeting(machine, device, version, keeps_models=bool(site.folder))

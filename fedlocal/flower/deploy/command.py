@@ -169,7 +169,7 @@ def _supernode(options: argparse.Namespace) -> int:
     port = options.port or free_port()
     program = programs.supernode_program(folder, settings, port, insecure=options.insecure)
     with ExitStack() as stack:
-        # The lock only informs `status`; the folder may be read-only, or shared by several nodes.
+        # The lock only informs `status` and `doctor`; the folder may be read-only, or shared.
         with suppress(OSError):
             stack.enter_context(lock_folder(folder))
         return _run(folder, program, None, options.dry_run)

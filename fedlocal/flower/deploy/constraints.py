@@ -5,6 +5,7 @@ never be installed by its name.
 """
 
 import re
+import shlex
 import sysconfig
 from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
@@ -26,7 +27,7 @@ def format_constraints() -> str:
     ) + "".join(f"{name}=={found}\n" for name, found in versions.items() if found)
 
 
-def check_versions(file: Path) -> str:
+def check_versions(file: Path, is_coordinator: bool) -> str:
     """Check that this machine has the pinned versions; the packages of extras may be absent."""
     required = _list_dependencies(with_extras=False)
     differences = [
@@ -35,11 +36,22 @@ def check_versions(file: Path) -> str:
         if (found := _find_version(name)) != pinned and (found or name in required)
     ]
     if differences:
-        raise ValueError(
-            f"{'; '.join(differences)}; in a clone of the coordinator's commit, run"
-            f" `uv pip install -c {file.absolute()} .`"
-        )
+        raise ValueError("; ".join([*differences, _describe_remedy(file, is_coordinator)]))
     return f"as in {file.name}"
+
+
+def _describe_remedy(file: Path, is_coordinator: bool) -> str:
+    path = shlex.quote(str(file.absolute()))
+    install = f"`uv pip install -c {path} .`"
+    if is_coordinator:
+        return (
+            f"after an upgrade, run `fedlocal-deploy freeze > {path}` and send that file to the"
+            f" sites; to return to the pins, run {install} in a clone of the pinned version"
+        )
+    return (
+        f"replace {file.name} by the coordinator's current file, which `fedlocal-deploy freeze`"
+        f" prints there; then run {install} in a clone of the coordinator's commit"
+    )
 
 
 def _read_pins(file: Path) -> dict[str, str]:

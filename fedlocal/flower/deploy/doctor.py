@@ -16,6 +16,12 @@ from fedlocal.flower.deploy.machine_settings import (
     load_port,
 )
 from fedlocal.flower.deploy.proxy import software
+from fedlocal.flower.deploy.running_service import (
+    Service,
+    advise_restart,
+    find_superlink,
+    find_supernode,
+)
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.roster import ROSTER, load_roster
 from fedlocal.utils.systems import is_windows
@@ -71,6 +77,7 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
 def _superlink(folder: Path, insecure: bool) -> list[Check]:
     ca = None if insecure else folder / folders.CA
     found = [_check("programs", _installed), *_check_constraints(folder)]
+    found += _check_service(find_superlink(folder))
     if not insecure:
         found += _superlink_files(folder)
     return [*found, _check("port", lambda: network_checks.port(load_port(folder), ca))]
@@ -94,6 +101,7 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
     return [
         _check("programs", _installed),
         *_check_constraints(folder),
+        *_check_service(find_supernode(folder)),
         *([] if insecure else _node_files(folder)),
         *_node_settings(settings, bool(rules and rules.limits.preparation)),
         Check("rules", True, str(rules or NO_RULES)),
@@ -105,8 +113,16 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
 def _check_constraints(folder: Path) -> list[Check]:
     if not (folder / CONSTRAINTS).exists():
         return []
-    found = _check("versions", lambda: check_versions(folder / CONSTRAINTS))
+    is_coordinator = (folder / SUPERLINK_SETTINGS).exists()
+    found = _check("versions", lambda: check_versions(folder / CONSTRAINTS, is_coordinator))
     return [found if found.ok else Caution(found.name, True, found.text)]
+
+
+def _check_service(service: Service | None) -> list[Check]:
+    if service is None:
+        return []
+    running = f"the {service.name} runs fedlocal {service.version or 'of an unknown version'}"
+    return [Check("service", not service.is_outdated, advise_restart(service) or running)]
 
 
 def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
@@ -203,6 +219,7 @@ def _deployment(folder: Path) -> list[Check]:
         _check("authority's key", lambda: checks.secret(folder / folders.CA_KEY)),
         *_superlink_files(superlink),
         *_check_constraints(superlink),
+        *_check_service(find_superlink(superlink)),
     ]
     # With a roster, the server assigns the partitions.
     if nodes and not (superlink / ROSTER).exists():
@@ -211,7 +228,8 @@ def _deployment(folder: Path) -> list[Check]:
         )
     for node in nodes:
         found.append(_check(f"node {node.name} name", _covered(superlink, node)))
-        found += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in _node_files(node)]
+        of_node = [*_node_files(node), *_check_service(find_supernode(node))]
+        found += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in of_node]
     return found
 
 

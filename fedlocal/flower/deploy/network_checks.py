@@ -18,6 +18,13 @@ AHEAD_SECONDS, BEHIND_SECONDS = 4.0, 300.0
 # Flower's programs reach these addresses without an HTTP proxy (`isolation.without_proxy`).
 _DIRECT = ("127.0.0.1", "::1")
 _PROXY_ADVICE = "correct HTTPS_PROXY, or add the SuperLink's host to NO_PROXY"
+# Errors of a connection that the other end has closed without an answer.
+CLOSED_CONNECTION = (
+    ssl.SSLEOFError,
+    ssl.SSLZeroReturnError,
+    ssl.SSLSyscallError,
+    ConnectionResetError,
+)
 
 
 class About(NamedTuple):
@@ -64,18 +71,18 @@ def ask(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
             f" runs and that the proxy allows its port, {_PROXY_ADVICE}"
         ) from error
     except (httpx.TimeoutException, httpx.NetworkError) as error:
-        raise _find_os_error(error) from None
+        raise find_os_error(error) from None
     except (httpx.HTTPError, httpx.InvalidURL, ValueError, KeyError, TypeError) as error:
         raise ValueError(
             f"the program at port {port} of {host} is not a SuperLink that fedlocal-deploy started"
         ) from error
 
 
-def _find_os_error(error: BaseException) -> OSError:
+def find_os_error(error: BaseException) -> OSError:
     """Return the socket or TLS error that httpx has wrapped."""
     if isinstance(error, OSError):
         return error
-    return _find_os_error(error.__context__) if error.__context__ else OSError(str(error))
+    return find_os_error(error.__context__) if error.__context__ else OSError(str(error))
 
 
 def port(listen_port: int, ca: Path | None) -> str:
@@ -141,6 +148,11 @@ def answer(superlink: str, ca: Path | None) -> About:
             f" ({error.verify_message}); the folder may be another deployment's, the host name may"
             " not have been given to init, or the certificate may have expired"
         ) from error
+    except CLOSED_CONNECTION as error:
+        raise ValueError(
+            f"{superlink} closes the connection without an answer; if it is a port forwarder, is"
+            " the SuperLink behind it started?"
+        ) from error
     except ssl.SSLError as error:
         raise ValueError(
             f"{superlink} does not encrypt ({error.reason}); was it started with --insecure?"
@@ -156,7 +168,10 @@ def same_software(about: About) -> str:
         if _compared(name, here[name]) != _compared(name, about.software.get(name, ""))
     ]
     if differ:
-        raise ValueError(f"{'; '.join(differ)}; install the same versions on both machines")
+        raise ValueError(
+            f"{'; '.join(differ)}; install the same versions on both machines, and restart"
+            " their services"
+        )
     return ", ".join(f"{name} {version}" for name, version in here.items())
 
 

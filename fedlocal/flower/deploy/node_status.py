@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.flower.deploy.machine_settings import load_node
-from fedlocal.utils.folder_lock import is_in_use
+from fedlocal.flower.deploy.running_service import advise_restart, find_supernode
 from fedlocal.utils.run_layout import EVENTS, SITE_MODEL
 
 # Lines of the log that are shown.
@@ -24,10 +24,12 @@ def read_node_status(node: Path) -> dict[str, Any]:
         (home / EVENTS).open(encoding="utf-8", errors="replace") as log,
     ):
         events = [line.rstrip("\n") for line in deque(log, SHOWN)]
+    service = find_supernode(node)
     return {
         "site": str(config.get("site-name", config.get("partition-id", ""))),
         "superlink": settings.superlink,
-        "supernode_is_running": is_in_use(node),
+        "supernode_is_running": service is not None,
+        "restart_advice": advise_restart(service) or None,
         "models": sorted(str(file.parent) for file in home.glob(f"models/**/{SITE_MODEL}")),
         "events": events,
     }
@@ -37,6 +39,8 @@ def format_node_status(status: dict[str, Any]) -> Iterator[str]:
     """Yield the result of `read_node_status` as text."""
     state = "running" if status["supernode_is_running"] else "not running"
     yield f"site {status['site']}: the SuperNode is {state}; its SuperLink is {status['superlink']}"
+    if status["restart_advice"]:
+        yield status["restart_advice"]
     yield from (f"model: {folder}" for folder in status["models"])
     yield ""
     yield from status["events"] or ["no round has been logged"]

@@ -10,6 +10,7 @@ from typing import Any
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.control_api import ControlApi
+from fedlocal.flower.deploy.running_service import advise_restart, find_superlink
 from fedlocal.flower.deploy.submissions import Submission, load_submissions
 from fedlocal.flower.sites import load_sites
 from fedlocal.utils.reading import read_json
@@ -37,6 +38,7 @@ def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
     is_known = online is not None and {*online} <= {*keys.values()}
     return {
         "superlink_is_running": online is not None,
+        "restart_advice": advise_restart(find_superlink(superlink)) or None,
         "runs": [*map(_run, shown)],
         "sites": [
             {
@@ -67,6 +69,8 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
     """Yield the result of `status_of` as text."""
     if not status["superlink_is_running"]:
         yield "the SuperLink is not running, or is still starting"
+    if status["restart_advice"]:
+        yield status["restart_advice"]
     if not status["runs"]:
         yield "no run has been submitted"
     for run in status["runs"]:

@@ -5,7 +5,8 @@ from collections.abc import Collection, Mapping
 
 from flwr.app import RecordDict
 
-from fedlocal.flower.refusals import BROKEN, CANNOT_READ, cause_of, read_refusal
+from fedlocal.flower.refusals import BROKEN, CANNOT_READ, DIFFERENT, cause_of, read_refusal
+from fedlocal.flower.server.left_out import LeftOut
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.escaping import visible
 
@@ -25,11 +26,20 @@ class SiteFaults:
         self.are_tolerated = True
         self.needs_all_sites = False
         self._failed_rounds = Counter[tuple[str, bool]]()
+        # The refusals that have kept sites out of the current exchange.
+        self._handshakes = dict[str, RecordDict]()
 
     def check_data(self, refusals: Mapping[str, RecordDict], spare: int = 0) -> None:
         """Raise NodesMissing for these data faults, unless the run can spare as many sites."""
         if len(refusals) > (spare if self.are_tolerated else 0):
-            raise self._build_error(refusals, "cannot read its data")
+            raise self._build_error(_read_reasons(refusals), "cannot read its data")
+
+    def check_objections(self, left_out: Mapping[str, LeftOut]) -> None:
+        """Raise NodesMissing for lasting objections; keep the other refusals for `count_round`."""
+        self._handshakes = {name: one.refusal for name, one in left_out.items() if one.refusal}
+        reasons = {name: one.objection.reason for name, one in left_out.items() if one.needs_repair}
+        if reasons and not self.are_tolerated:
+            raise self._build_error(reasons, "cannot take part")
 
     def count_round(
         self, answered: Collection[str], refusals: Mapping[str, RecordDict], gradients_only: bool
@@ -37,20 +47,25 @@ class SiteFaults:
         """Record the outcome of a training exchange; raise NodesMissing for a lasting error."""
         for name in answered:
             del self._failed_rounds[name, gradients_only]
-        for name, refusal in refusals.items():
-            if name not in answered and cause_of(refusal) == BROKEN and not self.are_tolerated:
+        for name, refusal in {**refusals, **self._handshakes}.items():
+            has_failed = name not in answered and cause_of(refusal) in (BROKEN, DIFFERENT)
+            if has_failed and not self.are_tolerated:
                 self._failed_rounds[name, gradients_only] += 1
                 if self._failed_rounds[name, gradients_only] >= MOST_FAILED_ROUNDS:
                     problem = f"has failed in {MOST_FAILED_ROUNDS} consecutive rounds"
-                    raise self._build_error({name: refusal}, problem)
+                    raise self._build_error(_read_reasons({name: refusal}), problem)
 
-    def _build_error(self, refusals: Mapping[str, RecordDict], problem: str) -> NodesMissing:
-        reasons = ". ".join(
-            f"site {name} {problem}: {refused[1].removeprefix(CANNOT_READ)}"
-            for name, content in sorted(refusals.items())
-            if (refused := read_refusal(content))
-        )
+    def _build_error(self, reasons: Mapping[str, str], problem: str) -> NodesMissing:
+        listed = ". ".join(f"site {name} {problem}: {reasons[name]}" for name in sorted(reasons))
         return NodesMissing(
-            f"{visible(reasons)}. The run stops; repair the site and repeat the command to resume"
+            f"{visible(listed)}. The run stops; repair the site and repeat the command to resume"
             + ("" if self.needs_all_sites else ", or see runtime.min_nodes in docs/deployment.md")
         )
+
+
+def _read_reasons(refusals: Mapping[str, RecordDict]) -> dict[str, str]:
+    return {
+        name: refused[1].removeprefix(CANNOT_READ)
+        for name, content in refusals.items()
+        if (refused := read_refusal(content))
+    }

@@ -11,17 +11,26 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
 from fedlocal.data.tables.machines.schema import add_schema, read_schema
+from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.handshake import (
+    OTHER_CODE,
     Greeting,
     Objection,
     add_known_sites,
+    read_code_digest,
     read_greeting,
     write_handshake,
 )
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.refusals import is_data_fault
 from fedlocal.flower.run_parts import PARTS
+from fedlocal.flower.server.left_out import (
+    LeftOut,
+    describe_node,
+    describe_refusals,
+    match_to_sites,
+)
 from fedlocal.flower.server.objections import objection_to
 from fedlocal.flower.server.open_handshakes import OpenHandshakes
 from fedlocal.flower.server.site_faults import SiteFaults
@@ -53,16 +62,6 @@ GRACE_SECONDS = 15.0
 # Longest pause in seconds between two polls for nodes, and between two handshakes with a node that
 # was left out.
 LONGEST_PAUSE, LONGEST_RETRY = 4.0, 60.0
-
-
-@dataclass
-class _LeftOut:
-    """A node that cannot take part, when it is asked again, and its refusal, if it sent one."""
-
-    objection: Objection
-    pause: float
-    until: float
-    refusal: RecordDict | None
 
 
 @dataclass(eq=False)
@@ -102,11 +101,13 @@ class SiteRegistry:
     step_record: StepRecord | None = field(default=None, init=False)
     faults: SiteFaults = field(default_factory=SiteFaults, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
-    _left_out: dict[int, _LeftOut] = field(default_factory=dict, init=False)
+    _left_out: dict[int, LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
     _handshakes: OpenHandshakes | None = field(default=None, init=False)
     _absent: set[int] = field(default_factory=set, init=False)
+    # The digest of each site's code in its latest handshake, by the site's name.
+    _code_digests: dict[str, str] = field(default_factory=dict, init=False)
 
     def node_of(self, partition: int) -> int:
         """Return Flower's id of a site's latest node."""
@@ -131,12 +132,14 @@ class SiteRegistry:
         """Wait until enough sites are connected.
 
         Args:
-            needed: Returns how many sites the run needs, given their number W.
+            needed: Returns how many sites the run needs, given their number W. A finished run
+                needs none, and no objection stops it.
             expected: W of a new run until the nodes have stated it.
 
         Raises:
             NodesMissing: Too few sites connect in time. Raised immediately if every site has
-                answered, and too many of them cannot run this job.
+                answered, and too many of them cannot run this job. Unless faults are tolerated,
+                one such site is too many.
             Stopped: The operator has asked the run to stop.
         """
         is_new, began, pause, said = not self.sites, monotonic(), 0.5, ""
@@ -146,7 +149,8 @@ class SiteRegistry:
         while True:
             present = self._connect()
             count, waited = len(self.sites) - len(self.lost), monotonic() - began
-            is_complete = len(present) + len(self._lasting()) >= count
+            refusing = sum(one.objection.is_lasting for one in self._match_left_out().values())
+            is_complete = len(present) + refusing >= count
             # Without a node, the number of sites is only a guess.
             least = needed(count) if present or not is_new else count
             is_time = waited >= min(GRACE_SECONDS, self.patience_seconds)
@@ -158,7 +162,7 @@ class SiteRegistry:
             if self._is_folder_free():
                 self.save()
             if is_complete:
-                raise NodesMissing(f"the run is refused by {self._refusals()}")
+                raise NodesMissing(f"the run is refused by {describe_refusals(self._left_out)}")
             if waited > self.patience_seconds:
                 raise self.missing_error(missing, least)
             is_known = present or expected or self.names or not is_new
@@ -168,6 +172,12 @@ class SiteRegistry:
             pause = min(2 * pause, LONGEST_PAUSE)
         self._claims = None
         self.mark_awaited(())
+        if least and self._match_left_out():
+            # A run that is asked to stop still writes and delivers its model.
+            self.check_stop()
+            if self._is_folder_free():
+                self.save()
+            self._check_faults(range(len(self.sites)), {}, spare=count)
 
     def present(self) -> set[int]:
         """Return the partitions whose sites can be asked now; warn when a site has gone."""
@@ -185,16 +195,19 @@ class SiteRegistry:
     def check_data_faults(
         self, partitions: Collection[int], replies: Mapping[int, RecordDict], spare: int = 0
     ) -> None:
-        """Apply `SiteFaults.check_data` to the handshakes and the replies of these sites."""
-        # With another version, the run itself may be what a node cannot build.
-        left_out = (one for one in self._left_out.values() if one.objection.version == __version__)
-        handshakes, faults = {one.objection.site: one.refusal for one in left_out}, {}
-        for partition in partitions:
-            name = self.sites[partition].name
-            reply = replies.get(partition) if partition in self.greetings else handshakes.get(name)
-            if reply is not None and is_data_fault(reply):
-                faults[name] = reply
-        self.faults.check_data(faults, spare)
+        """Raise NodesMissing if a data fault or a lasting objection of a site stops the run.
+
+        Args:
+            partitions: The sites that the run wants to ask, including those without a node.
+            replies: Their latest replies, by partition id.
+            spare: The number of these sites that a run with `min_nodes` can do without.
+        """
+        try:
+            self._check_faults(partitions, replies, spare)
+        except NodesMissing:
+            # `status` shows the versions of the sites.
+            self.save()
+            raise
 
     def dismiss(self, partition: int) -> None:
         """Require a new handshake of a site before it is asked again."""
@@ -232,12 +245,31 @@ class SiteRegistry:
 
     def missing_error(self, missing: Sequence[Site], needed: int) -> NodesMissing:
         """Return the error for a run that timed out while waiting for these sites."""
-        refusals = f"; it is refused by {self._refusals()}" if self._lasting() else ""
+        reasons = describe_refusals(self._left_out)
+        refusals = f"; it is refused by {reasons}" if reasons else ""
         return NodesMissing(
             f"the run needs {count_of(needed, 'site')}, and has had no usable answer from"
             f" {named(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
             f"{refusals}. {RESUMABLE}"
         )
+
+    def _check_faults(
+        self, partitions: Collection[int], replies: Mapping[int, RecordDict], spare: int
+    ) -> None:
+        left_out = {p: one for p, one in self._match_left_out().items() if p in partitions}
+        latest = {p: replies.get(p) for p in partitions if p in self.greetings}
+        # With another version, the run itself may be what a node cannot build.
+        latest |= {p: x.refusal for p, x in left_out.items() if x.objection.version == __version__}
+        faults = {
+            self.sites[p].name: one for p, one in latest.items() if one and is_data_fault(one)
+        }
+        self.faults.check_data(faults, spare)
+        self.faults.check_objections({self.sites[p].name: one for p, one in left_out.items()})
+
+    def _match_left_out(self) -> dict[int, LeftOut]:
+        """Return the nodes that are left out, by partition id, without the surplus nodes."""
+        missing = {*range(len(self.sites))} - self.greetings.keys() - self.lost
+        return match_to_sites(self._left_out.values(), self.sites, missing, self.names)
 
     def _is_folder_free(self) -> bool:
         """Return whether the folder holds neither a finished nor an active run."""
@@ -298,9 +330,13 @@ class SiteRegistry:
             known = self.sites, self.greetings, self.outline, self._claims is None
             if (objection := objection_to(greeting, *known)) is None:
                 self._admit(greeting)
+                self._compare_code(greeting.name, replies[greeting.machine.node])
             else:
                 objection = objection._replace(site=greeting.name, version=greeting.version)
                 self._leave_out(greeting.machine.node, objection)
+        admitted = {one.name for one in self.greetings.values()}
+        for one in self._left_out.values():
+            one.is_duplicate |= one.objection.site in admitted
 
     def _resize(self, count: int) -> None:
         """Reset the registry if the number of sites has changed."""
@@ -319,28 +355,21 @@ class SiteRegistry:
         warn_of_earlier_split(site, greeting)
         site.note_answer()
 
+    def _compare_code(self, name: str, reply: RecordDict) -> None:
+        """Warn once of a site with other code; one that sends no digest has earlier code."""
+        digest = read_code_digest(reply)
+        if digest not in (digest_code(), self._code_digests.get(name)):
+            log.warning("site %s %s", name, OTHER_CODE)
+        self._code_digests[name] = digest
+
     def _leave_out(
         self, node: int, objection: Objection, refusal: RecordDict | None = None
     ) -> None:
         before = self._left_out.get(node)
         if before is None or before.objection != objection:
-            log.warning("%s is left out: %s", _describe_node(node, objection), objection.reason)
+            log.warning("%s is left out: %s", describe_node(node, objection), objection.reason)
         pause = 1.0 if before is None else min(2 * before.pause, LONGEST_RETRY)
-        self._left_out[node] = _LeftOut(objection, pause, monotonic() + pause, refusal)
+        self._left_out[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):
             if site.name == objection.site and partition not in self.greetings:
                 site.version = objection.version
-
-    def _lasting(self) -> dict[int, Objection]:
-        """Return the objections to the nodes that cannot run this job."""
-        return {n: one.objection for n, one in self._left_out.items() if one.objection.is_lasting}
-
-    def _refusals(self) -> str:
-        names: dict[str, list[str]] = {}
-        for node, objection in self._lasting().items():
-            names.setdefault(objection.reason, []).append(_describe_node(node, objection))
-        return "; and by ".join(f"{', '.join(who)}: {reason}" for reason, who in names.items())
-
-
-def _describe_node(node: int, objection: Objection) -> str:
-    return f"site {objection.site}" if objection.site else f"node {node}"

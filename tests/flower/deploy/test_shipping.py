@@ -1,6 +1,7 @@
 """All sites get the same versions, and no key gets into git or an image."""
 
 import re
+import shlex
 import shutil
 import subprocess
 import tomllib
@@ -13,7 +14,7 @@ from packaging.requirements import Requirement
 from fedlocal import __version__
 from fedlocal.flower.deploy import command, constraints, doctor
 from fedlocal.flower.deploy.membership import create_site
-from tests.support.deploy.commands import findings, served
+from tests.support.deploy.commands import called, findings, served
 from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -44,7 +45,7 @@ def test_doctor_warns_about_other_versions(deployment, superlink_like, machine):
     with served(deployment, superlink_like):
         assert str(findings(file.parent)["versions"]) == "ok    versions: as in constraints.txt"
         for content, text in {
-            b"numpy==0.1  # old\r\n": "here and pinned to 0.1; in a clone",
+            b"numpy==0.1  # old\r\n": "here and pinned to 0.1; ",
             b"numpy>=2": "must consist of lines NAME==VERSION",
             b"": "must consist of lines NAME==VERSION",
             b"\xff\x00": "constraints.txt",
@@ -55,6 +56,20 @@ def test_doctor_warns_about_other_versions(deployment, superlink_like, machine):
         # As in the folders of earlier releases.
         file.unlink()
         assert "versions" not in findings(file.parent)
+
+
+def test_the_remedies_for_old_pins_work(deployment, superlink_like, capsys):
+    deployment = deployment.rename(deployment.with_name("my study"))
+    with served(deployment, superlink_like) as node:
+        for folder in (deployment / "superlink", node):
+            (folder / "constraints.txt").write_text("fedlocal==0.6.0")
+        remedy = findings(deployment / "superlink")["versions"].text.split("`")[1]
+        _, subcommand, _, file = shlex.split(remedy)
+        (deployment / file).write_text(called(capsys, subcommand)[1])
+        assert "by the coordinator's current file" in findings(node)["versions"].text
+        shutil.copy(file, node)
+        for folder in (deployment / "superlink", node):
+            assert findings(folder)["versions"].text == "as in constraints.txt"
 
 
 def test_only_extras_may_be_absent(deployment, monkeypatch):

@@ -18,6 +18,7 @@ GREETING = {
         *("data-version", "keeps-models"),
     },
     "sender": {"site", "version"},
+    "software": {"code"},
 }
 ANSWER = {"uploads": {"payloads"}, "about": {"version", "sizes"}}
 

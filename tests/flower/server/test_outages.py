@@ -188,7 +188,7 @@ def test_a_site_that_returns_with_another_version_is_named(lab, caplog, monkeypa
         return refusal, request.kept
 
     lab.events[2] = lambda: monkeypatch.setattr(handlers, "answer", of_other_version)
-    lab.run()
+    lab.run("runtime.min_nodes=2")
     assert lab.answered() == [3, 3, 2, 2, 2, 2]
     text = f"site south is left out: it has fedlocal 9.9.0, and the server has {__version__};"
     assert caplog.text.count(text) == 1

@@ -1,0 +1,25 @@
+"""A digest by which machines compare their copies of fedlocal's code."""
+
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+
+from fedlocal._compat.package_shadowing import HOME
+from fedlocal.utils.source_code import OWN_PACKAGES
+
+
+def list_source_files(home: Path = HOME) -> list[str]:
+    """Return the sorted relative paths of the modules, without the hidden files of editors."""
+    files = (file for package in OWN_PACKAGES for file in (home / package).rglob("*.py"))
+    names = (file.relative_to(home).as_posix() for file in files)
+    return sorted(name for name in names if "/." not in name)
+
+
+@cache  # a process keeps the code that it has imported
+def digest_code(home: Path = HOME) -> str:
+    """Return a digest that, unlike `identify_code`, ignores line endings and the files' dates."""
+    digest = sha256()
+    for name in list_source_files(home):
+        source = (home / name).read_bytes().replace(b"\r\n", b"\n")
+        digest.update(b"%a\0%b\0" % (name, source))
+    return digest.hexdigest()[:16]

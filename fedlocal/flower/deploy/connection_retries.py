@@ -1,0 +1,44 @@
+"""Keep a SuperNode behind a port forwarder or an HTTP proxy alive while its SuperLink is down.
+
+A forwarder accepts the connection and then closes it, or stays silent. Flower gives up, because the
+error's text contains "ssl". It also gives up on any error of a proxy. This module uses undocumented
+parts of Flower (docs/decisions/0012-private-apis.md).
+"""
+
+import ssl
+
+import httpx
+from flwr.supercore.retry import RetryInvoker, make_simple_http_retry_invoker
+from flwr.supernode import fleet_http_connection
+
+from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, find_os_error
+
+
+def retry_during_outages() -> None:
+    """Change the retries of the SuperNode that this process is about to run."""
+    fleet_http_connection.make_simple_http_retry_invoker = _create_invoker  # pyright: ignore[reportPrivateImportUsage]
+
+
+def _create_invoker() -> RetryInvoker:
+    invoker = make_simple_http_retry_invoker()
+    flower_gives_up = invoker.should_giveup
+    recoverable = invoker.recoverable_exceptions
+    assert flower_gives_up is not None and isinstance(recoverable, tuple)
+
+    def should_give_up(error: Exception) -> bool:
+        if isinstance(error, httpx.ProxyError):
+            # The text begins with the proxy's status. Others, such as 407, refuse this node.
+            return not str(error).startswith(("500", "502", "503", "504"))
+        return not _is_outage(error) and flower_gives_up(error)
+
+    invoker.recoverable_exceptions = (*recoverable, httpx.ProxyError)
+    invoker.should_giveup = should_give_up
+    return invoker
+
+
+def _is_outage(error: Exception) -> bool:
+    """Return whether the connection failed, other than by a refused certificate or protocol."""
+    cause = find_os_error(error)
+    if isinstance(error, httpx.ConnectError) and isinstance(cause, ssl.SSLError):
+        return isinstance(cause, CLOSED_CONNECTION)
+    return isinstance(error, httpx.TransportError)

@@ -1,0 +1,70 @@
+"""Find the running SuperLink or SuperNode of a folder, and compare it with the installed code."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+
+from fedlocal._compat.package_shadowing import HOME
+from fedlocal.flower.code_digest import list_source_files
+from fedlocal.flower.deploy.submissions import SUBMITTED
+from fedlocal.flower.deploy.superlink_and_supernode import home_of
+from fedlocal.utils.folder_lock import is_in_use, read_lock_version
+from fedlocal.utils.source_code import identify_code
+
+
+class Service(NamedTuple):
+    """A running service.
+
+    name: "SuperLink" or "SuperNode". version: Its `identify_code`; "" if it is unknown.
+    is_outdated: True if other code has been installed since it started.
+    """
+
+    name: str
+    version: str
+    is_outdated: bool
+
+
+def find_superlink(folder: Path) -> Service | None:
+    """Return the SuperLink that runs with a folder, if any."""
+    return _find_service("SuperLink", folder, folder / SUBMITTED)
+
+
+def find_supernode(folder: Path) -> Service | None:
+    """Return the SuperNode that runs with a folder, if any."""
+    return _find_service("SuperNode", folder, folder)
+
+
+def advise_restart(service: Service | None) -> str:
+    """Return why a service needs a restart; "" if it needs none."""
+    if service is None or not service.is_outdated:
+        return ""
+    running = f"fedlocal {service.version}" if service.version else "an earlier installation"
+    return (
+        f"the {service.name} still runs {running}, and fedlocal {identify_code()} is installed;"
+        f" restart the {service.name} (docs/upgrading.md)"
+    )
+
+
+def _find_service(name: str, folder: Path, locked: Path) -> Service | None:
+    if is_in_use(locked):
+        version = read_lock_version(locked)
+        return Service(name, version, version not in ("", identify_code()))
+    # A node holds no lock before version 0.7, or if its folder is read-only.
+    started = _find_start_time(f"flower-{name.lower()}", folder)
+    if started is None:
+        return None
+    installed = max((HOME / file).stat().st_mtime for file in list_source_files())
+    return Service(name, "", started < installed)
+
+
+def _find_start_time(program: str, folder: Path) -> float | None:
+    """Return when this user started one of Flower's programs with a folder, if it still runs."""
+    home = home_of(folder).resolve()
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError, KeyError):
+            is_program = any(Path(word).name == program for word in process.cmdline())
+            if is_program and Path(process.environ()["FLWR_HOME"]).resolve() == home:
+                return process.create_time()
+    return None

@@ -1,0 +1,88 @@
+"""Tell the nodes that are left out of a run, but stand for one of its sites, from surplus nodes."""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from flwr.app import RecordDict
+
+from fedlocal.flower.handshake import Objection
+from fedlocal.flower.refusals import is_transient
+from fedlocal.flower.sites import Site
+from fedlocal.utils.version import __version__
+
+
+@dataclass
+class LeftOut:
+    """A node that cannot take part.
+
+    Attributes:
+        objection: The reason.
+        pause: Seconds between its last handshake and the next.
+        until: Monotonic time of the next handshake.
+        refusal: Its reply, unless that was a valid greeting.
+        is_duplicate: True if its site has had another node since that handshake.
+    """
+
+    objection: Objection
+    pause: float
+    until: float
+    refusal: RecordDict | None
+    is_duplicate: bool = False
+
+    @property
+    def needs_repair(self) -> bool:
+        """True if waiting does not help the site that has only this node."""
+        if self.refusal is None:
+            # The server objects to the greeting, for example to the partition of another site.
+            return bool(self.objection.site)
+        may_pass = is_transient(self.refusal) and self.objection.version == __version__
+        return self.objection.is_lasting and not may_pass
+
+
+def match_to_sites(
+    nodes: Iterable[LeftOut],
+    sites: Sequence[Site],
+    missing: Collection[int],
+    names: Collection[str],
+) -> dict[int, LeftOut]:
+    """Return the node of each missing site that has one, by partition id.
+
+    Args:
+        nodes: The nodes that are left out.
+        sites: The run's sites, by partition id.
+        missing: The partition ids of the sites that the run lacks.
+        names: The sites' names in the deployment, if they are known.
+    """
+    # A node without a name gives its partition id.
+    partitions = {str(p): p for p in range(len(sites))}
+    partitions |= {site.name: p for p, site in enumerate(sites)}
+    matched = dict[int, LeftOut]()
+    unknown = list[LeftOut]()
+    for node in nodes:
+        name = node.objection.site
+        if partitions.get(name) in missing and not node.is_duplicate:
+            matched[partitions[name]] = node
+        elif name not in partitions and not name.isdecimal() and node.objection.is_lasting:
+            unknown.append(node)
+    for node in unknown:
+        free = [p for p in sorted(missing) if p not in matched]
+        # Nodes of version 0.4 send no name, and so may belong to any site.
+        if node.objection.site:
+            free = [p for p in free if not sites[p].last_answer and sites[p].name not in names]
+        if free:
+            matched[free[0]] = node
+    return matched
+
+
+def describe_node(node: int, objection: Objection) -> str:
+    """Return the name of a node for a message."""
+    return f"site {objection.site}" if objection.site else f"node {node}"
+
+
+def describe_refusals(nodes: Mapping[int, LeftOut]) -> str:
+    """Return the lasting objections, to follow the words "refused by"; "" if there are none."""
+    names: dict[str, list[str]] = {}
+    for node, one in nodes.items():
+        if one.objection.is_lasting:
+            names.setdefault(one.objection.reason, []).append(describe_node(node, one.objection))
+    return "; and by ".join(f"{', '.join(who)}: {reason}" for reason, who in names.items())

@@ -1,0 +1,64 @@
+"""`doctor` and `status` notice a service that was not restarted after an upgrade."""
+
+import os
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from fedlocal.flower.deploy import running_service
+from fedlocal.flower.deploy.running_service import advise_restart, find_supernode
+from fedlocal.flower.deploy.status import status_lines, status_of
+from fedlocal.utils.folder_lock import lock_folder
+from fedlocal.utils.run_layout import LOCK
+from fedlocal.utils.source_code import identify_code
+from fedlocal.utils.version import __version__
+from tests.support.deploy.commands import called, findings, served
+
+
+@pytest.mark.parametrize("version", ["0.7.0+3f2a9c41d07e", f"{__version__}+3f2a9c41d07e"])
+@pytest.mark.parametrize(("machine", "lock"), [("nodes/0", ""), ("superlink", "submitted")])
+def test_a_service_with_other_code_needs_a_restart(
+    deployment, superlink_like, capsys, machine, lock, version
+):
+    def read_status():
+        if machine == "superlink":
+            return "\n".join(status_lines(status_of(folder, SimpleNamespace(online_keys=list))))
+        return called(capsys, "status", folder)[1]
+
+    folder = deployment / machine
+    (folder / lock).mkdir(exist_ok=True)
+    owner = f"process 1 on host (fedlocal {version})"
+    advice = f"still runs fedlocal {version}, and fedlocal {identify_code()} is installed; restart"
+    with served(deployment, superlink_like):
+        # A killed service leaves its file behind.
+        (folder / lock / LOCK).write_text(owner)
+        assert "service" not in findings(folder)
+        with lock_folder(folder / lock):
+            assert findings(folder)["service"].ok and "restart" not in read_status()
+            (folder / lock / LOCK).write_text(owner)
+            for examined in (folder, deployment):
+                (failure,) = (one for one in findings(examined).values() if not one.ok)
+                assert advice in failure.text
+            assert advice in read_status()
+
+
+def test_a_node_without_a_lock_is_found_by_its_process(deployment, tmp_path, capsys, monkeypatch):
+    node = deployment / "nodes/0"
+    source = tmp_path / "version.py"
+    source.touch()
+    monkeypatch.setattr(running_service, "list_source_files", lambda: [source])
+    command = [sys.executable, "-S", "-c", "print(flush=True); open(0).read()", "flower-supernode"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, env={"FLWR_HOME": str(node / "flwr")}, **pipes) as process:
+        process.stdout.readline()
+        started = psutil.Process(process.pid).create_time()
+        assert find_supernode(deployment / "nodes/1") is None
+        os.utime(source, (0, started - 9))
+        assert not advise_restart(find_supernode(node))
+        os.utime(source, (0, started + 9))
+        output = called(capsys, "status", node)[1]
+        assert "SuperNode is running" in output and "still runs an earlier installation" in output
+    assert find_supernode(node) is None
