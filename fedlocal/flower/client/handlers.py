@@ -68,6 +68,7 @@ from fedlocal.flower.transport import Machine
 from fedlocal.flower.used_files import track_files
 from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.rounds.evaluations.scoring import ClientScore
+from fedlocal.rounds.simulation import Simulation, find_schedule_round
 from fedlocal.utils.determinism import cudnn_mode
 from fedlocal.utils.device import describe_device
 
@@ -226,7 +227,7 @@ def _reply(
     elif after is not None:
         kept.update(after)
     if after is not None and len(request.delivery.plan.members) and (site.folder or rows):
-        _log(site, _describe_round(request, node.sim.rounds, losses))
+        _log(site, _describe_round(request, node.sim, losses))
     for score in scores if rows else ():
         append_event(site.folder, _describe_score(request, score))
     return reply
@@ -239,9 +240,11 @@ def _describe_score(request: TrainRequest, score: ClientScore) -> str:
     )
 
 
-def _describe_round(request: TrainRequest, rounds: int, losses: Sequence[float]) -> str:
+def _describe_round(request: TrainRequest, sim: AnySimulation, losses: Sequence[float]) -> str:
+    plan = request.delivery.plan
+    index = find_schedule_round(sim, plan) if isinstance(sim, Simulation) else plan.round_index
     loss = f"  local loss {sum(losses) / len(losses):.4g}" if losses else ""
-    return f"run {request.run[:8]}  round {request.delivery.plan.round_index + 1}/{rounds}{loss}"
+    return f"run {request.run[:8]}  round {index + 1}/{sim.rounds}{loss}"
 
 
 def _log(site: OwnSite, text: str) -> None:

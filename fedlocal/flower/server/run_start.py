@@ -22,10 +22,10 @@ from fedlocal.flower.sites import Site, load_payload_count, load_sites, named
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock.arrivals import is_live
+from fedlocal.rounds.empty_columns import check_measured, empty_columns
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.messages.payload import check_messages
-from fedlocal.rounds.metrics import check_measured, empty_columns
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint

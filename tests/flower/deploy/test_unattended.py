@@ -47,6 +47,26 @@ def test_a_network_cut_a_killed_site_and_a_killed_superlink_change_no_bit(place)
     assert_bits_of_simulation(place / LINK / "1", overrides)
 
 
+def test_a_real_order_survives_a_cut_site_and_a_killed_superlink(place):
+    overrides = f"{DIGITS} strategy=async_local_sgd strategy.momentum=0.9 uplink=topk rounds=12"
+    words = ["--folder", "1", "runtime.arrivals=real", *overrides.split()]
+    with deployed_hosts(place, has_tables=False) as hosts:
+        hosts.start(LINK, *NAMES)
+        hosts.until(lambda: "node west: registered" in hosts.log(LINK))
+        run = hosts.command(LINK, "run", "superlink", *words, log="run")
+        hosts.until(lambda: hosts.rounds_done("1") >= 2)
+        hosts.plug("west", False)
+        hosts.until(lambda: hosts.rounds_done("1") >= 5)
+        hosts.plug("west", True)
+        hosts.until(lambda: hosts.rounds_done("1") >= 7)
+        hosts.kill(LINK, spared=run.pid)
+        assert hosts.wait(run) == 0
+        assert "resuming after round" in hosts.log("run")
+    folder = place / LINK / "1"
+    assert "reset" not in (folder / "arrivals.csv").read_text()
+    assert_bits_of_simulation(folder, f"{overrides} clock=arrivals clock.path={folder}")
+
+
 def test_a_run_survives_a_locked_database_and_a_superlink_that_is_stopped(place):
     """Nothing restarts the programs here, unless they were stopped on purpose."""
     overrides = f"{DIGITS} rounds=6"

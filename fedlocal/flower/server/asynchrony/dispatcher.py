@@ -59,7 +59,9 @@ class Dispatcher:
         self._start_time = 0.0
         self._last_look = -inf
         self._round_index = -1
-        self._failed_in_round = set[int]()
+        # The outcomes of the current round's requests, by the names of their sites.
+        self._answered = set[str]()
+        self._refusals = dict[str, RecordDict]()
 
     def await_event(self, sim: Simulation, state: RunState, write: WriteRequests) -> Event:
         """Return the event after a state: a stored one, or else the next one that happens.
@@ -71,10 +73,7 @@ class Dispatcher:
         position = count_events(state)
         file = self._file or self._open_file(position)
         if state.round_index != self._round_index:
-            self._round_index = state.round_index
-            self._failed_in_round.clear()
-            self._registry.check_stop()
-            self._look_for_sites()
+            self._begin_round(state.round_index)
         while position == len(file.events):
             if monotonic() - self._last_look >= _LOOK_SECONDS:
                 self._look_for_sites()
@@ -98,6 +97,15 @@ class Dispatcher:
         events = self._file.events
         self._start_time = monotonic() - (events[-1].seconds if events else 0.0)
         return self._file
+
+    def _begin_round(self, round_index: int) -> None:
+        self._round_index = round_index
+        self._registry.check_stop()
+        self._look_for_sites()
+        if self._answered:
+            self._registry.faults.count_round(self._answered, self._refusals, gradients_only=False)
+        self._answered.clear()
+        self._refusals.clear()
 
     def _look_for_sites(self) -> None:
         registry = self._registry
@@ -177,12 +185,10 @@ class Dispatcher:
         read = create_payload_reader(sim, plan)
         settled = settle(sim, {site: request}, replies, read, registry.sites)
         if settled.values:
-            registry.faults.count_round([name], {}, gradients_only=False)
+            self._answered.add(name)
             self._store.save(state, plan, settled.values)
             return EventKind.ARRIVAL
-        if site not in self._failed_in_round:
-            self._failed_in_round.add(site)
-            registry.faults.count_round([], {name: content}, gradients_only=False)
+        self._refusals[name] = content
         registry.check_data_faults(range(len(registry.sites)), replies, self._readiness.spare)
         if cause_of(content) in CHANGES:
             registry.dismiss(site)
