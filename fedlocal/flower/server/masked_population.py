@@ -79,7 +79,7 @@ class MaskedNodes(FlowerNodes):
         write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)
         try:
-            with self._count_training(sim.evaluate.every):
+            with self.count_training(sim.evaluate.every):
                 sums = self._exchange.sum(requests, write, shares, summands.shapes)
             means, failed = summands.means(sums, sim.start), []
         except OutOfRange as error:

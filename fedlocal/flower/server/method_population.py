@@ -50,7 +50,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
         self.registry.check_stop()
         requests = self.create_requests(sim, state, [*messages], steps)
         write = partial(self._write_with_data, state, messages)
-        with self._count_training(sim.evaluate.every):
+        with self.count_training(sim.evaluate.every):
             updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
         ids = sorted(updates)
         return ids, map(updates.pop, ids)

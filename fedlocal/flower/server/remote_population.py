@@ -70,7 +70,7 @@ class RemoteSites(OnSites, CountsEvaluations):
         return RemoteClients(self.registry.token, self.registry.machines(), np.full(count, FRESH))
 
     @contextmanager
-    def _count_training(self, every: int) -> Iterator[None]:
+    def count_training(self, every: int) -> Iterator[None]:
         """Count the exchanged bytes as training, and save the sites; `every` is evaluate.every."""
         # The next evaluation of a resumed run may be many rounds away.
         self._report_evaluations(every)
@@ -150,7 +150,7 @@ class FlowerNodes(RemoteSites):
         read = upload_reader(sim, plan)
         if are_summed(sim, len(plan.members)):
             read = spill_uploads(sim, read, self.registry.folder)
-        uploads, reached = self._train(sim, state, plan, read)
+        uploads, reached = self.request_training(sim, state, plan, read)
         remote = state.clients._replace(machines=self.registry.machines())
         if not are_summed(sim, len(uploads)):
             return count_uploads(sim, remote, plan, uploads, reached)
@@ -171,7 +171,7 @@ class FlowerNodes(RemoteSites):
         A client that does not answer is not asked to train either.
         """
         plan = plan._replace(gradients_only=True)
-        found, _ = self._train(sim, state, plan, model_reader(sim, plan))
+        found, _ = self.request_training(sim, state, plan, model_reader(sim, plan))
         members = plan.members[np.isin(plan.members, list(found))]
         none = sim.start.new_zeros(0, len(sim.start))
         return members, torch.stack([found[int(c)] for c in members]) if found else none
@@ -220,13 +220,14 @@ class FlowerNodes(RemoteSites):
 
         return self.cache.fetch(state, self.registry.sites, plan, ask)
 
-    def _train(
+    def request_training(
         self, sim: Simulation, state: RunState, plan: RoundPlan, read: Read
     ) -> tuple[dict[int, Any], IntArray]:
+        """Return the members' replies by client, and the clients that got the broadcast."""
         self.registry.check_stop()
         least = None if needs_all_sites(sim) else self.min_nodes
         self.cache.clear()
-        with self._count_training(sim.evaluate.every):
+        with self.count_training(sim.evaluate.every):
             return self._gather("train", sim, state, plan, read, least)
 
     def _gather(

@@ -10,7 +10,8 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.slots.inner.base import Rate, check_lr
+from fedlocal.slots.custom import walk_fields
+from fedlocal.slots.inner.base import InnerOptimiser, Rate, check_lr
 from fedlocal.utils.checks import check_number, check_whole
 
 
@@ -134,6 +135,12 @@ class LinearRate(Rate):
     def at(self, round_index: int, first_step: int, steps: int) -> NDArray[np.float64]:
         share = _measure_progress(self, round_index, first_step, steps)
         return self.last + (self.lr - self.last) * (1 - share)
+
+
+def find_decay_end(inner: InnerOptimiser) -> float:
+    """Return the round at which an optimizer's learning rate has decayed; infinity for never."""
+    decays = (part for part in walk_fields(inner) if isinstance(part, CosineRate | LinearRate))
+    return min((decay.rounds for decay in decays), default=np.inf)
 
 
 def _check_decay(rate: CosineRate | LinearRate, name: str) -> None:

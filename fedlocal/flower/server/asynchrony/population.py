@@ -50,7 +50,7 @@ class AsynchronousNodes(FlowerNodes):
                 return _unpack_uploads(sim, plan, self.store.load(state, plan))
             except ValueError as error:
                 log.warning("a stored update is requested again: %s", error)
-        payloads, _ = self._train(sim, state, plan, create_payload_reader(sim, plan))
+        payloads, _ = self.request_training(sim, state, plan, create_payload_reader(sim, plan))
         self.store.save(state, plan, payloads)
         return _unpack_uploads(sim, plan, payloads)
 
@@ -70,7 +70,7 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
     dispatcher: Dispatcher
 
     def await_event(self, sim: Simulation, state: RunState) -> Event:
-        with self._count_training(sim.evaluate.every):
+        with self.count_training(sim.evaluate.every):
             return self.dispatcher.await_event(sim, state, self.write_requests)
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
