@@ -68,7 +68,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
 
         requests = self.create_requests(sim, state, ids)
         write = partial(self._write_with_data, state, dict.fromkeys(ids, model or NOTHING))
-        with self._count_evaluation(state.round_index, sim.evaluate.every):
+        with self.count_evaluation(state.round_index, sim.evaluate.every):
             scores, _ = gather(
                 sim, self.registry, "evaluate", requests, write, read, self.min_nodes
             )

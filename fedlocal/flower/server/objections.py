@@ -1,5 +1,6 @@
 """Decide whether a node that has answered the handshake fits the run's other sites."""
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from fedlocal.data.tables.machines.agreement import check_alike
@@ -39,8 +40,9 @@ def objection_to(
         return Objection(f"its partition {machine.partition} belongs to site {before.name}")
     if not machine.outline:
         return None
+    connected = {p: one.machine.outline for p, one in greetings.items()}
     outlines = {
-        f"site {site.name}{' before' * (p == machine.partition)}": site.outline
+        f"site {site.name}{' before' * (p == machine.partition)}": connected.get(p, site.outline)
         for p, site in enumerate(sites)
     }
     own = f"site {greeting.name}"
@@ -54,3 +56,21 @@ def objection_to(
     except ValueError as error:
         return Objection(str(error), is_lasting=True)
     return None
+
+
+def sort_by_agreement(greetings: Sequence[Greeting]) -> list[Greeting]:
+    """Put first the sites that agree with most others, so that a site that differs is left out."""
+    counts = Counter(one.machine.outline for one in greetings)
+    votes = {
+        outline: sum(count for other, count in counts.items() if _are_alike(outline, other))
+        for outline in counts
+    }
+    return sorted(greetings, key=lambda one: -votes[one.machine.outline])
+
+
+def _are_alike(outline: str, other: str) -> bool:
+    try:
+        check_alike({"one": outline, "other": other})
+    except ValueError:
+        return False
+    return True

@@ -1,6 +1,7 @@
 """Handshakes that continue in the background while the other sites train."""
 
 from collections.abc import Mapping
+from time import monotonic
 
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
@@ -17,9 +18,15 @@ class OpenHandshakes:
         self._timeout_seconds = timeout_seconds
         self._count = count
         self._pending = dict[int, PendingReply]()
+        self._last_empty = monotonic()
 
-    def advance(self, contents: Mapping[int, RecordDict]) -> dict[int, RecordDict | None]:
-        """Greet the nodes without an open handshake; return those that have answered or failed."""
+    def advance(
+        self, contents: Mapping[int, RecordDict], hold_seconds: float
+    ) -> dict[int, RecordDict | None]:
+        """Greet the nodes without an open handshake; return those that have answered or failed.
+
+        While other handshakes are open, the first answer is held back for `hold_seconds`.
+        """
         for node, content in contents.items():
             if node not in self._pending:
                 message = Message(
@@ -27,6 +34,10 @@ class OpenHandshakes:
                 )
                 self._pending[node] = PendingReply(self._grid, message, self._count)
         ended = [node for node in contents if self._pending[node].poll()]
+        if not ended:
+            self._last_empty = monotonic()
+        if len(ended) < len(contents) and monotonic() - self._last_empty < hold_seconds:
+            return {}
         return {node: self._pending.pop(node).content for node in ended}
 
     def keep_only(self, online: set[int]) -> None:

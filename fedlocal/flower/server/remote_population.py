@@ -83,7 +83,7 @@ class RemoteSites(OnSites, CountsEvaluations):
             self.registry.save()
 
     @contextmanager
-    def _count_evaluation(self, done: int, every: int) -> Iterator[None]:
+    def count_evaluation(self, done: int, every: int) -> Iterator[None]:
         count = self.registry.exchanged
         before = count.total
         # If the count began between two evaluations, the second one must not outweigh the few

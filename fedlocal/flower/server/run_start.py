@@ -92,6 +92,7 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
         registry.sites = [Site(str(one.partition), outline=one.outline) for one in remote.machines]
     for site, machine in zip(registry.sites, remote.machines, strict=True):
         site.examples, site.is_awaited = machine.examples, False
+        registry.node_names[machine.node] = site.name
     done = len(saved.progress.history)
     registry.exchanged = load_payload_count(folder, done)
     return done

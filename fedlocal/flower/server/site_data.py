@@ -12,6 +12,7 @@ from fedlocal.config.build import Job, build
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.clients import Clients
 from fedlocal.data.tables.machines.agreement import read_outline, warn_of_differences
+from fedlocal.data.tables.machines.schema import add_schema, read_schema
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.node_data import describe_change
 from fedlocal.flower.runtime import is_masked
@@ -97,7 +98,10 @@ def adopt_data(registry: SiteRegistry, done: int) -> None:
 
 
 def compare_sites(registry: SiteRegistry) -> None:
-    """Warn of differences between the data of the admitted sites and the server's test set."""
+    """Adopt the admitted sites' schemas, and warn if they or the server's test set differ."""
+    for partition, greeting in registry.greetings.items():
+        site = registry.sites[partition]
+        site.outline = add_schema(site.outline, read_schema(greeting.machine.outline))
     outlines = {f"site {site.name}": site.outline for site in registry.sites}
     warn_of_differences({"the server": registry.outline} | outlines)
 

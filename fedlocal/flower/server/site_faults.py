@@ -20,11 +20,14 @@ class SiteFaults:
     Attributes:
         are_tolerated: True if the run continues while enough other sites answer.
         needs_all_sites: True if no `runtime.min_nodes` lets the run continue without a site.
+        counts_refusals_once: True if many rounds may pass during a site's next handshake.
     """
 
     def __init__(self) -> None:
         self.are_tolerated = True
         self.needs_all_sites = False
+        self.counts_refusals_once = False
+        self._last_refusals = dict[str, RecordDict]()
         self._failed_rounds = Counter[tuple[str, bool]]()
         # The refusals that have kept sites out of the current exchange.
         self._handshakes = dict[str, RecordDict]()
@@ -48,6 +51,9 @@ class SiteFaults:
         for name in answered:
             del self._failed_rounds[name, gradients_only]
         for name, refusal in {**refusals, **self._handshakes}.items():
+            if self.counts_refusals_once and self._last_refusals.get(name) is refusal:
+                continue
+            self._last_refusals[name] = refusal
             has_failed = name not in answered and cause_of(refusal) in (BROKEN, DIFFERENT)
             if has_failed and not self.are_tolerated:
                 self._failed_rounds[name, gradients_only] += 1

@@ -10,7 +10,6 @@ from uuid import uuid4
 from flwr.app import ConfigRecord, RecordDict
 from flwr.serverapp import Grid
 
-from fedlocal.data.tables.machines.schema import add_schema, read_schema
 from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.handshake import (
@@ -31,7 +30,7 @@ from fedlocal.flower.server.left_out import (
     describe_refusals,
     match_to_sites,
 )
-from fedlocal.flower.server.objections import objection_to
+from fedlocal.flower.server.objections import objection_to, sort_by_agreement
 from fedlocal.flower.server.open_handshakes import OpenHandshakes
 from fedlocal.flower.server.site_faults import SiteFaults
 from fedlocal.flower.server.split_checks import warn_of_earlier_split
@@ -84,6 +83,7 @@ class SiteRegistry:
         step_record: Counts the requests to sites that add their own noise; else None.
         faults: Decides whether the fault of a site stops the run.
         exchanged: The payload bytes of all messages to and from the nodes.
+        node_names: The site for which each node has taken part, by Flower's id.
     """
 
     grid: Grid
@@ -101,6 +101,7 @@ class SiteRegistry:
     step_record: StepRecord | None = field(default=None, init=False)
     faults: SiteFaults = field(default_factory=SiteFaults, init=False)
     exchanged: PayloadCount = field(default_factory=PayloadCount, init=False)
+    node_names: dict[int, str] = field(default_factory=dict, init=False)
     _left_out: dict[int, LeftOut] = field(default_factory=dict, init=False)
     # Number of partitions according to each node, while a new run has not settled it.
     _claims: dict[int, int] | None = field(default=None, init=False)
@@ -217,6 +218,7 @@ class SiteRegistry:
         """Stop waiting for handshakes; a site then joins at the first look after its answer."""
         if self._handshakes is None:
             self._handshakes = OpenHandshakes(self.grid, self.timeout_seconds, self.exchanged)
+            self.faults.counts_refusals_once = True
 
     def wait(self, seconds: float) -> None:
         """Pause; raise Stopped if the operator has asked the run to stop."""
@@ -307,7 +309,10 @@ class SiteRegistry:
             )
             self._judge_handshakes(nodes, replies)
         else:
-            ended = self._handshakes.advance(contents)
+            # The first sites of a new run are judged together, by their majority.
+            is_first = self._claims is not None and not self.greetings
+            hold = min(GRACE_SECONDS, self.patience_seconds / 2) if is_first else 0.0
+            ended = self._handshakes.advance(contents, hold)
             self._judge_handshakes([*ended], {node: one for node, one in ended.items() if one})
 
     def _judge_handshakes(self, nodes: list[int], replies: Mapping[int, RecordDict]) -> None:
@@ -324,9 +329,7 @@ class SiteRegistry:
             if not isinstance(answer := answers.get(node), Greeting):
                 objection = answer or Objection("it has not answered the handshake")
                 self._leave_out(node, objection, replies.get(node))
-        # Admit the most common outline first, so that a site that differs is the one left out.
-        outlines = Counter(one.machine.outline for one in greetings)
-        for greeting in sorted(greetings, key=lambda one: -outlines[one.machine.outline]):
+        for greeting in sort_by_agreement(greetings):
             known = self.sites, self.greetings, self.outline, self._claims is None
             if (objection := objection_to(greeting, *known)) is None:
                 self._admit(greeting)
@@ -350,7 +353,8 @@ class SiteRegistry:
         self._left_out.pop(machine.node, None)
         site = self.sites[machine.partition]
         site.name, site.version, site.device = greeting.name, greeting.version, greeting.device
-        site.outline = add_schema(site.outline or machine.outline, read_schema(machine.outline))
+        site.outline = site.outline or machine.outline
+        self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
         warn_of_earlier_split(site, greeting)
         site.note_answer()
@@ -365,6 +369,9 @@ class SiteRegistry:
     def _leave_out(
         self, node: int, objection: Objection, refusal: RecordDict | None = None
     ) -> None:
+        if refusal is not None and not objection.site:
+            # The reply of a crashed ClientApp has no sender.
+            objection = objection._replace(site=self.node_names.get(node, ""))
         before = self._left_out.get(node)
         if before is None or before.objection != objection:
             log.warning("%s is left out: %s", describe_node(node, objection), objection.reason)
@@ -372,4 +379,4 @@ class SiteRegistry:
         self._left_out[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):
             if site.name == objection.site and partition not in self.greetings:
-                site.version = objection.version
+                site.version = objection.version or site.version

@@ -9,7 +9,7 @@ import pytest
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.client import slot_responder
+from fedlocal.flower.client import handlers, slot_responder
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.limits.required_settings import check_required
 from fedlocal.flower.limits.settings import Limits
@@ -168,6 +168,23 @@ def test_sites_that_answer_only_handshakes_end_the_run(shared):
     shared.carry = lambda one: () if is_update(one) else (one,)
     with pytest.raises(NodesMissing, match="no usable answer"):
         shared.run(PLAIN, f"{REAL} runtime.timeout_seconds=10 runtime.patience_seconds=10")
+
+
+@pytest.mark.parametrize("runtime", [REAL, "runtime=flower strategy=fedavg"])
+def test_a_site_that_crashes_in_every_handshake_stops_the_run(shared, monkeypatch, runtime):
+    overrides = PLAIN if runtime == REAL else ""
+    shared.run(f"{overrides} rounds=1", runtime)
+    node_of = handlers.node_of
+
+    def crash(request, limits):
+        if request.partition == 1:
+            raise MemoryError
+        return node_of(request, limits)
+
+    monkeypatch.setattr(handlers, "node_of", crash)
+    delay_replies(shared, monkeypatch, north=50, west=50)
+    with pytest.raises(NodesMissing, match="site south has failed in 3"):
+        shared.run(overrides, runtime)
 
 
 def test_a_site_that_keeps_failing_stops_the_run(lab, monkeypatch):

@@ -101,3 +101,22 @@ def test_a_run_without_stored_schemas_resumes_only_if_its_sites_agree(lab):
     give(lab, AB, AB, BA)
     with pytest.raises(NodesMissing, match=SWAP):
         lab.run(f"rounds=3 {settings}")
+
+
+def test_a_refused_resume_does_not_store_the_schema_of_the_first_site(lab):
+    give(lab, AB, AB, "labeled()")
+    lab.run("rounds=1")
+    remove_schemas(lab)
+    give(lab, BA, AB, "labeled()")
+    (lab.folder / "summary.json").unlink()
+    with pytest.raises(NodesMissing, match="class"):
+        lab.run("rounds=2")
+    give(lab, AB, AB, "labeled()")
+    lab.run("rounds=2")
+    assert lab.answered() == [3, 3]
+
+
+def test_the_majority_decides_although_its_outlines_differ(lab):
+    give(lab, BA, AB, "labeled((1,), class_to_idx=dict(b=1))")
+    lab.run("rounds=1 runtime.min_nodes=1")
+    assert [site["rounds"] for site in lab.summary()["sites"]] == [0, 1, 1]

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from fedlocal.flower import pending_reply, transport
-from fedlocal.flower.server import quorum, site_registry
+from fedlocal.flower.server import open_handshakes, quorum, site_registry
 from fedlocal.flower.server.asynchrony import dispatcher, readiness
 from tests.support.flower.lab import Lab
 
@@ -24,7 +24,8 @@ def pauses_cost_nothing(monkeypatch):
 
     for module in (transport, site_registry, dispatcher):
         monkeypatch.setattr(module, "sleep", sleep)
-    for module in (transport, site_registry, quorum, dispatcher, readiness, pending_reply):
+    asynchronous = dispatcher, readiness, pending_reply, open_handshakes
+    for module in (transport, site_registry, quorum, *asynchronous):
         monkeypatch.setattr(module, "monotonic", lambda: time.monotonic() + slept[0])
 
 

@@ -32,10 +32,10 @@ class OwnTableError(ValueError):
 def check_class_count(path: str, data: Dataset, num_classes: int | None) -> None:
     """Compare the classes that a site's function lists with the run's number of classes."""
     names = data.preparation and data.preparation.target.classes
-    if names and num_classes and len(names) > num_classes:
+    if names and num_classes and len(names) != num_classes:
         raise SetupError(
-            f"{path} numbers more than dataset.num_classes={num_classes} classes; raise that"
-            " setting, or shorten its list of classes, such as class_to_idx"
+            f"{path} does not number dataset.num_classes={num_classes} classes; its list of"
+            " classes, such as class_to_idx, must include those that this site lacks"
         )
 
 

@@ -54,7 +54,7 @@ def test_swapped_classes_are_refused(compare, swapped):
     "other",
     [
         "labeled(class_to_idx=dict(c=2, b=1, a=0))",
-        AB,
+        "labeled(classes=['a', 'b'])",
         "labeled((0, 2), class_to_idx=dict(a=0, c=2))",
         "labeled((0, 2), classes=['a', 'c'])",
         "labeled(class_to_idx=dict(a=0, x=1, b=1, c=2))",
@@ -90,8 +90,14 @@ def test_shifted_digits_are_refused_only_if_classes_are_missing(compare):
 
 
 def test_an_unconfirmed_short_list_gets_a_warning(compare):
-    assert compare(AB, AB, classes=3) == ""
-    assert "site 0 numbers only the classes a, b" in compare(AB, "labeled()", classes=3)
+    short = "labeled(classes=['a', 'b'])"
+    assert compare(short, short, classes=3) == ""
+    assert "site 0 numbers only the classes a, b" in compare(short, "labeled()", classes=3)
+
+
+def test_an_image_folder_that_lacks_a_class_is_refused(compare):
+    with pytest.raises(ValueError, match="must include those that this site lacks"):
+        compare("labeled(class_to_idx={'0': 0, '2': 1})", "labeled()", classes=3)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +107,7 @@ def test_an_unconfirmed_short_list_gets_a_warning(compare):
         (f"ConcatDataset([{AB}, {BA}])", "but 1 in part 1 of the training set"),
         ("frame('abc'), frame('acb')", "the test set has a, c, b; give both the same order"),
         ("*frame('abc'), *frame('acb')", "the test set has a, c, b; give both the same order"),
-        (ABC, "numbers more than dataset.num_classes=2 classes"),
+        (ABC, "does not number dataset.num_classes=2 classes"),
     ],
 )
 def test_a_site_checks_its_own_sets(compare, result, reason):
