@@ -34,10 +34,10 @@ class PendingReply:
         self._grid = grid
         self._count = count
         self._timeout = message.metadata.ttl
+        self._sent = monotonic()
         self._id = next(iter(grid.push_messages([message])), None) or ""
         self.failure = "" if self._id else "the message could not be sent"
         count.total += count_payload_bytes(message.content) if self._id else 0
-        self._sent = monotonic()
         self._next_poll = self._sent
         self._download: Future[list[Message]] | None = None
 
@@ -56,10 +56,11 @@ class PendingReply:
             self._download = None
             if messages:
                 self.content, self.failure = open_reply(messages[0], self._count)
-                return True
-        if is_late:
-            self.failure = f"no reply within {self._timeout:g} s"
-        return is_late
+        # Flower reports an expired message as one that it cannot find.
+        has_expired = self.failure and monotonic() - self._sent >= self._timeout
+        if self.content is None and (is_late or has_expired):
+            self.failure = f"no reply within {self._timeout:g} s (runtime.timeout_seconds)"
+        return self.content is not None or bool(self.failure)
 
     def _start_download(self) -> Future[list[Message]]:
         download = Future[list[Message]]()

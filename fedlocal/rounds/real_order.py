@@ -49,6 +49,7 @@ class EventSource(ABC):
 def run_real_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
     """Follow the events up to the K-th arrival; see `run_exchanges`."""
     if state.round_index == 0:
+        _compare_sizes(sim)
         state = state._replace(in_flight=create_in_flight(sim, state))
     return run_exchanges(sim, state, _follow_to_arrival)
 
@@ -85,6 +86,20 @@ def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
     plan = plan_exchange(state.in_flight, members)
     server = state.server._replace(anchor=state.in_flight.models.take(members))
     return state._replace(round_index=plan.round_index, server=server), plan
+
+
+def _compare_sizes(sim: Simulation) -> None:
+    stored = sim.clock.sizes if isinstance(sim.clock, StoredClock) else ()
+    for client, (before, now) in enumerate(zip(stored, sim.clients.counts, strict=False)):
+        if before is not None and abs(before - now) > 0.5:
+            log.warning(
+                "client %d trains on %d examples, but had %d in the run whose order this run"
+                " follows; check the order of the clients, their data and evaluate.clients",
+                client,
+                round(now),
+                round(before),
+            )
+            return
 
 
 def _follow_to_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exchange]:

@@ -45,6 +45,7 @@ GUARDED = {
     "fedlocal/tracking/mlflow.py": "hasattr",
     "fedlocal/utils/folder_lock.py": "ImportError",
     "fedlocal/utils/memory.py": "ImportError, and the test for glibc",
+    "fedlocal/utils/run_warnings.py": "registers its fork hooks only outside Windows",
 }
 
 

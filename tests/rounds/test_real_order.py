@@ -92,6 +92,13 @@ def test_a_simulation_resumes_only_with_its_order(tmp_path):
     assert torch.equal(resumed.params, simulate(strategy, clock).params)
 
 
+@pytest.mark.parametrize(("sizes", "warns"), [("[5, null, 5]", False), ("[5, 5, 9]", True)])
+def test_clients_of_other_sizes_are_named(tmp_path, caplog, sizes, warns):
+    (tmp_path / "summary.json").write_text(f'{{"client_weights": {sizes}}}')
+    simulate(strategies.fedasync(0.1, H), write_events(tmp_path, draw_events(0)), 1)
+    assert ("trains on 5 examples, but had" in caplog.text) == warns
+
+
 def test_other_rounds_and_steps_are_named(tmp_path, caplog):
     result = simulate(strategies.fedasync(0.1, 3), write_events(tmp_path, draw_events(0)), 50)
     assert len(result.history) == ROUNDS and result.history[0]["period"] == 3

@@ -369,12 +369,13 @@ class SiteRegistry:
     def _leave_out(
         self, node: int, objection: Objection, refusal: RecordDict | None = None
     ) -> None:
-        if refusal is not None and not objection.site:
-            # The reply of a crashed ClientApp has no sender.
-            objection = objection._replace(site=self.node_names.get(node, ""))
+        # Neither a silent node nor a crashed ClientApp names its site.
+        with_name = objection._replace(site=objection.site or self.node_names.get(node, ""))
+        if refusal is not None:
+            objection = with_name
         before = self._left_out.get(node)
         if before is None or before.objection != objection:
-            log.warning("%s is left out: %s", describe_node(node, objection), objection.reason)
+            log.warning("%s is left out: %s", describe_node(node, with_name), objection.reason)
         pause = 1.0 if before is None else min(2 * before.pause, LONGEST_RETRY)
         self._left_out[node] = LeftOut(objection, pause, monotonic() + pause, refusal)
         for partition, site in enumerate(self.sites):

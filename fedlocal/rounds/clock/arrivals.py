@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.utils.reading import parsing, read_text
-from fedlocal.utils.run_layout import ARRIVALS
+from fedlocal.utils.reading import parsing, read_json, read_text
+from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
 
 HEADER = "seconds,event,client,steps"
 
@@ -42,10 +42,18 @@ class RealClock(Clock):
 
 @dataclass(frozen=True)
 class StoredClock(RealClock):
-    """The events of an earlier run. Their digest identifies them in a run's record."""
+    """The events of an earlier run.
+
+    Attributes:
+        digest: Identifies the events in a run's record.
+        events: The events in their order.
+        sizes: The training examples of that run's clients; None for a site that never joined, and
+            empty without the run's summary.
+    """
 
     digest: str = ""
     events: tuple[Event, ...] = field(default=(), repr=False, compare=False)
+    sizes: tuple[float | None, ...] = field(default=(), repr=False, compare=False)
 
 
 def is_live(clock: Clock) -> bool:
@@ -70,7 +78,14 @@ def read_arrivals(path: str | Path) -> Clock:
         raise FileNotFoundError(f"no file {file}; only a run with runtime.arrivals=real writes it")
     events = parse_events(read_text(file), file)
     digest = sha256(format_events(events).encode()).hexdigest()[:16]
-    return StoredClock(digest=digest, events=tuple(events))
+    return StoredClock(digest=digest, events=tuple(events), sizes=_read_sizes(file.parent))
+
+
+def _read_sizes(folder: Path) -> tuple[float | None, ...]:
+    file = folder / SUMMARY
+    with parsing(file, "the summary of a run"):
+        sizes = read_json(file)["client_weights"] if file.exists() else ()
+        return tuple(None if size is None else float(size) for size in sizes)
 
 
 def format_events(events: Iterable[Event]) -> str:
