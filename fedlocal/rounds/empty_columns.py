@@ -11,7 +11,8 @@ def check_measured(sim: Simulation, away: bool) -> None:
         sim: The run.
         away: Whether the clients run on other machines.
     """
-    period, absent = sim.strategy.period, empty_columns(sim, away)
+    period = sim.strategy.period
+    absent = empty_columns(sim, away)
     parts = "the personal parts of the model" if sim.has_personal else "the training examples"
     why = f"is empty in every row, as {parts} stay on their machines"
     if sim.goal.is_set and sim.goal.metric in absent:

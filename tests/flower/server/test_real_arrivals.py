@@ -107,7 +107,8 @@ def test_an_unanswered_handshake_holds_up_nobody(shared):
 
 
 def test_a_stalled_upload_holds_up_nobody(shared, monkeypatch):
-    pull, release = InProcessGrid.pull_messages, threading.Event()
+    pull = InProcessGrid.pull_messages
+    release = threading.Event()
 
     def stall(grid, ids):
         replies = pull(grid, ids)
@@ -205,7 +206,8 @@ def test_a_site_that_keeps_failing_stops_the_run(lab, monkeypatch):
 def test_a_killed_server_keeps_its_order(shared, monkeypatch, overrides, place):
     # The fast site makes several exchanges between two checkpoints.
     delay_replies(shared, monkeypatch, north=1, south=8, west=11)
-    append, save = EventFile.append, checkpoints.save_checkpoint
+    append = EventFile.append
+    save = checkpoints.save_checkpoint
     count = itertools.count(1)
 
     def append_event(file, event):

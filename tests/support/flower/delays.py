@@ -25,7 +25,8 @@ def is_update(message):
 def delay_replies(lab, monkeypatch, **seconds):
     """Hold back each site's updates for so many seconds of the server's clock."""
     due = {}
-    push, pull = InProcessGrid.push_messages, InProcessGrid.pull_messages
+    push = InProcessGrid.push_messages
+    pull = InProcessGrid.pull_messages
 
     def push_messages(grid, messages):
         ids = push(grid, messages)
