@@ -48,7 +48,8 @@ def run_in_folder(rig, folder):
 def test_sums_equal_the_simulation(name, tmp_path):
     sim = simulation(strategy_of(name), rounds=3)
     assert_same(run_in_folder(rig_of(sim, 3), tmp_path), in_process(sim))
-    assert [file.name for file in tmp_path.iterdir()] == ["sites.json"]
+    # Compressed gossip logs that its evaluations move more bytes than its training.
+    assert {file.name for file in tmp_path.iterdir()} - {"events.log"} == {"sites.json"}
 
 
 @pytest.mark.parametrize(
