@@ -57,7 +57,7 @@ class StoredClock(RealClock):
 
 
 def is_live(clock: Clock) -> bool:
-    """Return whether the sites decide the order of arrivals while the run goes on."""
+    """Return whether the sites decide the order of arrivals during the run."""
     return type(clock) is RealClock
 
 

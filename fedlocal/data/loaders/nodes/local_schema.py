@@ -105,7 +105,9 @@ def find_columns(made: Any, data: Dataset) -> tuple[list[str], list[str]]:
     """
     parts = made if isinstance(made, tuple | list) else (made,)
     names = [one for part in parts for one in _list_columns(part, data)]
-    x_train, y_train, x_test, y_test = [*names, [], [], [], []][:4]
+    # A function may return no test set.
+    names += [[] for _ in range(4 - len(names))]
+    x_train, y_train, x_test, y_test = names[:4]
     _compare_sets(x_train, x_test)
     _compare_sets(y_train, y_test)
     return x_train or x_test or list_stored_columns(data), y_train or y_test
