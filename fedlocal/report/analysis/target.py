@@ -79,6 +79,14 @@ def goal_of(groups: list[Group]) -> float | None:
     return MetricTarget.of(float(target), metric, 1 if is_larger else -1)
 
 
+def misses_goal(run: FinishedRun) -> bool:
+    """Return whether a run was to stop at its goal's target, and ended without reaching it."""
+    target = goal_of([Group(run.label, {}, (run,))])
+    if target is None or resolved_value(run, "goal.stop") != "true":
+        return False
+    return first_row(run, resolved_value(run, "goal.metric"), target) is None
+
+
 def check_target(target: float) -> float:
     """Return the target if it is an accuracy.
 

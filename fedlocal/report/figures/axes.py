@@ -11,6 +11,7 @@ from fedlocal.report.analysis.series import Series
 TOO_HIGH = 100
 # Inches that a tick label needs along each axis, including spacing.
 ROOM = {"x": 0.55, "y": 0.3}
+SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
 def limit_losses(plot: Any, drawn: Sequence[Series]) -> None:
@@ -69,12 +70,12 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     plot.set(**{f"{name}scale": "log"})
     decades = log10(most / (least if least > 0 else getattr(plot.dataLim, f"minpos{name}")))
     axis.set_major_locator(LogLocator(numticks=max(2, min(room, ceil(decades) + 2))))
-    axis.set_major_formatter("{x:g}")
+    axis.set_major_formatter(format_tick)
     # The labels 1, 2 and 5 are 0.3 decades apart, 1 and 3 nearly 0.5.
     between = (2, 5) if decades <= min(2, 0.3 * room) else (3,) if decades <= 0.47 * room else ()
     between = between if decades < 3 else ()
     axis.set_minor_locator(LogLocator(subs=between or "all"))
-    axis.set_minor_formatter("{x:g}" if between else NullFormatter())
+    axis.set_minor_formatter(format_tick if between else NullFormatter())
 
 
 def mark_values(plot: Any, values: Sequence[float], inches: float) -> None:
@@ -82,5 +83,18 @@ def mark_values(plot: Any, values: Sequence[float], inches: float) -> None:
     places = [log10(value) if plot.get_xscale() == "log" else value for value in values]
     gaps = [after - before for before, after in pairwise(places)]
     if gaps and min(gaps) * inches >= ROOM["x"] * sum(gaps):
-        plot.set_xticks(values, [f"{value:g}" for value in values])
+        plot.set_xticks(values, [format_tick(value) for value in values])
         plot.set_xticks([], minor=True)
+
+
+def format_tick(value: float, position: int | None = None) -> str:
+    """Return the label of a tick; matplotlib also passes its position.
+
+    >>> [format_tick(value) for value in (0.25, 3e6, 1e-5)]
+    ['0.25', '3·10⁶', '10⁻⁵']
+    """
+    mantissa, _, exponent = f"{value:g}".partition("e")
+    if not exponent:
+        return mantissa
+    power = "10" + str(int(exponent)).translate(SUPERSCRIPTS)
+    return power if mantissa == "1" else f"{mantissa}·{power}"

@@ -1,7 +1,7 @@
 """Assign a style to each line of a figure, and build the legend."""
 
 from collections.abc import Mapping, Sequence
-from math import ceil
+from math import ceil, isfinite
 from pathlib import Path
 from textwrap import wrap
 from typing import Any, NamedTuple
@@ -13,6 +13,7 @@ from fedlocal.report.analysis.comparison_keys import (
     split_comparison_keys,
     values_of,
 )
+from fedlocal.report.analysis.series import Series
 from fedlocal.report.overrides import unless_named
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils import escaping
@@ -198,6 +199,24 @@ def list_notes(styles: Styles, seen: Mapping[Style, bool], note: str = "") -> li
     lost = [style for style, is_seen in seen.items() if not is_seen and style.colour not in marked]
     names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
     return [*filter(None, [note, styles.usual, f"diverged: {'; '.join(names)}" * any(names)])]
+
+
+def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
+    """Name the lines of a panel that coincide, of which a reader would see only the last."""
+    names: dict[tuple[str, ...], list[str]] = {}
+    for style, curve in zip(styles.each, curves, strict=True):
+        if any(map(isfinite, curve.mean)):
+            points = (f"{value:.4g}" for value in (*curve.x, *curve.mean))
+            names.setdefault((style.panel, *points), []).append(styles.name(style))
+    groups = [
+        " and ".join(equal) + (f" ({panel})" if panel else "")
+        for (panel, *_), equal in names.items()
+        if len(equal) > 1
+    ]
+    if not groups:
+        return ""
+    text = "; ".join(groups)
+    return f"lines that coincide: {text}" if len(text) <= 2 * LONGEST else "many lines coincide"
 
 
 def _find_diverged_colors(styles: Styles, seen: Mapping[Style, bool]) -> set[int]:

@@ -1,7 +1,7 @@
 """Plot a sweep's metric against one axis, with lines and panels for the settings that vary."""
 
 from collections.abc import Sequence
-from math import ceil, inf, isfinite
+from math import ceil, inf, isfinite, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,12 +20,14 @@ from fedlocal.report.analysis.series import (
     series,
     summarize_last_values,
 )
+from fedlocal.report.analysis.target import misses_goal
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
 from fedlocal.report.figures.lines import (
     LINES,
     USUAL,
     Design,
     add_key,
+    describe_hidden_lines,
     list_notes,
     styles_of,
     wrap_label,
@@ -139,13 +141,18 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
         raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
     tuned = _find_tuned_keys([group.settings for group in groups], x)
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
-    each = zip(lines, groups, strict=True)
-    rows = [
-        (settings, float(settings[x]), *summarize_last_values(group, metric))
-        for settings, group in each
-    ]
+    rows = []
+    missed = ""
+    is_cost = metric in costs_of(groups)
+    for settings, group in zip(lines, groups, strict=True):
+        moments = summarize_last_values(group, metric)
+        # The cost of such a run says only when it was cut off.
+        if is_cost and any(run.diverged or misses_goal(run) for run in group.runs):
+            moments = (nan, nan)
+            missed = "no point where a run missed its target or diverged"
+        rows.append((settings, float(settings[x]), *moments))
     own = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
-    note = "; ".join(filter(None, [note, own]))
+    note = "; ".join(filter(None, [note, own, missed]))
     curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x)]
     return Plot(curves, names.keys([x])[x], y_label, True, note, losses=losses)
 
@@ -276,8 +283,10 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
         if place % columns == 0:
             panel.set_ylabel(wrap_label(plot.y_label, int(14 * high)))
     seen = {style: not is_unseen(line) for style, line in lines.items()}
-    add_key(figure, styles, seen, plot.note, for_paper)
-    return figure, list_notes(styles, seen, plot.note)
+    hidden = describe_hidden_lines(styles, [curve.series for curve in plot.curves])
+    note = "; ".join(filter(None, [plot.note, hidden]))
+    add_key(figure, styles, seen, note, for_paper)
+    return figure, list_notes(styles, seen, note)
 
 
 def columns_of(panels: int, of_grid: int, most: int) -> int:

@@ -195,3 +195,22 @@ def test_the_command(tmp_path, capsys):
         with pytest.raises(SystemExit):
             main([str(folder), "--figure", str(tmp_path / "f.svg"), option, "charm"])
         assert f"{option} must be one of {words}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("stop", "steps"), [(True, [nan, 20]), (False, [30, 20])])
+def test_a_run_that_missed_its_target_has_no_cost(tmp_path, stop, steps):
+    config = {"goal": {"metric": "test_accuracy", "target": 0.9, "stop": stop}}
+    run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7), config=config)
+    run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9), config=config)
+    groups = groups_of(read_runs([tmp_path]))
+    plot = panels.plot_of(groups, "local_steps", "K")
+    assert plot.curves[0].series.mean == pytest.approx(steps, nan_ok=True)
+    assert ("missed its target" in plot.note) == stop
+    assert panels.plot_of(groups, "test_accuracy", "K").curves[0].series.mean == [0.7, 0.9]
+
+
+def test_the_caption_names_lines_that_hide_each_other(tmp_path):
+    ends = {"local_sgd": 1.0, "vrl_sgd": 1.1, "adacomm": 1.0 + 1e-7}
+    drawn = [curve({"strategy": name}, 2.0, end) for name, end in ends.items()]
+    notes = panels.draw_panels(Plot(drawn, "x", "y"), tmp_path / "a.svg", for_paper=True)
+    assert notes == ["lines that coincide: Local SGD and AdaComm"]
