@@ -85,6 +85,8 @@ def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
         raise ValueError(f"the stored order has fewer arrivals than one round of K={count} needs")
     if silent := sorted(set(range(count)) - set(senders[: rounds * count])):
         log.warning("the stored order has no update of the clients %s; check K", silent)
-    if rounds < sim.rounds and not (sim.goal.is_set or sim.max_steps):
+    is_too_short = rounds < sim.rounds
+    # A run with a goal may not need the missing rounds; `OrderCheck` warns if it does.
+    if is_too_short and not (sim.goal.ends_run or sim.max_steps):
         log.warning("the run ends with its stored order, after %s", count_of(rounds, "round"))
-    return replace(sim, rounds=rounds)
+    return replace(sim, rounds=rounds, clock=replace(clock, is_too_short=is_too_short))

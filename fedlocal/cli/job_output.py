@@ -7,7 +7,9 @@ from fedlocal.config.build import Job
 from fedlocal.config.run_banner import print_first_lines
 from fedlocal.data.folds import Site
 from fedlocal.jobs.job_names import line_name
+from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.show import show_exchanged_bytes, show_published_run, show_rounds, time_spent
+from fedlocal.rounds.clock.arrivals import RealClock
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
@@ -68,7 +70,8 @@ def print_result(
         if (old := stored["config"].get("name")) != description["config"].get("name"):
             note = f" (finished before, and keeps its name {old or '(unnamed)'})"
     if sweep is None:
-        show_rounds(history)
+        is_measured = isinstance(job.simulation.clock, RealClock)
+        show_rounds(history, names=Names(time_kind="measured") if is_measured else PLAIN)
         if isinstance(job.simulation, Simulation) and (executor := job.simulation.cohort.about):
             print(explain_execution(executor))
         _print_goal(job.simulation.goal, history)

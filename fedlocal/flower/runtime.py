@@ -42,6 +42,8 @@ from fedlocal.utils.warnings_file import append_warnings, read_warnings
 
 # First line of an EngineError whose ServerApp has explained its failure.
 _ONE_LINE = re.compile(r"the Flower run has failed: (?:ConfigError|NodesMissing): (.*)")
+# A line of `report_attendance`.
+_SHARE = re.compile(r"site \S+ sent \d+ of \d+ updates")
 
 
 @dataclass(frozen=True)
@@ -171,8 +173,8 @@ def is_masked(job: Job) -> bool:
 
 
 def _show(named: str, line: str) -> None:
-    """Print the rounds, warnings and errors in Flower's log, and devices other than the `named`."""
-    if line.startswith(ROUND) or "WARNING" in line or "ERROR" in line:
+    """Print the log's rounds, shares, warnings and errors, and devices other than the `named`."""
+    if line.startswith(ROUND) or _SHARE.match(line) or "WARNING" in line or "ERROR" in line:
         print(line, flush=True)
     elif (
         (devices := WITH_NODES.search(line)) and devices[0] != named and NOTICES.is_new(devices[0])

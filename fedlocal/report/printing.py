@@ -59,11 +59,13 @@ class Names:
         chosen: Text for a value of any setting, for a key, or for a metric.
         own: The user's methods.
         percent: Whether accuracies and similar fractions are shown in percent.
+        time_kind: The adjective for `sim_seconds`, which a real order of arrivals measures.
     """
 
     chosen: Mapping[str, str] = field(default_factory=dict)
     own: OwnMethods = field(default_factory=lambda: OwnMethods({}, {}))
     percent: bool = False
+    time_kind: str = "simulated"
 
     @classmethod
     def of(cls, arguments: Sequence[str], allowed: Iterable[str]) -> "Names":
@@ -103,7 +105,12 @@ class Names:
 
     def metric(self, key: str) -> str:
         """Return the name of a metric or a cost."""
-        return self.chosen.get(key) or name_of(key)
+        name = self.label_time(WORDS[key]) if key in WORDS else name_of(key)
+        return self.chosen.get(key) or name
+
+    def label_time(self, label: str) -> str:
+        """Return a built-in label with the runs' kind of time in place of "simulated"."""
+        return re.sub("^simulated", self.time_kind, label)
 
     def factor(self, metric: str) -> int:
         """Return the factor from the stored values of a metric to the displayed ones."""

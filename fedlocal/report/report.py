@@ -16,7 +16,11 @@ from fedlocal.report.analysis.comparison_keys import (
 )
 from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
 from fedlocal.report.analysis.final_metrics import Finals
-from fedlocal.report.analysis.measured_seconds import note_measured_seconds
+from fedlocal.report.analysis.measured_seconds import (
+    describe_time,
+    has_measured_seconds,
+    note_measured_seconds,
+)
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.swept_keys import note_identical_weights, note_missing_keys
 from fedlocal.report.analysis.target import (
@@ -28,6 +32,7 @@ from fedlocal.report.analysis.target import (
 )
 from fedlocal.report.analysis.tuning import Tuned, select_best_values
 from fedlocal.report.analysis.unequal import note_conditions, note_protocols
+from fedlocal.report.analysis.update_shares import note_update_shares
 from fedlocal.report.figures.heat_maps import default_metric, heat_keys, size_problem
 from fedlocal.report.figures.lines import USUAL, Design
 from fedlocal.report.method_names import find_own_methods
@@ -138,6 +143,7 @@ class Report:
             *note_conditions(self.shown, contest, names),
             *note_protocols(finished, contest, names),
             *note_dense_broadcast(self.runs, names),
+            *note_update_shares(self.runs),
         ]
 
     @cached_property
@@ -166,7 +172,8 @@ def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = F
     uncapped, on_caps = without_caps(runs)
     groups = groups_of(uncapped)
     notes = notes + more + on_schedules + on_caps + repeat_notes(groups)
-    names = replace(_read_labels(options.labels, groups), percent=percent)
+    names = _read_labels(options.labels, groups)
+    names = replace(names, percent=percent, time_kind=describe_time(runs))
     tuned = select_best_values(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups, notes = tuned.groups, notes + tuned.notes
@@ -241,6 +248,7 @@ def _step_notes(runs: list[FinishedRun]) -> list[str]:
 
 def _batch_notes(runs: list[FinishedRun]) -> list[str]:
     """Return a note if batch sizes differ but the simulated time per step ignores them."""
+    runs = [run for run in runs if not has_measured_seconds(run)]
     # The time of a step is for the smallest size of a list.
     lists = (resolved_value(run, "batch_size").strip("[]").split(",") for run in runs)
     sizes = dict.fromkeys(min(each, key=lambda size: (len(size), size)) for each in lists)

@@ -130,7 +130,7 @@ def show_table(table: "PaperTable") -> None:
         print(visible(note.replace("Bold:", "*:")))
 
 
-def show_rounds(history: list[dict[str, Any]], count: int = 10) -> None:
+def show_rounds(history: list[dict[str, Any]], count: int = 10, names: Names = PLAIN) -> None:
     """Print about `count` evaluated rounds of a run, evenly spaced, the last among them.
 
     Without any evaluated round it prints about `count` of all rounds.
@@ -138,7 +138,7 @@ def show_rounds(history: list[dict[str, Any]], count: int = 10) -> None:
     evaluated = [row for row in history if row["train_loss"] is not None] or history
     stride = max(1, len(evaluated) // count)
     rows = [row | {"steps": row["local_steps"]} for row in evaluated[::-1][::stride][::-1]]
-    print_rows(rows, ["round", "steps"])
+    print_rows(rows, ["round", "steps"], names)
 
 
 def show_exchanged_bytes(summary: dict[str, Any]) -> None:
@@ -168,7 +168,9 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
     shown = [key for key in _list_metrics(rows) if any(row.get(key) is not None for row in rows)]
     shown = [key for key in shown if IN_PLACE_OF.get(key) not in shown]
     metrics = {
-        names.add_unit(key, _get_style(key)[0]): [_cell(key, row.get(key), names) for row in rows]
+        names.add_unit(key, names.label_time(_get_style(key)[0])): [
+            _cell(key, row.get(key), names) for row in rows
+        ]
         for key in shown
     }
     # The setting privacy.epsilon is no metric.

@@ -90,7 +90,9 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     if report.heat is not None:
         maps = heat_maps(report.heat_groups, report.heat, report.metric, names)
         sign = direction(report.metric, report.groups)
-        label = names.add_unit(report.metric, report.metric.replace("_", " "))
+        is_time = report.metric.startswith("sim_seconds")
+        name = names.metric(report.metric) if is_time else report.metric.replace("_", " ")
+        label = names.add_unit(report.metric, name)
         draw_heat(maps, label, into / "heat.png", sign)
     if html:
         # Its graphs are built from their strategies, which need torch.

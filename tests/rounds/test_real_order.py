@@ -3,10 +3,16 @@
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import fedlocal
 import strategies
+from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.runs import read_run
+from fedlocal.runtime import Distributed
 from fedlocal.slots.inner.lr_schedules import CosineRate
+from tests.support.ranks import on_ranks
+from tests.support.run_folders import find_warnings
 
 K, H, ROUNDS = 3, 2, 8
 HEADER = "seconds,event,client,steps\n"
@@ -88,7 +94,7 @@ def test_a_simulation_resumes_only_with_its_order(tmp_path):
     simulate(strategy, clock, 3, resume=tmp_path / "run")
     with pytest.raises(ValueError, match=r"clock.digest"):
         simulate(strategy, write_events(tmp_path, draw_events(1)), resume=tmp_path / "run")
-    resumed = simulate(strategy, clock, resume=tmp_path / "run")
+    resumed = simulate(strategy, clock, 50, resume=tmp_path / "run")
     assert torch.equal(resumed.params, simulate(strategy, clock).params)
 
 
@@ -108,7 +114,11 @@ def test_other_rounds_and_steps_are_named(tmp_path, caplog):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "first line must be"),
+        ("", "needs a header"),
+        ("seconds,event,client,steps,client", "each of the columns .* once"),
+        (f"{HEADER}0,dispatch,0.5,2", "client must be a whole number >= 0, got '0.5'"),
+        (f"{HEADER}0,dispatch,0", "steps must be a whole number >= 1, got ''"),
+        (f"title\n{HEADER}\n0,sent,0,2", "line 4 .* one of dispatch, .* got 'sent'"),
         (HEADER, "fewer arrivals than one round"),
         (f"{HEADER}0,dispatch,3,2", "at least 4 clients"),
         (f"{HEADER}0,arrival,0,2", "line 2 is out of order"),
@@ -139,3 +149,75 @@ def test_a_sweep_follows_an_order_beside_its_baselines(cli, here):
     done = cli(*methods.split(), "clock=arrivals", f"clock.path={here}")
     assert done.code == 0
     assert "cannot be compared: those of 2 of 6 runs" in done.err
+    assert "measured or simulated s" in done.out
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "sep=;\r\nSeconds;Event;Client;Steps\r\n1,25;Dispatch;2;10\r\n;;;\r\n",
+        "Run 6\n\nsteps\tclient\tevent\tseconds\n10\t2\tdispatch\t1.25",
+        ',seconds,event,client,steps,note,\n0,1.25, "dispatch",2.0,10.0,"a, b",\n',
+    ],
+)
+def test_an_order_from_a_spreadsheet_has_the_same_events(tmp_path, text):
+    (tmp_path / "arrivals.csv").write_bytes(text.encode("utf-8-sig"))
+    (tmp_path / "summary.json").write_text("{}")
+    assert fedlocal.read_arrivals(tmp_path).events == ((1.25, "dispatch", 2, 10),)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "options", "warning"),
+    [
+        (50, {"goal": fedlocal.Goal("train_loss", 0)}, "has reached its goal for train_loss"),
+        (50, {"goal": fedlocal.Goal("train_loss", patience=20)}, "ends with round 8, before"),
+        (50, {"goal": fedlocal.Goal("train_loss", 99, stop=False)}, "after 8 rounds"),
+        (50, {"max_steps": 17}, "has reached 17 local steps; follow the order of a longer run"),
+        (50, {"max_steps": 16}, None),
+        (50, {"goal": fedlocal.Goal("train_loss", 99)}, None),
+        (ROUNDS, {"goal": fedlocal.Goal("train_loss", 0)}, None),
+    ],
+)
+def test_an_order_that_ends_before_the_goal_is_named(tmp_path, rounds, options, warning):
+    clock = write_events(tmp_path, draw_events(0))
+    simulate(strategies.fedasync(0.1, H), clock, rounds, **options).save(tmp_path / "run")
+    assert [warning in text for text in find_warnings(tmp_path)] == ([True] if warning else [])
+
+
+@pytest.mark.slow
+def test_a_stacked_sweep_has_the_weights_of_single_runs(cli, here):
+    write_events(here, draw_events(0))
+    job = "dataset=quadratic strategy=async_local_sgd strategy.momentum=0.5 K=3 H=2 rounds=8"
+    job = [*job.split(), "dtype=float64", "clock=arrivals", f"clock.path={here}"]
+    assert (
+        cli("-m", *job, "lr=0.01,0.02", "hydra/launcher=stacked", "hydra.sweep.dir=all").code == 0
+    )
+    for index, lr in enumerate([0.01, 0.02]):
+        assert "measured s" in cli(*job, f"lr={lr}", f"hydra.run.dir={lr}x").out
+        stacked = here / f"all/{index}"
+        assert "stacked with other jobs" in (stacked / "summary.json").read_text()
+        alone = load_file(here / f"{lr}x/model.safetensors")
+        together = load_file(stacked / "model.safetensors")
+        torch.testing.assert_close(together, alone, rtol=0, atol=1e-14)
+
+
+def follow_on_ranks(folder):
+    strategy = strategies.async_local_sgd(RATE, H, momentum=0.5)
+    result = simulate(strategy, fedlocal.read_arrivals(folder), runtime=Distributed())
+    return result.params, result.executor
+
+
+@pytest.mark.slow
+def test_ranks_follow_a_stored_order(tmp_path):
+    write_events(tmp_path, draw_events(0))
+    weights, _ = follow_events("async_local_sgd", draw_events(0))
+    for params, executor in on_ranks(2, tmp_path, follow_on_ranks, tmp_path):
+        assert executor.startswith("2 processes")
+        np.testing.assert_allclose(params, weights, rtol=0, atol=1e-14)
+
+
+def test_a_result_from_python_has_measured_seconds(tmp_path):
+    clock = write_events(tmp_path, draw_events(0))
+    simulate(strategies.fedasync(0.1, H), clock, 1).save(tmp_path / "run")
+    report = report_on([read_run(tmp_path / "run", "run")], ReportOptions())
+    assert report.design.names.metric("sim_seconds") == "measured seconds"

@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -140,8 +141,8 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
             if run.write_model() and len(registry.sites) - len(registry.lost) > FEWEST_SITES:
                 log.warning("to continue without a lost site, see docs/secure-aggregation.md")
         raise
-    (folder / STOP).unlink(missing_ok=True)
     run.finish()
+    (folder / STOP).unlink(missing_ok=True)
     return True
 
 
@@ -212,7 +213,8 @@ class _ServerRun:
 
     def _deliver_final_model(self) -> None:
         if is_live(self.job.simulation.clock):
-            self._dispatcher.drain()
+            with suppress(Stopped):
+                self._dispatcher.drain()
         folder = self.place.folder
         job, saved = self._with_sites()[0], self._checkpoint()
         if saved is None or read_divergence(folder) or self._deliver(job, saved, is_finished=True):

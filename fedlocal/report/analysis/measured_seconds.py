@@ -2,11 +2,20 @@
 
 from fedlocal.report.overrides import resolved_value
 from fedlocal.report.runs import FinishedRun
+from fedlocal.runs.record.record import load_record
+from fedlocal.utils.run_layout import ORIGIN
+
+
+def describe_time(runs: list[FinishedRun]) -> str:
+    """Return the adjective for the runs' `sim_seconds`; see `Names.time_kind`."""
+    timed = [run for run in runs if run.summary.get("sim_seconds") is not None]
+    kinds = {"measured" if has_measured_seconds(run) else "simulated" for run in timed}
+    return " or ".join(sorted(kinds)) or "simulated"
 
 
 def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
     """Return a note if some runs follow a real order of arrivals."""
-    measured = [run for run in runs if _has_real_order(run)]
+    measured = [run for run in runs if has_measured_seconds(run)]
     if not measured:
         return []
     if len(measured) == len(runs):
@@ -18,6 +27,13 @@ def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
     ]
 
 
-def _has_real_order(run: FinishedRun) -> bool:
-    is_live = resolved_value(run, "runtime.arrivals") == "real"
-    return is_live or resolved_value(run, "clock") == "arrivals"
+def has_measured_seconds(run: FinishedRun) -> bool:
+    """Return whether a run has followed a real order of arrivals."""
+    if resolved_value(run, "runtime.arrivals") == "real":
+        return True
+    if resolved_value(run, "clock") == "arrivals":
+        return True
+    # A result from Python has only a record. Of the built-in clocks, a stored order has a digest.
+    record = None if (run.folder / ORIGIN).exists() else load_record(run.folder)
+    settings = record.settings if record else {}
+    return settings.get("clock") == "built-in" and "clock.digest" in settings

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.measured_seconds import describe_time
 from fedlocal.report.analysis.series import (
     AXES,
     METRICS,
@@ -16,6 +17,7 @@ from fedlocal.report.analysis.series import (
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, set_scale
 from fedlocal.report.figures.lines import USUAL, Design, Styles, add_key, save_picture, styles_of
 from fedlocal.report.figures.panels import figure_of, plot_of
+from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 
 # Width and height of a plot in inches.
@@ -44,8 +46,10 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
         for plot, axis in zip(plots, AXES, strict=True):
             curves = [scale_series(series(group, key, axis), factor) for group in groups]
             _plot(plot, curves, styles, key)
+    # The figure of a single run has no report, and thus the default design.
+    names = Names(time_kind=describe_time([run for group in groups for run in group.runs]))
     for plot, axis in zip(grid[-1], AXES, strict=True):
-        plot.set_xlabel(axis.label)
+        plot.set_xlabel(names.label_time(axis.label))
     lines = zip(styles.each, grid[0][0].get_lines(), strict=True)
     seen = {style: not is_unseen(line) for style, line in lines}
     legend = add_key(figure, styles, seen, band_note(groups))

@@ -130,7 +130,8 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
             Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
             for group in groups
         ]
-        return Plot(curves, names.chosen.get(x, axes[x].label), y_label, False, note, losses=losses)
+        x_label = names.chosen.get(x, names.label_time(axes[x].label))
+        return Plot(curves, x_label, y_label, False, note, losses=losses)
     varied = varied_keys([group.settings for group in groups])
     numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
     if x not in numbers:

@@ -215,7 +215,7 @@ def unit_of(
     if units:
         unit, size, _ = next(one for one in units if largest >= one[1] * one[2])
         chosen = names.chosen.get(metric)
-        heading = f"{chosen} ({unit})" if chosen else form.format(unit)
+        heading = f"{chosen} ({unit})" if chosen else names.label_time(form.format(unit))
     return heading + (f" to {target}" if target else ""), size
 
 

@@ -103,6 +103,7 @@ def _name(metric: str, axis: Axis) -> str:
 def _chart(
     groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis, names: Names
 ) -> Chart:
+    axis = axis._replace(label=names.label_time(axis.label))
     found = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
     values = [value for one in found for value in one.mean]
     log_x = is_wide([one.x[-1] for one in found if one.x], 8)

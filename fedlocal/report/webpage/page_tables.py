@@ -128,7 +128,7 @@ def target_tables(report: Report) -> Target | None:
         names.format_level(metric, report.target),
         report.target_reason,
         {
-            axis.label: _cost_table(axis.key, labels, blocks, columns)
+            names.label_time(axis.label): _cost_table(axis.key, labels, blocks, columns)
             for axis in sorted(AXES, key=lambda axis: axis.key != "bytes")
         },
     )

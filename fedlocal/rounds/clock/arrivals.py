@@ -1,7 +1,8 @@
 """The real order of an asynchronous run: its events, their file, and the clocks that select it."""
 
 import csv
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from hashlib import sha256
@@ -14,6 +15,7 @@ from fedlocal.utils.reading import parsing, read_json, read_text
 from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
 
 HEADER = "seconds,event,client,steps"
+_COLUMNS = HEADER.split(",")
 
 
 class EventKind(StrEnum):
@@ -49,11 +51,13 @@ class StoredClock(RealClock):
         events: The events in their order.
         sizes: The training examples of that run's clients; None for a site that never joined, and
             empty without the run's summary.
+        is_too_short: True if the run that follows the events has asked for more rounds.
     """
 
     digest: str = ""
     events: tuple[Event, ...] = field(default=(), repr=False, compare=False)
     sizes: tuple[float | None, ...] = field(default=(), repr=False, compare=False)
+    is_too_short: bool = field(default=False, repr=False, compare=False)
 
 
 def is_live(clock: Clock) -> bool:
@@ -84,7 +88,7 @@ def read_arrivals(path: str | Path) -> Clock:
 def _read_sizes(folder: Path) -> tuple[float | None, ...]:
     file = folder / SUMMARY
     with parsing(file, "the summary of a run"):
-        sizes = read_json(file)["client_weights"] if file.exists() else ()
+        sizes = read_json(file).get("client_weights", ()) if file.exists() else ()
         return tuple(None if size is None else float(size) for size in sizes)
 
 
@@ -98,14 +102,11 @@ def parse_events(text: str, file: Path) -> list[Event]:
     events = list[Event]()
     busy = set[int]()
     with parsing(file, "the order of arrivals"):
-        rows = ([cell.strip() for cell in row] for row in csv.reader(text.splitlines()))
-        lines = [(number, row) for number, row in enumerate(rows, start=1) if any(row)]
-        if not lines or lines[0][1] != HEADER.split(","):
-            raise ValueError(f"its first line must be {HEADER}")
-        for number, row in lines[1:]:
-            event = _parse_event(row)
-            if event is None:
-                raise ValueError(f"line {number} is not an event of the form {HEADER}")
+        for number, cells in _read_rows(text.split("\n")):
+            try:
+                event = _parse_event(cells)
+            except ValueError as error:
+                raise ValueError(f"line {number} is not an event: {error}") from None
             is_earlier = bool(events) and event.seconds < events[-1].seconds
             if is_earlier or (event.kind is EventKind.DISPATCH) == (event.client in busy):
                 raise ValueError(f"line {number} is out of order; lines were sorted or removed")
@@ -114,10 +115,49 @@ def parse_events(text: str, file: Path) -> list[Event]:
     return events
 
 
-def _parse_event(row: list[str]) -> Event | None:
-    try:
-        seconds, kind, client, steps = row
-        event = Event(float(seconds), EventKind(kind), int(client), int(steps))
-    except ValueError:
-        return None
-    return event if 0 <= event.seconds < inf and event.client >= 0 and event.steps > 0 else None
+def _read_rows(lines: list[str]) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield the number of each filled line below the header, and its cells by column."""
+    start, separator = _find_header(lines)
+    names = _split_line(lines[start].lower(), separator)
+    for number, line in enumerate(lines[start + 1 :], start=start + 2):
+        if any(row := _split_line(line, separator)):
+            cells = dict.fromkeys(_COLUMNS, "") | dict(zip(names, row, strict=False))
+            if separator != ",":
+                cells["seconds"] = cells["seconds"].replace(",", ".")
+            yield number, cells
+
+
+def _find_header(lines: list[str]) -> tuple[int, str]:
+    """Return the index of the header, which may follow a title, and its separator."""
+    for index, line in enumerate(lines):
+        for separator in ",;\t":
+            names = _split_line(line.lower(), separator)
+            if all(names.count(column) == 1 for column in _COLUMNS):
+                return index, separator
+    raise ValueError(f"it needs a header that names each of the columns {HEADER} once")
+
+
+def _split_line(line: str, separator: str) -> list[str]:
+    cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+    return [cell.strip() for cell in cells]
+
+
+def _parse_event(cells: dict[str, str]) -> Event:
+    kind = cells["event"].lower()
+    if kind not in list(EventKind):
+        raise ValueError(f"event must be one of {', '.join(EventKind)}, got {cells['event']!r}")
+    return Event(
+        _parse_number(cells, "seconds", least=0, is_whole=False),
+        EventKind(kind),
+        int(_parse_number(cells, "client", least=0, is_whole=True)),
+        int(_parse_number(cells, "steps", least=1, is_whole=True)),
+    )
+
+
+def _parse_number(cells: dict[str, str], column: str, least: int, is_whole: bool) -> float:
+    with suppress(ValueError):
+        value = float(cells[column])
+        if least <= value < inf and (value.is_integer() or not is_whole):
+            return value
+    kind = "whole number" if is_whole else "number"
+    raise ValueError(f"{column} must be a {kind} >= {least}, got {cells[column]!r}")

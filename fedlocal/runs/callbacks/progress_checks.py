@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from math import isfinite
 from typing import NamedTuple
 
+from fedlocal.rounds.clock.arrivals import StoredClock
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.metrics import EPSILON
+from fedlocal.rounds.metrics import EPSILON, ends_early
 from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, get_trainer, stored_progress
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.changed_values import Changes
@@ -108,16 +109,41 @@ class StepsCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         wanted = get_trainer(run).settings.max_steps
-        if wanted and run.round == run.rounds and run.row["local_steps"] < wanted:
+        is_at_limit = run.round == run.rounds and not _has_short_order(run)
+        if wanted and is_at_limit and run.row["local_steps"] < wanted:
             print_warning(
                 f"the run ends at its limit of rounds={run.rounds}, after"
                 f" {run.row['local_steps']} of {wanted} local steps; give more rounds"
             )
 
 
+class OrderCheck(Callback):
+    """Warns when a stored order of arrivals ends before the goal or the requested local steps."""
+
+    def on_round(self, run: Snapshot) -> None:
+        if run.round != run.rounds or not _has_short_order(run):
+            return
+        settings = get_trainer(run).settings
+        steps = settings.max_steps
+        if settings.goal.met(run.history) or ends_early(stored_progress(run).state, steps):
+            return
+        if steps or settings.goal.ends_run:
+            wanted = f"{steps} local steps" if steps else f"its goal for {settings.goal.column}"
+            print_warning(
+                f"the stored order ends with round {run.round}, before the run has reached"
+                f" {wanted}; follow the order of a longer run"
+            )
+
+
+def _has_short_order(run: Snapshot) -> bool:
+    trainer = get_trainer(run)
+    clock = trainer.sim.clock if isinstance(trainer, SlotTrainer) else None
+    return isinstance(clock, StoredClock) and clock.is_too_short
+
+
 def progress_checks(limit: float) -> list[Callback]:
     """Return all callbacks that warn about a run's progress; `limit` is `Guard.loss`."""
-    return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck(), StepsCheck()]
+    return [LossCheck(limit), OwnModelCheck(limit), AnswerCheck(), StepsCheck(), OrderCheck()]
 
 
 class _Times(NamedTuple):

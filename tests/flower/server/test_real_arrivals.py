@@ -9,6 +9,7 @@ import pytest
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
+from fedlocal.flower import transport
 from fedlocal.flower.client import handlers, slot_responder
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.limits.required_settings import check_required
@@ -295,6 +296,39 @@ def test_the_final_scores_wait_for_a_slow_site_and_name_a_silent_one(shared, mon
     shared.run(f"{PLAIN} evaluate.clients=true", f"{REAL} runtime.min_nodes=1")
     assert "the final scores do not include site west" in caplog.messages
     assert "south" in (shared.folder / "clients.csv").read_text()
+
+
+@pytest.mark.parametrize("scores", [True, False])
+@pytest.mark.parametrize("stop_seconds", [0, pytest.param(100, marks=pytest.mark.slow)])
+def test_a_stop_ends_the_wait_for_open_requests(shared, monkeypatch, caplog, scores, stop_seconds):
+    overrides = f"{MOMENTUM} evaluate.clients={scores}"
+    stop = shared.folder / ".stop"
+    began = transport.monotonic()
+    pull = InProcessGrid.pull_messages
+
+    def pull_messages(grid, ids):
+        if shared.rounds_done() >= 5 and transport.monotonic() - began >= stop_seconds:
+            stop.touch()
+        return pull(grid, ids)
+
+    def carry(message):
+        # A node that trains answers no other message.
+        is_busy = name_site(shared, message) == "west" and (shared.folder / "arrivals.csv").exists()
+        return () if is_busy else (message,)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(InProcessGrid, "pull_messages", pull_messages)
+        patch.setattr(shared, "carry", carry)
+        shared.run(overrides, REAL)
+    assert stop_seconds < transport.monotonic() - began < stop_seconds + 30
+    assert "the model has not reached site west" in caplog.text
+    assert read_weights(shared.model_at("north")) == shared.weights()
+    assert stop.exists() == scores and (shared.folder / "summary.json").exists() != scores
+    stop.unlink(missing_ok=True)
+    shared.run(overrides, REAL)
+    assert read_weights(shared.model_at("west")) == shared.weights()
+    assert not scores or "west" in (shared.folder / "clients.csv").read_text()
+    check_simulation(shared, overrides)
 
 
 def test_a_rule_on_rounds_bounds_the_updates_of_a_site():

@@ -18,6 +18,7 @@ from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.quorum import check_declined, prepare_content
 from fedlocal.flower.server.round_requests import Request, create_payload_reader, settle
 from fedlocal.flower.server.site_registry import SiteRegistry
+from fedlocal.flower.sites import Stopped
 from fedlocal.rounds.clock.arrivals import Event, EventKind
 from fedlocal.rounds.real_order import (
     build_request,
@@ -37,6 +38,8 @@ log = get_logger(__name__)
 _LOOK_SECONDS = 2.0
 # Each `PendingReply` limits its own polls of the SuperLink.
 _PAUSE_SECONDS = 0.05
+# Sites that finish their last request within this time get the model despite a stop.
+_GRACE_SECONDS = 10.0
 
 # See `FlowerNodes.write_requests`.
 WriteRequests = Callable[[Simulation, RunState, dict[int, Request]], dict[int, RecordDict]]
@@ -84,12 +87,29 @@ class Dispatcher:
         return file.events[position]
 
     def drain(self) -> None:
-        """Wait for the open requests and drop their updates, so that the next request is first."""
+        """Wait for the open requests and drop their updates, so that the next request is first.
+
+        Raises:
+            Stopped: The operator has asked the run to stop; the busy sites are dismissed.
+        """
+        began = monotonic()
         while self._pending:
+            if monotonic() - began >= _GRACE_SECONDS:
+                self._check_final_stop()
             for site, reply in [*self._pending.items()]:
                 if reply.poll():
                     self._release_site(site)
             sleep(_PAUSE_SECONDS)
+
+    def _check_final_stop(self) -> None:
+        try:
+            self._registry.check_stop()
+        except Stopped:
+            # Otherwise the closing message would wait for the same sites.
+            for site, reply in [*self._pending.items()]:
+                reply.failure = "the run was stopped"
+                self._release_site(site)
+            raise
 
     def _open_file(self, applied: int) -> EventFile:
         """Open the file at the first event, when this process holds the folder's lock."""

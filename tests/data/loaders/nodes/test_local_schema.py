@@ -168,3 +168,18 @@ def test_the_manual_numbers_a_folder_that_lacks_a_class(tmp_path):
     data = on_nodes(1, [3], 3, own=f"{tmp_path}/own.py:load")
     assert data.y_train.tolist() == [0, 2]
     assert data.schema.classes == {"benign": 0, "normal": 2}
+
+
+def test_the_image_folder_of_the_manual_keeps_its_numbers_and_skips_no_folder(tmp_path):
+    blocks = (ROOT / "docs/site-data.md").read_text(encoding="utf-8").split("```")
+    (block,) = [one for one in blocks if "def find_classes" in one]
+    names = {}
+    exec(block.partition("\n")[2], names)
+    for name in ("benign", "normal"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "0.png").touch()
+    scans = names["Scans"](tmp_path, allow_empty=True)
+    assert scans.targets == [0, 2] and len(scans.class_to_idx) == 3
+    (tmp_path / "malign").mkdir()
+    with pytest.raises(ValueError, match=r"unknown classes.*malign"):
+        names["Scans"](tmp_path, allow_empty=True)

@@ -1,0 +1,18 @@
+"""Note under a table on each site's share of the updates in a real order of arrivals."""
+
+from fedlocal.report.analysis.measured_seconds import has_measured_seconds
+from fedlocal.report.runs import FinishedRun
+
+
+def note_update_shares(runs: list[FinishedRun]) -> list[str]:
+    """Return a note for each run with sites whose speed has decided their weight."""
+    return [
+        f"shares of the updates in run {run.label}: {', '.join(shares)}"
+        for run in runs
+        if has_measured_seconds(run) and (shares := _list_shares(run))
+    ]
+
+
+def _list_shares(run: FinishedRun) -> list[str]:
+    sites = run.summary.get("sites", ())
+    return [f"site {site['name']} sent {100 * site['update_share']:.3g}%" for site in sites]

@@ -1,0 +1,37 @@
+"""The report and the log of a run with real arrivals."""
+
+from fedlocal.flower.runtime import _show
+from fedlocal.report.figures import curves
+from fedlocal.report.figures.panels import plot_of
+from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.runs import read_run
+from fedlocal.report.tabular.for_paper import build_paper_tables
+from fedlocal.report.webpage.page import write_page
+from tests.support.flower.delays import is_update, name_site
+
+JOB = "strategy=async_local_sgd K=3 rounds=2"
+REAL = "runtime=flower runtime.arrivals=real"
+
+
+def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
+    lab.share_data("dataset=digits partition=iid")
+    lab.carry = lambda one: () if is_update(one) and name_site(lab, one) == "west" else (one,)
+    lab.run(JOB, REAL)
+    report = report_on([read_run(lab.folder, "6")], ReportOptions())
+    write_page(report, lab.home / "page.html")
+    page = (lab.home / "page.html").read_text(encoding="utf-8")
+    for text in (page, build_paper_tables(report).results.markdown()):
+        assert text.count("measured seconds") and not text.count("simulated seconds")
+        assert text.count("run 6: site north sent 50%, site south sent 50%, site west sent 0%")
+    plot = plot_of(report.groups, "test_loss", "seconds", report.design.names)
+    figures = []
+    monkeypatch.setattr(curves, "save_picture", lambda figure, path: figures.append(figure))
+    curves.draw(report.groups, lab.home / "curves.png")
+    assert plot.x_label == figures[0].axes[-1].get_xlabel() == "measured seconds"
+
+
+def test_the_log_of_the_engine_shows_the_shares(lab, capsys):
+    lab.run(JOB, REAL)
+    for line in capsys.readouterr().out.splitlines():
+        _show("", line)
+    assert capsys.readouterr().out.count("sent 2 of 6 updates (33%)") == 3
