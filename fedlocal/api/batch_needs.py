@@ -25,6 +25,8 @@ def check_batch_needs(
         _check_unequal_sizes(method)
     if is_built_in and isinstance(data.clients, LoaderClients):
         _check_draws(method, data.clients, data.batch_sizes)
+    if method.batch_order == "replacement" and isinstance(data.clients, LoaderClients):
+        _check_replacement(data.clients)
     if problem.forward is None and not data.is_collated:
         return
     attack = environment.attack
@@ -70,6 +72,15 @@ def _check_unequal_sizes(method: Algorithm) -> None:
         raise ValueError(
             f"{setting} needs one batch size, got batch_size={method.batch_size}; give one number"
         )
+
+
+def _check_replacement(clients: LoaderClients) -> None:
+    for client, options in enumerate(clients.options):
+        if options is not None and options.weights is not None and not options.replacement:
+            raise ValueError(
+                f"batch_order=replacement cannot follow the sampler of client {client}, which has"
+                " replacement=False; change the sampler, or use batch_order=epoch"
+            )
 
 
 def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: BatchSize) -> None:

@@ -12,6 +12,7 @@ from torch import nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import check_batch_size
+from fedlocal.data.clients.sequences import BatchOrder, check_batch_order
 from fedlocal.data.lazy.sources import DataOrigin
 from fedlocal.methods.method import Method as OwnMethod  # `Method` forwards to `Algorithm`
 from fedlocal.methods.protocol import RunProtocol
@@ -92,6 +93,7 @@ class Algorithm:
     max_steps: int | None = None
     # The settings of a `Method` that a `Strategy` has as its components.
     protocol: RunProtocol = field(default_factory=RunProtocol)
+    batch_order: BatchOrder = "round"
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
@@ -112,6 +114,7 @@ class Algorithm:
         if self.max_steps is not None:
             check_whole("max_steps", self.max_steps, 1)
         check_batch_size(self.batch_size)
+        check_batch_order(self.batch_order)
         check_seed(self.seed)
         check_participation(self.participation)
         if isinstance(self.strategy, Strategy):

@@ -137,6 +137,7 @@ def prepare_method(
         keep_best=None,
         origin=data.origin,
         protocol=protocol,
+        batch_order=algorithm.batch_order,
         link=create_link(protocol, first, like, seed),
         decision=ScoringTrial(first, loss, task, sources, data).decide(observation.scoring),
     )

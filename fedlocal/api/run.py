@@ -14,6 +14,7 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.method_protocol import apply_components
 from fedlocal.api.preparation import prepare_any
 from fedlocal.data.clients import Clients
+from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.methods.method import Method
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.augment import Augment, NoAugment
@@ -103,6 +104,7 @@ def simulate(
     inner: InnerOptimiser | None = None,
     uplink: Compressor | None = None,
     scoring: Scoring | None = None,
+    batch_order: BatchOrder = "round",
 ) -> Result:
     """Simulate federated training of `model` on `clients` with `strategy`, in this process.
 
@@ -212,6 +214,9 @@ def simulate(
         uplink: Compressor of the clients' updates, from `fedlocal.slots.compress`.
         scoring: What outputs and targets mean, for accuracy and the built-in metrics; see
             `fedlocal.Scoring`. The run infers what is not stated.
+        batch_order: "round" shuffles a client's examples in every round, "epoch" continues its
+            passes across rounds, and "replacement" draws every example independently. With the
+            last two, the batches do not depend on the period.
 
     Returns:
         The trained model, the metrics of every round and the final states; see `Result`.
@@ -238,6 +243,7 @@ def simulate(
         algorithm = Algorithm(
             *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
             privacy=privacy,
+            batch_order=batch_order,
             companion=companion,
             max_steps=max_steps,
         )

@@ -94,6 +94,15 @@ def check_private_accumulation(sim: Simulation) -> None:
         )
 
 
+def check_private_order(sim: Simulation) -> None:
+    """Raise ValueError if per-example privacy would have to follow a sequence of batches."""
+    if sim.objective.private is not None and sim.batch_order != "round":
+        raise ValueError(
+            f"batch_order={sim.batch_order} cannot apply with privacy=example, whose accounting"
+            " needs a new Poisson sample in every step; leave batch_order out"
+        )
+
+
 def _check_context(sim: Simulation) -> None:
     """Raise ValueError if the loss reads client context during a gradient exchange."""
     loss, correction = sim.objective.in_context, sim.strategy.correction

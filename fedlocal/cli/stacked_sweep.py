@@ -31,7 +31,7 @@ MAY_DIFFER = (
     # Each run plans its own cohorts and mini-batches.
     "K", "steps", "rounds", "batch_size", "participation", "clock", "faults", "deadline",
     "stop_at_steps",
-    "availability",
+    "availability", "batch_order",
     # Local steps do not read these.
     "guard", "evaluate", "metrics", "diagnostics", "goal", "checkpoint", "spill", "tracking",
     "callbacks", "name", "baselines", "experiment",

@@ -15,7 +15,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from fedlocal.methods.evaluation import check_scores
-from fedlocal.methods.logs import SCHEDULED, as_number, name_column
+from fedlocal.methods.logs import SCHEDULED, TAKEN_BATCHES, as_number, name_column
 from fedlocal.methods.packing import Packed, copy_tensor, view
 from fedlocal.methods.simulation import SetScores, Update
 from fedlocal.rounds.evaluations.scoring import ClientScore
@@ -80,6 +80,8 @@ def read_update(data: bytes, client: int, number: int, constants: Mapping[str, T
         logs = {name_column(k): as_number(k, v) for k, v in about["logs"].items()}
         if not 1 <= logs.get(SCHEDULED, 1) <= _MOST_STEPS:
             raise ValueError("the reply has an invalid number of steps")
+        if not 0 <= logs.get(TAKEN_BATCHES, 0) <= _MOST_STEPS:
+            raise ValueError("the reply has an invalid number of batches")
         return Update(client, reply, steps, logs, bool(about["has_state"]))
     except _BROKEN as error:
         raise ValueError(f"the reply cannot be read: {error!r}") from error

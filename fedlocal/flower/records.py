@@ -13,16 +13,19 @@ import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from torch import Tensor
 
+from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.flower.inline_payloads import PAYLOADS, STYPE, bytes_array
 from fedlocal.flower.node import Delivery, NodeState
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import leaves, tree_map
 
 VERSION = 2
 BROADCAST = "broadcast"
 CHECKSUM = "checksum"
 RESTART_SEED = "restart-seed"
+POSITIONS = "batch-positions"
 CHANGED = "it was changed on its way"
 # Largest number of bytes of one client's scores.
 MAX_SCORE_BYTES = 1 << 20
@@ -67,8 +70,10 @@ def read_run_spec(content: RecordDict) -> RunSpec:
     return RunSpec(str(record["overrides"]), str(record["digest"]))
 
 
-def write_train_request(train_request: TrainRequest, restart_seed: int | None = None) -> RecordDict:
-    """Return the content of a message to a node, with `Simulation.restart_seed` if there is one."""
+def write_train_request(
+    train_request: TrainRequest, restart_seed: int | None = None, positions: IntArray | None = None
+) -> RecordDict:
+    """Return the content of a message to a node, with any restart seed and batch positions."""
     plan, delivery = train_request.delivery.plan, train_request.delivery
     head = ConfigRecord(
         {
@@ -89,6 +94,8 @@ def write_train_request(train_request: TrainRequest, restart_seed: int | None = 
     )
     if restart_seed is not None:
         head[RESTART_SEED] = restart_seed
+    if positions is not None:
+        head[POSITIONS] = positions.tolist()
     head[CHECKSUM] = checksum(head)
     return RecordDict({"pact": head, BROADCAST: _joined(delivery.payloads)})
 
@@ -142,6 +149,22 @@ def read_restart_seed(content: RecordDict) -> int | None:
     if seed is None or (isinstance(seed, int) and seed >= 0):
         return seed
     raise ValueError(f"{str(seed)[:80]!r} is not a valid seed")
+
+
+def read_request_positions(content: RecordDict, order: BatchOrder) -> IntArray | None:
+    """Return the `positions` of `write_train_request`, [S]; None with `batch_order=round`.
+
+    Raises:
+        ValueError: A member has no valid position.
+    """
+    if order == "round":
+        return None
+    head = content.config_records["pact"]
+    given: Any = head.get(POSITIONS)
+    has_all = isinstance(given, list) and np.shape(given) == np.shape(head["members"])
+    if not (has_all and all(isinstance(one, int) and 0 <= one < 1 << 62 for one in given)):
+        raise ValueError(f"batch_order={order} needs each client's position, got {given!r:.80}")
+    return np.array(given, dtype=np.int64)
 
 
 def checksum(*records: Mapping[str, Any]) -> str:

@@ -22,6 +22,7 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import chooses_gpu, flatten
 from fedlocal.utils.formats import (
     FORMAT,
+    LATER_DEFAULTS,
     check_format,
     parse_release,
     with_former_settings,
@@ -213,10 +214,12 @@ def _find_shadowing_files(now: Origin) -> set[str]:
 def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
     """Return the parts of two origins that must agree across an upgrade.
 
-    A setting that the earlier code lacked counts only if it is given: otherwise it has the value
-    that gives the earlier behavior. Of the code, the user's own files count, and within one version
-    also the uncommitted edits of fedlocal's files.
+    A setting that the earlier code lacked counts only if it is given or in `LATER_DEFAULTS`:
+    otherwise it has the value that gives the earlier behavior. Of the code, the user's own files
+    count, and within one version also the uncommitted edits of fedlocal's files.
     """
+    later = {key: value for key, value in LATER_DEFAULTS.items() if key in now.config}
+    before = before._replace(config=later | before.config)
     known = flatten(before.config).keys() | set(map(override_key, now.overrides))
     config = {key: value for key, value in flatten(now.config).items() if key in known}
     is_same_version = before.versions.get("fedlocal") == now.versions["fedlocal"]

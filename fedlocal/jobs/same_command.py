@@ -11,6 +11,7 @@ from fedlocal.config.named_clients import OPEN
 from fedlocal.config.unused_settings import unread
 from fedlocal.jobs.provenance import TARGET, Origin, same_part, select_bound_overrides
 from fedlocal.utils.flat_config import flatten
+from fedlocal.utils.formats import LATER_DEFAULTS
 
 
 def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
@@ -30,7 +31,7 @@ def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -
     # The value of an open setting is not known before the data are loaded.
     if any(key.partition(".")[0] in cfg.get(OPEN, ()) for key in keys):
         return False
-    stored = flatten(before.config)
+    stored = {**LATER_DEFAULTS, **flatten(before.config)}
     return all(_is_as_stored(cfg, key, stored) for key in keys - unread(cfg).keys())
 
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
@@ -15,6 +15,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import BatchSize
 from fedlocal.data.clients.epochs import Epoch, plan_epoch
 from fedlocal.data.clients.loaders import draw_client_batches
+from fedlocal.data.clients.sequences import BatchOrder, BatchSequences
 from fedlocal.data.dataset import are_token_targets
 from fedlocal.data.lazy.examples import Request, draw_transform_seeds
 from fedlocal.data.lazy.sources import ExampleSet, OrderedBatches, Source
@@ -97,11 +98,20 @@ class TrainingData:
         return ExampleSet(self.source, rows)
 
 
+@dataclass
+class BatchCursor:
+    """A client's position in its sequence of batches, which all of its iterators share."""
+
+    sequences: BatchSequences
+    position: int = 0
+
+
 class BatchDrawer:
     """Draws the batches for one call of a client's hook.
 
     Attributes:
         client: The client's id.
+        cursor: The client's position; None with `batch_order=round`.
         steps: Number of batches that the hook has taken, and of steps that it has stated.
         drawn: Number of these steps whose batches are random.
         stated: Number of the stated steps.
@@ -112,7 +122,14 @@ class BatchDrawer:
         on_batch: Is called before the hook gets a batch.
     """
 
-    def __init__(self, data: TrainingData, client: int, round_index: int, seed: int) -> None:
+    def __init__(
+        self,
+        data: TrainingData,
+        client: int,
+        round_index: int,
+        seed: int,
+        cursor: BatchCursor | None,
+    ) -> None:
         self._data = data
         self._round_index = round_index
         self._seed = seed
@@ -120,6 +137,7 @@ class BatchDrawer:
         self._epoch_skips = itertools.count(0, _EPOCH_STRIDE)
         self.stated = 0
         self.client = client
+        self.cursor = cursor
         self.steps = 0
         self.drawn = 0
         self.unfilled = 0
@@ -168,19 +186,25 @@ class BatchDrawer:
     def draw(self) -> "RoundBatches":
         """Return random batches; those of the first call are the ones of `rounds/cohort.py`."""
         data = self._data
-        skip = next(self._skips)
         steps = data.count_steps(self.client, self._round_index, self._seed)
+        if self.cursor is not None:
+            return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
+        skip = next(self._skips)
         rng = self._create_rng(Purpose.BATCHES, skip)
         rows = draw_client_batches(data.clients, self.client, steps, data.batch_size, rng)
         return RoundBatches(self, self._read(self._select(rows), rows.size, skip), steps)
 
     def draw_order(self) -> IntArray:
         """Return the positions in `dataset` of a new pass."""
+        if self.cursor is not None:
+            refuse_other_loader(self.cursor.sequences.order)
         self.has_sampled = True
         return self.epoch.draw_order(self._create_rng(Purpose.BATCHES, next(self._epoch_skips)))
 
     def draw_epoch(self, steps: int) -> "RoundBatches":
-        """Return the first batches of a new pass, whose last one may be incomplete."""
+        """Return the next batches of the sequence, or a new pass whose last may be incomplete."""
+        if self.cursor is not None:
+            return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
         skip = next(self._epoch_skips)
         order = self.epoch.draw_order(self._create_rng(Purpose.BATCHES, skip))
         padded = np.resize(order, (steps, self.epoch.batch_size))
@@ -192,6 +216,21 @@ class BatchDrawer:
         examples = self._select(np.sort(self._data.clients.examples(self.client)))
         batches = OrderedBatches(examples, int(self._data.widths[self.client]))
         return RoundBatches(self, iter(batches), len(batches))
+
+    def _continue_sequence(self, cursor: BatchCursor, steps: int) -> Iterator[Any]:
+        """Yield the batch at the cursor, `steps` times; only a batch that is taken moves it."""
+        ahead = steps
+        while steps:
+            rows = cursor.sequences.draw(self.client, cursor.position, ahead)
+            for batch in self._read(self._select(rows), rows.size, next(self._skips)):
+                steps -= 1
+                cursor.position += 1
+                expected = cursor.position
+                yield batch
+                if cursor.position != expected:
+                    # Another iterator takes turns with this one, so reading ahead is in vain.
+                    ahead = 1
+                    break
 
     def _select(self, rows: IntArray) -> ExampleSet:
         return self._data.select_examples(self.client, self._round_index, rows)
@@ -221,6 +260,14 @@ class BatchDrawer:
 
     def _create_rng(self, purpose: Purpose, skip: int) -> np.random.Generator:
         return generator(self._seed, purpose, self.client, self._round_index, skip)
+
+
+def refuse_other_loader(order: BatchOrder) -> NoReturn:
+    """Raise MethodError for a hook whose batches cannot follow the client's sequence."""
+    raise MethodError(
+        f"batch_order={order} cannot apply to a loader that the hook or a library builds; iterate"
+        " over client.batches() or client.loader(), or leave batch_order out"
+    )
 
 
 class RoundBatches(Iterator[Any]):

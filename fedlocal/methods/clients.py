@@ -7,9 +7,12 @@ from typing import Any
 
 from torch import nn
 
-from fedlocal.methods.batches import BatchDrawer
+from fedlocal.data.clients.sequences import BatchSequences
+from fedlocal.methods.batch_positions import read_positions
+from fedlocal.methods.batches import BatchCursor, BatchDrawer, refuse_other_loader
 from fedlocal.methods.evaluation import score_client
 from fedlocal.methods.hooks import HookCall
+from fedlocal.methods.logs import TAKEN_BATCHES, UNCOUNTED
 from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ClientWatch
 from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, list_tensors
@@ -66,11 +69,20 @@ class ClientRunner:
         self._sim, self._resets = sim, ResetWatch(sim)
         self._training = TrainingWatch(sim)
         self._setups: dict[int, _Setup] = {}
+        self._sequences = BatchSequences(
+            sim.clients, sim.data.batch_size, sim.batch_order, sim.seed
+        )
+        self._cursors: dict[int, BatchCursor] = {}
 
     def train(
-        self, client_id: int, steps: RoundSteps, message: Packed, stored: Packed | None
+        self,
+        client_id: int,
+        steps: RoundSteps,
+        message: Packed,
+        stored: Packed | None,
+        position: int,
     ) -> Update:
-        """Run a client's round."""
+        """Run a client's round, from a position in its sequence of batches if it has one."""
         sim, call = self._sim, HookCall("train", steps.round_index + 1, client_id)
         with sim.hooks.locate(call):
             setup = self._find_setup(client_id, stored)
@@ -83,7 +95,7 @@ class ClientRunner:
                 setup.store.check(stored)
                 self._resets.recall(client_id, stored)
             enter_train_mode(model, setup.eval_layers)
-            drawer = BatchDrawer(sim.data, client_id, steps.round_index, sim.seed)
+            drawer = self._create_drawer(client_id, steps.round_index, position)
             schedule = StepSchedule(sim.protocol, sim.method.lr, steps, drawer)
             added = setup.working.added if setup.working else ()
             client = self._create_view(call, model, state, schedule)
@@ -100,6 +112,7 @@ class ClientRunner:
             reply = pack(reply, "the reply", sim.constants)
             logs = get_logs(client).compute_means() | watch.report() | schedule.report()
             logs |= self._training.report(schedule, model, message, stored is not None)
+            logs |= _report_taken_batches(drawer, position, UNCOUNTED in logs)
             model.zero_grad()
             # Notes alone must not oblige a node to keep a state.
             notes = self._resets.get_notes(client_id) if self._is_local else {}
@@ -161,7 +174,8 @@ class ClientRunner:
             return _Setup(model, self._working, [], store, store.save({}))
         with sim.hooks.locate(call):
             model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
-            drawer, state = BatchDrawer(sim.data, client_id, 0, sim.seed), dict[Any, Any]()
+            drawer = self._create_drawer(client_id, round_index=0, position=0)
+            state = dict[Any, Any]()
             schedule = StepSchedule(sim.protocol, sim.method.lr, RoundSteps(0, 0, 1), drawer)
             with self._training.observe(schedule), schedule.activate():
                 sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
@@ -170,6 +184,15 @@ class ClientRunner:
             layers, optimizers = list_eval_layers(model), [*schedule.records]
             kept = drawer if drawer.has_given_data else None
             return _Setup(model, working, layers, store, store.save(state), optimizers, kept)
+
+    def _create_drawer(self, client_id: int, round_index: int, position: int) -> BatchDrawer:
+        sim = self._sim
+        cursor = None
+        if sim.batch_order != "round":
+            # An iterator that a hook has kept from an earlier round moves the same cursor.
+            cursor = self._cursors.setdefault(client_id, BatchCursor(self._sequences))
+            cursor.position = position
+        return BatchDrawer(sim.data, client_id, round_index, sim.seed, cursor)
 
     def _create_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule
@@ -187,6 +210,20 @@ class ClientRunner:
         module = self._sim.create_model(0)
         module.train()
         return WorkingModel(module, dict(list_tensors(self._sim.model)))
+
+
+def _report_taken_batches(
+    drawer: BatchDrawer, first: int, has_uncounted_steps: bool
+) -> dict[str, float]:
+    """Return the entry for `Update.logs`; raise MethodError if `train` bypassed the sequence."""
+    if drawer.cursor is None:
+        return {}
+    taken = drawer.cursor.position - first
+    has_own_loader = drawer.has_read_dataset and (drawer.stated or has_uncounted_steps)
+    # This process does not see the reads of a loader's workers.
+    if has_own_loader or (drawer.stated and not taken):
+        refuse_other_loader(drawer.cursor.sequences.order)
+    return {TAKEN_BATCHES: float(taken)}
 
 
 class LocalClients(MethodPopulation):
@@ -213,7 +250,13 @@ class LocalClients(MethodPopulation):
         steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
         runner, ids = self.get_runner(sim), sorted(messages)
-        return ids, (runner.train(k, steps, messages[k], state.clients[k]) for k in ids)
+        positions = read_positions(sim, state)
+
+        def train_client(client: int) -> Update:
+            position = 0 if positions is None else int(positions[client])
+            return runner.train(client, steps, messages[client], state.clients[client], position)
+
+        return ids, (train_client(client) for client in ids)
 
     def commit(self, clients: StoredClients, stored: Mapping[int, Any]) -> StoredClients:
         changed = [*clients]

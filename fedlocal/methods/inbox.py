@@ -8,7 +8,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from fedlocal.methods.logs import FACTS, MEAN_RATE, UNFILLED
+from fedlocal.methods.logs import FACTS, MEAN_RATE, TAKEN_BATCHES, UNFILLED
 from fedlocal.methods.messages import count_bytes, is_finite
 from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ServerWatch
@@ -33,6 +33,7 @@ class Inbox:
         facts: The largest value that any client has reported for each of `FACTS`.
         shared_facts: Those that all clients have reported.
         unfilled: The sum of the clients' `UNFILLED`.
+        taken_batches: Each client's `TAKEN_BATCHES`.
     """
 
     sim: MethodSimulation
@@ -43,6 +44,7 @@ class Inbox:
     facts: dict[str, float] = field(default_factory=dict)
     shared_facts: set[str] = field(default_factory=FACTS.copy)
     unfilled: float = 0
+    taken_batches: dict[int, int] = field(default_factory=dict)
     steps: dict[int, int] = field(default_factory=dict)
     rates: dict[int, float] = field(default_factory=dict)
     nbytes: dict[int, int] = field(default_factory=dict)
@@ -60,6 +62,7 @@ class Inbox:
             if MEAN_RATE in logs:
                 self.rates[client] = logs.pop(MEAN_RATE)
             self.unfilled += logs.pop(UNFILLED, 0)
+            self.taken_batches[client] = int(logs.pop(TAKEN_BATCHES, 0))
             self.shared_facts &= logs.keys()
             for name in FACTS & logs.keys():
                 self.facts[name] = max(self.facts.get(name, 0.0), logs.pop(name))

@@ -30,6 +30,8 @@ HELD_RATE = "_held_rate"
 OWN_SAMPLER = "_trained_without_sampler"
 # The number of examples that incomplete batches lack.
 UNFILLED = "_unfilled_examples"
+# The number of batches that a client has taken from its sequence.
+TAKEN_BATCHES = "_taken_batches"
 FACTS = {
     *(UPDATED, UNFROZE, STEPPED, READ_RATE, SCHEDULED),
     *(UNCOUNTED, OWN_DATA, OWN_RATE, COUNTED_TWICE, SKIPPED, CHANGED_RATE, HELD_RATE, OWN_SAMPLER),

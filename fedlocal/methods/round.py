@@ -7,6 +7,7 @@ import numpy as np
 from torch import nn
 
 from fedlocal._compat.member_clashes import ours
+from fedlocal.methods.batch_positions import carry_positions
 from fedlocal.methods.evaluation import average_client_models, score_global
 from fedlocal.methods.flags import check_finite, read_flags
 from fedlocal.methods.hooks import HookCall
@@ -125,11 +126,12 @@ def _train(
         availability.advance(carried.availability, sim.seed, number),
         inbox.attack_state,
     )
+    kept = [*carried, *carry_positions(sim, state, inbox.taken_batches)]
     seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
     ending = availability.end(count, seconds) if number < sim.rounds else ""
     after = state._replace(
         round_index=number,
-        server=server.save(HookCall("aggregate", number), [*carried] if _carries(sim) else None),
+        server=server.save(HookCall("aggregate", number), kept if _carries(sim) else None),
         clients=sim.population.commit(state.clients, inbox.stored),
         steps=state.steps + int(record.steps.max(initial=0)),
         uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
@@ -142,12 +144,14 @@ def _train(
 
 
 def _carries(sim: MethodSimulation) -> bool:
-    return isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes())
+    return (
+        isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes()) or sim.batch_order != "round"
+    )
 
 
 def _read_carried(sim: MethodSimulation, state: MethodState) -> _Carried:
     if _carries(sim) and (stored := read_carried(state.server, sim.device)):
-        return _Carried(*stored)
+        return _Carried(*stored[: len(_Carried._fields)])
     return _Carried(state.steps, sim.protocol.availability.init(len(sim.clients), sim.seed), ())
 
 

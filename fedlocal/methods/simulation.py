@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import find_base_size
+from fedlocal.data.clients.sequences import BatchOrder
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.sources import DataOrigin, ExampleSet, Source
 from fedlocal.methods.batches import TrainingData
@@ -154,6 +155,7 @@ class MethodSimulation:
     link: UpdateLink | None
     triggered: ExampleSet | None = None
     decision: Decision = OPEN
+    batch_order: BatchOrder = "round"
     # fedlocal cannot give a privacy guarantee for the user's training code.
     account: ClassVar[None] = None
 

@@ -41,6 +41,8 @@ def derive_plain_run(sim: "Simulation", period: Period) -> "Simulation":
         personal_steps=0,
         extensions=(),
         account=None,
+        # These steps are no part of a client's sequence of batches.
+        batch_order="round",
     )
 
 

@@ -12,6 +12,7 @@ from contextlib import closing, nullcontext
 import numpy as np
 from torch import Tensor
 
+from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import for_each, work_of
 from fedlocal.rounds.extensions.base import Outcome
@@ -48,7 +49,8 @@ def train_streamed(
     is_summed = not sim.once(single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = Stack(len(members))
-    table = train_groups(cohort, state.clients, work_of(sim, plan, lazy=True), (sums or stack).put)
+    work = work_of(sim, plan, lazy=True, positions=read_positions(sim, state, members))
+    table = train_groups(cohort, state.clients, work, (sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.result()
     return table, Answers(members, plan.invited, uploads, noise)
 

@@ -24,6 +24,7 @@ from fedlocal.runs.checkpoints.checkpoint import (
     has_checkpoint,
 )
 from fedlocal.runs.checkpoints.fingerprint import SETTINGS, Identity
+from fedlocal.runs.checkpoints.identity import is_recorded
 from fedlocal.runs.checkpoints.legacy_digests import find_changed_settings
 from fedlocal.runs.dp_resume import (
     bound_first_rounds,
@@ -210,6 +211,7 @@ class _CallRules(ResumeRules):
         computes = not has_all_rounds(self.sim, saved.progress.history)
         if self.stored and (reason := explain_refusal(self.stored, self.record, computes)):
             raise ValueError(f"resume={self.folder} {reason}")
+        self._check_batch_order(saved.identity)
         if has_same_settings:
             return
         changes = self.describe_changed_settings()
@@ -232,6 +234,12 @@ class _CallRules(ResumeRules):
         matches = self.stored is not None and self.stored.settings.items() <= present
         checkpoint = Checkpoint(saved, progress)
         return bound_later_rounds(sim, checkpoint, self.folder, self.every, matches)
+
+    def _check_batch_order(self, saved: Identity) -> None:
+        """Refuse another order for a run from before that setting, whose digest lacks it."""
+        has_order = "batch_order" in self.stored.settings if self.stored else is_recorded(saved)
+        if not has_order and self.sim.batch_order != "round":
+            raise self._refuse_other_run(f"batch_order: round -> {self.sim.batch_order}")
 
     def _refuse_other_run(self, difference: str, hint: str = "") -> ValueError:
         return ValueError(

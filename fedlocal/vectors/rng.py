@@ -38,6 +38,7 @@ class Purpose(IntEnum):
     HOOKS = 20
     TRANSFORMS = 21
     COMPANION = 22
+    BATCH_SEQUENCE = 23
 
 
 def generator(

@@ -425,3 +425,11 @@ def test_a_truncated_payload_is_refused_whatever_its_checksum():
     for end in range(len(body)):
         with pytest.raises(ValueError):
             read_payload(struct.pack("<I", zlib.crc32(body[:end])) + body[:end])
+
+
+def test_a_repeated_request_keeps_the_batch_order(nodes, run_locally):
+    settings = "strategy=fedlocal.Method batch_order=epoch participation=0.6"
+    damaged = disturb(nodes, True, flip_bit)
+    nodes.run(f"{settings} {EVERY_SITE}")
+    assert damaged
+    assert_same_run(nodes, run_locally(settings))

@@ -179,9 +179,9 @@ class Kept(Built):
 def move_clients(monkeypatch):
     """Return a function after which each round of a client is like one in a new Flower process."""
 
-    def train(self, client, number, message, stored, original=ClientRunner.train):
+    def train(self, client, number, message, stored, position, original=ClientRunner.train):
         stored = stored and read_payload(write_payload(stored))[0]
-        return original(ClientRunner(self._sim), client, number, message, stored)
+        return original(ClientRunner(self._sim), client, number, message, stored, position)
 
     return lambda: monkeypatch.setattr(ClientRunner, "train", train)
 

@@ -78,6 +78,7 @@ SUMMED = {
     "large states": {"strategy": SCAFFOLD, "large": True},
     "idle ranks": {"strategy": SCAFFOLD, "participation": 0.4, "faults": DropOut(0.4), "rounds": 6},
     "feedback": {"strategy": FEEDBACK, "participation": 0.8, "inner": Loop()},
+    "batch order": {"strategy": SCAFFOLD, "participation": 0.6, "batch_order": "epoch"},
     "gradients first": {"strategy": s.mime(0.1, 2), "participation": 0.4},
     "reported weights": {"strategy": s.qffl(0.1, 2), "sampling": PowerOfChoice()}
     | {"participation": 0.4},

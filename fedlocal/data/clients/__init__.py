@@ -1,7 +1,7 @@
 """The assignment of examples to clients.
 
 `Clients` is defined here because pickles store its module path. `chunks.py` checks its indices, and
-`batches.py` and `poisson.py` draw its mini-batches.
+`batches.py`, `sequences.py` and `poisson.py` draw its mini-batches.
 """
 
 from collections.abc import Iterable, Iterator

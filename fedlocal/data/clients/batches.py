@@ -23,7 +23,7 @@ def batch_quotas(chunks: Chunks, batch_size: int | None) -> list[int]:
     proportion to its size, so that redundancy costs compute as in RI-SGD. A chunk whose quota would
     be below one is merged with the chunk before. A `batch_size` of None takes all examples.
     """
-    return [quota for _, quota in _merge_into_pools(chunks, batch_size)]
+    return [quota for _, quota in merge_into_pools(chunks, batch_size)]
 
 
 def draw_batches(
@@ -38,7 +38,7 @@ def draw_batches(
         return chunks[0][_draw_shuffled_batches(rng, len(chunks[0]), batch_size, steps)]
     columns = [
         pool[_draw_batches(rng, len(pool), quota, steps)]
-        for pool, quota in _merge_into_pools(chunks, batch_size)
+        for pool, quota in merge_into_pools(chunks, batch_size)
     ]
     return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
 
@@ -56,21 +56,30 @@ def draw_pairs(
     every = np.concatenate(chunks)
     if len(every) < 2 * least:
         return np.broadcast_to(np.repeat(every, 2), (steps, 2 * len(every)))
-    pools = [(every, len(every) // 2)]
-    if batch_size is not None and 2 * batch_size <= len(chunks[0]):
-        pools = [
-            (pool, min(quota, len(pool) // 2))
-            for pool, quota in _merge_into_pools(chunks, batch_size)
-        ]
     columns = [
-        pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)].reshape(2 * steps, quota)
-        for pool, quota in pools
+        pool[_draw_shuffled_batches(rng, len(pool), 2 * quota, steps)]
+        for pool, quota in plan_pairs(chunks, batch_size)
     ]
-    both = np.concatenate(columns, axis=1).reshape(steps, 2, -1)
+    return interleave_pairs(columns)
+
+
+def plan_pairs(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+    """Return each pool with the number of examples that it gives to either batch of a step."""
+    if batch_size is None or 2 * batch_size > len(chunks[0]):
+        every = np.concatenate(chunks)
+        return [(every, len(every) // 2)]
+    pools = merge_into_pools(chunks, batch_size)
+    return [(pool, min(quota, len(pool) // 2)) for pool, quota in pools]
+
+
+def interleave_pairs(columns: list[IntArray]) -> IntArray:
+    """Join the draws of the pools, [steps, 2 quota] each, into the rows of `draw_pairs`."""
+    steps = len(columns[0])
+    both = np.concatenate([column.reshape(steps, 2, -1) for column in columns], axis=2)
     return both.swapaxes(1, 2).reshape(steps, -1)
 
 
-def _merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
+def merge_into_pools(chunks: Chunks, batch_size: int | None) -> list[tuple[IntArray, int]]:
     """Merge a client's small chunks; return each pool with its number of examples per batch."""
     own, *others = chunks
     if batch_size is None or batch_size >= len(own):

@@ -34,7 +34,7 @@ class LoaderClients(Clients):
         options = self.options[client]
         if options is not None and options.weights is not None:
             return [min(options.batch_size, self.count_draws(client))]
-        return super().batch_quotas(client, self._select_size(client, batch_size))
+        return super().batch_quotas(client, self.select_size(client, batch_size))
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:
         return np.array([self.epoch(client, batch_size) for client in range(len(self))])
@@ -63,7 +63,7 @@ class LoaderClients(Clients):
         """Draw the mini-batches of one client's round, [steps, b]."""
         options = self.options[client]
         if options is None or options.weights is None:
-            size = self._select_size(client, batch_size)
+            size = self.select_size(client, batch_size)
             return draw_batches(self.chunks[client], steps, size, rng)
         rows, chances = self.examples(client), options.weights / options.weights.sum()
         (width,) = self.batch_quotas(client, batch_size)
@@ -73,7 +73,8 @@ class LoaderClients(Clients):
         passes = [rng.choice(rows, (whole, width), False, chances) for _ in range(0, steps, whole)]
         return np.concatenate(passes)[:steps]
 
-    def _select_size(self, client: int, batch_size: BatchSize) -> int | None:
+    def select_size(self, client: int, batch_size: BatchSize) -> int | None:
+        """Return the batch size of a client's loader, or else that of the run."""
         if options := self.options[client]:
             return min(options.batch_size, self.count_draws(client))
         return get_client_size(batch_size, client)

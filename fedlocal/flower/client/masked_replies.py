@@ -16,7 +16,12 @@ from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import FRESH, Node, NodeState, StaleError
 from fedlocal.flower.records import TrainRequest, read_restart_seed
 from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, write_refusal
-from fedlocal.flower.secure.lost_sites import FULL_BATCHES, list_remaining_clients, reads_all_rows
+from fedlocal.flower.secure.lost_sites import (
+    FULL_BATCHES,
+    explain_repeated_batches,
+    list_remaining_clients,
+    reads_all_rows,
+)
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.secure.messages import Terms, read_terms, write_masked
 from fedlocal.flower.secure.sign_updates import gives_signs
@@ -49,6 +54,8 @@ def masker_of(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> M
                 "its rule allow.secure_aggregation requires runtime.secure_aggregation=true"
             )
         return None
+    if node.sim.batch_order != "round":
+        raise Refused(explain_repeated_batches(node.sim.batch_order))
     is_asked = request.content.config_records["pact"].get("scores")
     if (is_asked or node.sim.client_test is not None) and not site.allows_scores:
         raise Refused(

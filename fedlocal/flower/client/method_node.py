@@ -30,7 +30,7 @@ from fedlocal.flower.method_payloads import (
 )
 from fedlocal.flower.node import FRESH, LostError
 from fedlocal.flower.node_models import write_models
-from fedlocal.flower.records import TrainRequest, write_answer
+from fedlocal.flower.records import TrainRequest, read_request_positions, write_answer
 from fedlocal.flower.refusals import HookFailed, kept_at_site
 from fedlocal.methods.clients import ClientRunner
 from fedlocal.methods.errors import MethodError
@@ -65,15 +65,19 @@ class MethodNode(Responder):
         if task.request.delivery.plan.scores:
             return self._score(task.request, task.records)
         check_requested(self.sim, task.request.delivery.plan, task.limits)
-        return self._train(task.request, task.records)
+        positions = read_request_positions(task.message.content, self.sim.batch_order)
+        return self._train(task.request, task.records, positions)
 
-    def _train(self, request: TrainRequest, records: RecordDict) -> Response:
+    def _train(
+        self, request: TrainRequest, records: RecordDict, positions: IntArray | None
+    ) -> Response:
         plan, index, payloads = request.delivery.plan, request.delivery.plan.round_index, []
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
         states, losses = _read_states(records, request.run), []
-        for client, counted, message, stored in self._open(request, states):
+        for row, (client, counted, message, stored) in enumerate(self._open(request, states)):
+            position = 0 if positions is None else int(positions[row])
             with self._report_errors():
-                update = self._runner.train(client, steps, message, stored)
+                update = self._runner.train(client, steps, message, stored, position)
             payloads.append(write_update(update, index + 1))
             losses += [update.logs[LOCAL_LOSS]] if LOCAL_LOSS in update.logs else []
             before = states.get(client, {})

@@ -26,6 +26,7 @@ from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest
 from fedlocal.flower.client.private_site import (
     add_site_noise,
+    check_budget_order,
     check_budget_run,
     get_site_gradients,
     read_budget_table,
@@ -127,6 +128,7 @@ def _job(
     if limits.least_rows and cfg.get("loss") and not limits.epsilon:
         check_loss_weights(cfg.loss, limits.least_rows)
     if limits.epsilon:
+        check_budget_order(cfg.batch_order)
         table = read_budget_table(data, limits)
         return _build_on_placeholders(cfg, partition, table, limits), table, None
     if record is None:

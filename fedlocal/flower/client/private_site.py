@@ -48,6 +48,12 @@ def read_budget_table(data: str, limits: Limits) -> Dataset:
         ) from error
 
 
+def check_budget_order(order: str) -> None:
+    """Raise Declined for a `batch_order` with which the server would choose the batches."""
+    if order != "round":
+        raise Declined(f"{_RULE} admits only batches that the site draws; omit batch_order={order}")
+
+
 def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None:
     """Raise Declined unless a run on placeholders needs nothing but DP-SGD steps on the table."""
     if not (isinstance(sim, Simulation) and isinstance(sim.account, SiteAccount)):

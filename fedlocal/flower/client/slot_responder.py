@@ -26,6 +26,7 @@ from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.node_models import keep_models
 from fedlocal.flower.records import (
     TrainRequest,
+    read_request_positions,
     read_restart_seed,
     read_state,
     write_answer,
@@ -80,8 +81,9 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     agreed = masker and agree(masker, node, node_request, request)
     if node_request.kind == "evaluate":
         return Response(_vectors(node, request, node.models(state, delivery)))
+    positions = read_request_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_gradients(node) is None:
-        check_trained_rows(node.sim, delivery.plan, limits.least_rows)
+        check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
     if agreed:
         check_weights(agreed, request, limits)
     if agreed and site.folder:
@@ -91,7 +93,7 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
         reply = agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
         return Response(reply)
     with charge_steps(node, state, request, limits):
-        after, uploads = node.train(state, delivery)
+        after, uploads = node.train(state, delivery, positions)
     reply = agreed.mask_uploads(uploads) if agreed else _uploads(node, request, uploads)
     losses = () if uploads is None or node.sim.objective.private else uploads.loss.tolist()
     return Response(reply, write_state(request.run, after), losses)

@@ -46,13 +46,17 @@ def check_scored_rows(sim: AnySimulation, clients: IntArray, least: int) -> None
         # Its hooks decide how many batches a loss covers.
         if (sim.data.widths[clients] < least).any():
             _refuse(least, "a batch of this method has", "raise batch_size")
+        if sim.batch_order == "replacement" and least > 1:
+            _refuse(least, "a batch of batch_order=replacement may have", "use batch_order=epoch")
         if 0 < sim.evaluate.train_examples < least * len(sim.clients):
             _refuse(least, "its train_loss may have", "give evaluate.train_examples=0")
 
 
-def check_trained_rows(sim: Simulation, plan: RoundPlan, least: int) -> None:
+def check_trained_rows(
+    sim: Simulation, plan: RoundPlan, positions: IntArray | None, least: int
+) -> None:
     """Refuse a round whose training loss would cover too few rows."""
-    if len(plan.members) and min(count_loss_rows(sim, plan)) < least:
+    if len(plan.members) and min(count_loss_rows(sim, plan, positions)) < least:
         advice = "raise H or batch_size, or give privacy=example, which sends no loss"
         _refuse(least, "the loss of this round has", advice)
 

@@ -29,3 +29,11 @@ def reads_all_rows(sim: Simulation, clients: IntArray) -> bool:
     is_full = bool((sim.widths[clients] >= sim.clients.sizes[clients]).any())
     correction = strategy.correction
     return is_full or correction.reads_all_data or correction.needs_gradient_exchange
+
+
+def explain_repeated_batches(order: str) -> str:
+    """Return the reason why masks refuse a `batch_order` other than "round"."""
+    return (
+        f"with batch_order={order}, two masked sums could repeat the same batches, and so reveal a"
+        " lost site's update; leave batch_order out"
+    )

@@ -6,6 +6,7 @@ import numpy as np
 import torch
 
 from fedlocal.flower.roster import FEWEST_SITES
+from fedlocal.flower.secure.lost_sites import explain_repeated_batches
 from fedlocal.flower.secure.only_sums import OnlySum, as_answers, refusal, round_weights
 from fedlocal.flower.secure.summands import OF_ROUND, of_uploads
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
@@ -54,6 +55,8 @@ def _obstacles(sim: Simulation) -> Iterator[str]:
         yield "an asynchronous method applies each client's update separately"
     if isinstance(sim.batch_size, tuple):
         yield "a site with a small batch_size can stand out in a sum; give one batch_size for all"
+    if sim.batch_order != "round":
+        yield explain_repeated_batches(sim.batch_order)
     if sim.messages.shared != 1:
         yield f"{mixing} keeps a model for each client, cluster or region, and not one for all"
     if isinstance(strategy.mixing, ReadsClippedSum):

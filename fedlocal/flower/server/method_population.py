@@ -15,6 +15,7 @@ from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.remote_population import RemoteSites
 from fedlocal.flower.server.round_requests import RemoteClients, Request, state_expected_data
 from fedlocal.flower.server.site_data import DataChanged, unadopted
+from fedlocal.methods.batch_positions import read_positions
 from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.simulation import (
     MethodPopulation,
@@ -25,6 +26,7 @@ from fedlocal.methods.simulation import (
 )
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.run_state import RoundPlan
+from fedlocal.utils.arrays import IntArray
 
 
 @dataclass(frozen=True, eq=False)
@@ -49,7 +51,9 @@ class MethodNodes(RemoteSites, MethodPopulation):
 
         self.registry.check_stop()
         requests = self.create_requests(sim, state, [*messages], steps)
-        write = partial(self._write_with_data, state, messages)
+        write = partial(
+            self._write_with_data, state, messages, positions=read_positions(sim, state)
+        )
         with self.count_training(sim.evaluate.every):
             updates, _ = gather(sim, self.registry, "train", requests, write, read, self.min_nodes)
         ids = sorted(updates)
@@ -94,7 +98,11 @@ class MethodNodes(RemoteSites, MethodPopulation):
         return requests
 
     def write_requests(
-        self, state: MethodState, messages: Mapping[int, Packed], requests: dict[int, Request]
+        self,
+        state: MethodState,
+        messages: Mapping[int, Packed],
+        requests: dict[int, Request],
+        positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
         """Return the contents of the requests; `Delivery.rows` has each member's payload."""
         remote, contents, written = state.clients, {}, dict[Any, bytes]()
@@ -114,15 +122,20 @@ class MethodNodes(RemoteSites, MethodPopulation):
                 payloads=tuple(written[key] for key in rows),
             )
             content = write_train_request(
-                TrainRequest(remote.run, self.registry.run_spec, delivery)
+                TrainRequest(remote.run, self.registry.run_spec, delivery),
+                positions=None if positions is None else positions[members],
             )
             contents[partition] = state_expected_data(content, self.registry.sites[partition])
         return contents
 
     def _write_with_data(
-        self, state: MethodState, messages: Mapping[int, Packed], requests: dict[int, Request]
+        self,
+        state: MethodState,
+        messages: Mapping[int, Packed],
+        requests: dict[int, Request],
+        positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
         """Write the requests; raise DataChanged if a site has other data."""
         if unadopted(self.registry):
             raise DataChanged
-        return self.write_requests(state, messages, requests)
+        return self.write_requests(state, messages, requests, positions)

@@ -24,6 +24,7 @@ from fedlocal.flower.sites import Site
 from fedlocal.flower.transport import Machine
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.simulation import AnySimulation
+from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.messages.payload import pack_broadcast, pack_model, unpack_model, unpack_upload
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
@@ -114,7 +115,8 @@ def request_contents(
             payloads=tuple(pack(int(row), request.whole, plan.gradients_only) for row in rows),
         )
         train_request = TrainRequest(remote.run, run_spec, delivery)
-        content = write_train_request(train_request, sim.restart_seed)
+        positions = read_positions(sim, state, plan.members)
+        content = write_train_request(train_request, sim.restart_seed, positions)
         # Flower hashes each array, unless it is the same object.
         content[BROADCAST] = arrays.setdefault((*map(id, delivery.payloads),), content[BROADCAST])
         if isinstance(sim.account, SiteAccount):

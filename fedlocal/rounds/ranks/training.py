@@ -2,6 +2,7 @@
 
 import numpy as np
 
+from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import select_members, work_of
 from fedlocal.rounds.memory_needs import single_update_readers
@@ -35,7 +36,8 @@ def train_share(
     is_idle = len(shares[ranks.rank]) == 0
     before = ClientTable.of(table.fresh, len(table)) if is_idle else table
     cohort = receivers(sim, state._replace(clients=before), select_members(plan, places))
-    work = work_of(sim, plan, lazy=True, places=places)
+    positions = read_positions(sim, state, cohort.plan.members)
+    work = work_of(sim, plan, lazy=True, places=places, positions=positions)
 
     uploads = _create_uploads(sim, population, state, plan, shares, cohort.choice)
     early = None

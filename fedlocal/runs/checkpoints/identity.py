@@ -13,9 +13,14 @@ from fedlocal.utils.source_code import identify_code, strip_digest
 _RECORDED = "record:"
 
 
+def is_recorded(saved: Identity) -> bool:
+    """Return whether a checkpoint is of a version that writes a record."""
+    return saved.run.startswith(_RECORDED)
+
+
 def identify_run(sim: AnySimulation, saved: Identity | None = None) -> Identity:
     """Return the identity of a run, in a form that is comparable with `saved`."""
-    if saved is None or saved.run.startswith(_RECORDED):
+    if saved is None or is_recorded(saved):
         settings = _RECORDED + digest_settings(sim)
     else:
         settings = digest_legacy_settings(sim, strip_digest(saved.version))

@@ -47,6 +47,7 @@ def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
         "forward": task.forward if task else None,
         "K": len(sim.clients),
         "seed": sim.seed,
+        "batch_order": sim.batch_order,
         "image_scaling": sim.clients.pixels,
     }
 

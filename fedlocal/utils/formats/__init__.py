@@ -68,7 +68,11 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
 }
 # Keys that earlier versions did not store, with the default that describes their runs too.
 # `deterministic` only chooses among kernels that cuDNN was free to take before.
-LATER_DEFAULTS: Mapping[str, Any] = {"deterministic": True, "stop_at_steps": False}
+LATER_DEFAULTS: Mapping[str, Any] = {
+    "deterministic": True,
+    "stop_at_steps": False,
+    "batch_order": "round",
+}
 # Beginnings of targets that are no parts of a user's own.
 KNOWN = ("fedlocal.", "strategies.", "partitions.", "torch.")
 # Key of `partition` that keeps the clients' test examples of a run that began before 0.8.

@@ -45,6 +45,8 @@ def check_run(lab, settings, reason):
         ("least_rows = 5", "loss=cross_entropy loss.class_weights=[1e-9,1]", "a factor of 100"),
         ("least_rows = 5", "loss=cross_entropy loss.class_weights=[1,9]", ""),
         (METHOD, "strategy=fedlocal.Method", ""),
+        (METHOD, "strategy=fedlocal.Method batch_order=replacement", "use batch_order=epoch"),
+        ("least_rows = 18", "H=1 batch_size=18 batch_order=replacement", "this round has fewer"),
         (METHOD, "strategy=fedlocal.Method batch_size=4", "a batch of this method has fewer"),
         (METHOD, f"strategy=fedlocal.Method {SCORED}=0.1", "its held-out set has fewer"),
         ('require = ["strategy=fedavg", "H >= 2", "lr=1e-1", "model.hidden=[3]"]', "", ""),

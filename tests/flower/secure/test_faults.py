@@ -142,8 +142,8 @@ def test_a_plain_run_does_not_continue_as_a_secure_one(lab, runtime):
 def test_a_number_that_cannot_be_masked_ends_the_run(lab, monkeypatch, value, guard):
     train = Node.train
 
-    def spoiled(node, state, delivery):
-        state, uploads = train(node, state, delivery)
+    def spoiled(node, state, delivery, positions):
+        state, uploads = train(node, state, delivery, positions)
         if (node.clients[0], delivery.plan.round_index) == (1, 1):
             uploads = uploads._replace(message=tree_map(lambda t: t + value, uploads.message))
         return state, uploads

@@ -107,6 +107,7 @@ def test_the_other_methods_are_refused(name):
     [
         ("participation=0.5", "participation=0.5 can leave clients out"),
         ("runtime.min_nodes=2", "min_nodes=2 can leave sites out"),
+        ("batch_order=epoch", "batch_order=epoch, two masked sums could repeat"),
         ("sampling=oort", "sampling can leave clients out"),
         ("deadline.seconds=1", "deadline can leave clients out"),
         ("mixing=median", "mixing=Median reads each client's update"),

@@ -126,10 +126,10 @@ def test_a_table_that_is_damaged_at_a_restart_stops_the_run(lab):
 def test_another_error_is_lasting_in_its_third_consecutive_round(lab, monkeypatch):
     train = Node.train
 
-    def fail(self, state, delivery):
+    def fail(self, state, delivery, positions):
         if self.clients[0] == 0 and delivery.plan.round_index != 2:
             raise MemoryError
-        return train(self, state, delivery)
+        return train(self, state, delivery, positions)
 
     monkeypatch.setattr(Node, "train", fail)
     with pytest.raises(NodesMissing, match="site north has failed in 3 consecutive rounds"):

@@ -1,0 +1,168 @@
+"""Draw mini-batches that depend on a client's count of steps, and not on the rounds.
+
+Each client has one endless sequence of batches, and its *position* is the number that it has taken.
+The sequence consists of blocks with generators of their own, so any process can begin at any
+position. The last block is cached, so a large client is shuffled once in an epoch.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from math import ceil
+from typing import Any, Literal, get_args
+
+import numpy as np
+
+from fedlocal.data.clients import Clients
+from fedlocal.data.clients.batch_sizes import BatchSize, get_client_size
+from fedlocal.data.clients.batches import interleave_pairs, merge_into_pools, plan_pairs
+from fedlocal.data.clients.epochs import Epoch, plan_epoch
+from fedlocal.data.clients.loaders import LoaderClients
+from fedlocal.utils.arrays import IntArray
+from fedlocal.vectors.rng import Purpose, generator
+
+BatchOrder = Literal["round", "epoch", "replacement"]
+
+# Least number of draws in a block, which share the cost of a generator. It determines the batches.
+_BLOCK = 512
+# Blocks of random numbers between the generators of a client's pools.
+_POOL_STRIDE = 1 << 40
+# Number of cached clients from which small ones, whose blocks are cheap, are no longer added.
+_CACHED_CLIENTS = 1 << 14
+
+
+def check_batch_order(given: Any) -> None:
+    """Raise ValueError for an unknown `batch_order`."""
+    if given not in get_args(BatchOrder):
+        raise ValueError(f"batch_order must be round, epoch or replacement, got {given!r}")
+
+
+@dataclass(eq=False)
+class _Pool:
+    """Examples that fill some columns of a client's batches.
+
+    Attributes:
+        rows: Indices of the examples.
+        block_steps: Number of steps in a block.
+        draw_block: Returns indices into `rows`, [block_steps, columns].
+    """
+
+    rows: IntArray
+    block_steps: int
+    draw_block: Callable[[np.random.Generator], IntArray]
+    _last: tuple[int, IntArray] | None = None
+
+    def draw(
+        self, position: int, steps: int, create_rng: Callable[[int], np.random.Generator]
+    ) -> IntArray:
+        """Return the examples of consecutive steps; `create_rng` takes the number of a block."""
+        parts = list[IntArray]()
+        number, offset = divmod(position, self.block_steps)
+        while steps > 0 or not parts:
+            if self._last is None or self._last[0] != number:
+                self._last = number, self.draw_block(create_rng(number))
+            parts.append(self._last[1][offset : offset + steps])
+            steps -= len(parts[-1])
+            number += 1
+            offset = 0
+        return self.rows[parts[0] if len(parts) == 1 else np.concatenate(parts)]
+
+
+@dataclass(frozen=True, eq=False)
+class BatchSequences:
+    """The sequences of all clients. Their batches have the sizes that `batches.py` gives them.
+
+    Attributes:
+        clients: Assignment of the examples to clients.
+        batch_size: The run's batch size.
+        order: "epoch" or "replacement".
+        seed: The run's seed.
+        smallest_half: The `least` of `draw_pairs` if a step has two batches; otherwise 0.
+    """
+
+    clients: Clients
+    batch_size: BatchSize
+    order: BatchOrder
+    seed: int
+    smallest_half: int = 0
+    _pools: dict[int, list[_Pool]] = field(default_factory=dict, init=False, repr=False)
+
+    def draw(self, client: int, position: int, steps: int) -> IntArray:
+        """Return the indices of a client's batches from a position on, [steps, b]."""
+        pools = self._find_pools(client)
+        if not pools:
+            rows = np.repeat(self.clients.examples(client), 2 if self.smallest_half else 1)
+            return np.broadcast_to(rows, (steps, len(rows)))
+        columns = [
+            pool.draw(position, steps, partial(self._create_rng, client, index))
+            for index, pool in enumerate(pools)
+        ]
+        if self.smallest_half:
+            return interleave_pairs(columns)
+        return columns[0] if len(columns) == 1 else np.concatenate(columns, axis=1)
+
+    def _create_rng(self, client: int, pool: int, block: int) -> np.random.Generator:
+        return generator(self.seed, Purpose.BATCH_SEQUENCE, client, block, pool * _POOL_STRIDE)
+
+    def _find_pools(self, client: int) -> list[_Pool]:
+        pools = self._pools.get(client)
+        if pools is None:
+            pools = self._create_pools(client)
+            if len(self._pools) < _CACHED_CLIENTS or self.clients.sizes[client] > _BLOCK:
+                self._pools[client] = pools
+        return pools
+
+    def _create_pools(self, client: int) -> list[_Pool]:
+        """Return the pools of a client; none if each of its batches has all of its examples."""
+        clients = self.clients
+        chunks = clients.chunks[client]
+        size = get_client_size(self.batch_size, client)
+        create = _create_shuffled_pool if self.order == "epoch" else _create_independent_pool
+        if self.smallest_half:
+            if clients.sizes[client] < 2 * self.smallest_half:
+                return []
+            return [create(rows, 2 * quota) for rows, quota in plan_pairs(chunks, size)]
+        if isinstance(clients, LoaderClients):
+            epoch = plan_epoch(clients, client, sum(clients.batch_quotas(client, self.batch_size)))
+            if epoch.is_weighted:
+                return [_create_weighted_pool(clients.examples(client), epoch)]
+            size = clients.select_size(client, self.batch_size)
+        if size is None or size >= len(chunks[0]):
+            return []
+        return [create(rows, quota) for rows, quota in merge_into_pools(chunks, size)]
+
+
+def _create_shuffled_pool(rows: IntArray, width: int) -> _Pool:
+    passes = ceil(_BLOCK / len(rows))
+    steps = passes * (len(rows) // width)
+    return _Pool(rows, steps, partial(_draw_passes, len(rows), passes, width))
+
+
+def _draw_passes(size: int, passes: int, width: int, rng: np.random.Generator) -> IntArray:
+    """Cut permutations into whole batches. The smallest dtype keeps the cache small."""
+    orders = np.tile(np.arange(size, dtype=np.min_scalar_type(size)), (passes, 1))
+    rng.permuted(orders, axis=1, out=orders)
+    return orders[:, : size - size % width].reshape(-1, width)
+
+
+def _create_independent_pool(rows: IntArray, width: int) -> _Pool:
+    steps = ceil(_BLOCK / width)
+    return _Pool(rows, steps, partial(_draw_independently, len(rows), steps, width))
+
+
+def _draw_independently(size: int, steps: int, width: int, rng: np.random.Generator) -> IntArray:
+    return rng.integers(size, size=(steps, width)).astype(np.min_scalar_type(size))
+
+
+def _create_weighted_pool(rows: IntArray, epoch: Epoch) -> _Pool:
+    assert epoch.options is not None
+    steps = epoch.length // epoch.batch_size
+    if epoch.options.replacement:
+        # Each block reads all weights, however short the sampler's epoch is.
+        steps = ceil(max(_BLOCK, len(rows)) / epoch.batch_size)
+    block = Epoch(epoch.size, steps * epoch.batch_size, epoch.batch_size, epoch.options)
+    return _Pool(rows, steps, partial(_draw_weighted, block))
+
+
+def _draw_weighted(block: Epoch, rng: np.random.Generator) -> IntArray:
+    return block.draw_order(rng).reshape(-1, block.batch_size)

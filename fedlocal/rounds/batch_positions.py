@@ -1,0 +1,49 @@
+"""Keep each client's position in its sequence of batches; see `data/clients/sequences.py`.
+
+A position is the sum of the client's steps in the ledger. The server keeps it, so a node needs no
+state for it, and a repeated request gets the same batches.
+"""
+
+import numpy as np
+
+from fedlocal.data.clients.sequences import BatchSequences
+from fedlocal.rounds.run_state import RoundPlan, RunState
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.arrays import IntArray
+
+# Key in `RunState.extensions`; no class of an extension can have this name.
+_KEY = "batch positions"
+
+
+def read_positions(sim: Simulation, state: RunState, members: IntArray) -> IntArray | None:
+    """Return the members' positions, [S]; None with `batch_order=round`."""
+    return None if sim.batch_order == "round" else _read_all(sim, state)[members]
+
+
+def advance_positions(
+    sim: Simulation, state: RunState, clients: IntArray | int, steps: IntArray | int
+) -> RunState:
+    """Return the state after these clients have taken these steps."""
+    if sim.batch_order == "round":
+        return state
+    positions = _read_all(sim, state).copy()
+    np.add.at(positions, clients, steps)
+    return state._replace(extensions={**dict(state.extensions), _KEY: positions})
+
+
+def draw_from_positions(sim: Simulation, plan: RoundPlan, positions: IntArray) -> list[IntArray]:
+    """Return the next mini-batches of each member, [steps_i, b_i]."""
+    sequences = sim.once(_create_sequences)
+    members = zip(plan.members.tolist(), positions.tolist(), plan.steps.tolist(), strict=True)
+    return [sequences.draw(client, position, steps) for client, position, steps in members]
+
+
+def _read_all(sim: Simulation, state: RunState) -> IntArray:
+    if _KEY in state.extensions:
+        return state.extensions[_KEY]
+    return np.zeros(len(sim.clients), np.int64)
+
+
+def _create_sequences(sim: Simulation) -> BatchSequences:
+    smallest_half = sim.smallest_half if sim.strategy.draws_pairs else 0
+    return BatchSequences(sim.clients, sim.batch_size, sim.batch_order, sim.seed, smallest_half)
