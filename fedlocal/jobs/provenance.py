@@ -218,9 +218,7 @@ def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
     otherwise it has the value that gives the earlier behavior. Of the code, the user's own files
     count, and within one version also the uncommitted edits of fedlocal's files.
     """
-    later = {key: value for key, value in LATER_DEFAULTS.items() if key in now.config}
-    before = before._replace(config=later | before.config)
-    known = flatten(before.config).keys() | set(map(override_key, now.overrides))
+    known = {*flatten(before.config), *map(override_key, now.overrides), *LATER_DEFAULTS}
     config = {key: value for key, value in flatten(now.config).items() if key in known}
     is_same_version = before.versions.get("fedlocal") == now.versions["fedlocal"]
     edited = list_edited_files() | _find_shadowing_files(now) if is_same_version else set()
@@ -282,7 +280,7 @@ def other_code(before: Origin, now: Origin) -> list[str]:
 
 def _select_bound_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that a resumed run must keep, by their dotted keys."""
-    settings = flatten(config)
+    settings = {**LATER_DEFAULTS, **flatten(config)}
     reported = OF_SITES if "dataset.own_client" in settings else ()
     return {key: value for key, value in settings.items() if is_bound(key) and key not in reported}
 

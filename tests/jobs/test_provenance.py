@@ -136,6 +136,16 @@ def test_a_users_package_with_our_name_is_no_upgrade(clone):
         provenance.check_same(Path("run"), before, now, True)
 
 
+def test_a_run_from_before_a_top_level_key_has_its_default():
+    now = provenance.origin_of(["batch_order=round"], {"batch_order": "round"})
+    before = now._replace(overrides=[], config={}, versions={"fedlocal": "0.7.0"})
+    assert not provenance.other_settings(before, now)
+    provenance.check_same(Path("run"), before, now, True)
+    from_file = now._replace(overrides=[], config={"batch_order": "epoch"})
+    with pytest.raises(ConfigError, match="batch_order: round -> epoch"):
+        provenance.check_same(Path("run"), before, from_file, True)
+
+
 def test_a_lacking_setting_gives_the_earlier_behavior_within_a_version(cli, clone):
     given = *RUN, "rate=warmup_cosine", "rate.steps=4", "rate.rate.rounds=4", "rate.rate.after=0"
     assert cli(*given).code == 0 and cli(*given, "rounds=4", "hydra.run.dir=whole").code == 0

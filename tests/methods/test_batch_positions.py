@@ -29,6 +29,7 @@ def record_inputs(read):
             optimizer = client.optimizer()
             for x, y in read(client):
                 seen.append(x.numpy())
+                optimizer.zero_grad()
                 client.loss(client.model(x), y).backward()
                 optimizer.step()
             return message

@@ -123,11 +123,16 @@ def test_two_batches_in_a_step_do_not_depend_on_the_period():
 
 def test_a_real_order_counts_only_the_updates_that_arrive(tmp_path):
     events = [("dispatch", 2), ("abandon", 2)]
-    for client in (0, 0, 2, 1, 0, 3, 4, 2, 0, 4):
+    arrivals = 0, 0, 2, 1, 0, 3, 4, 2, 0, 4
+    for client in arrivals:
         events += [("dispatch", client), ("arrival", client)]
     lines = [f"{time},{kind},{client},3\n" for time, (kind, client) in enumerate(events)]
     (tmp_path / "arrivals.csv").write_text("seconds,event,client,steps\n" + "".join(lines))
-    assert_continues(s.fedasync(0.05, 3), rounds=2, clock=fedlocal.read_arrivals(tmp_path))
+    # Each update is fresh, and replaces the server's model.
+    strategy = s.fedasync(0.05, 3, mix=1.0)
+    result = simulate(strategy, "epoch", 2, clock=fedlocal.read_arrivals(tmp_path))
+    expected = compute_fedavg("epoch", [[(client, 3)] for client in arrivals])
+    np.testing.assert_allclose(result.params, expected, rtol=0, atol=1e-14)
 
 
 @pytest.mark.parametrize("kind", [*KINDS, s.fedasync])
@@ -168,9 +173,8 @@ STACKED = (
 )
 
 
-@pytest.mark.parametrize(
-    "name", ["ri_sgd", *(pytest.param(name, marks=pytest.mark.slow) for name in STACKED.split())]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["ri_sgd", *STACKED.split()])
 def test_the_jobs_of_a_stack_keep_their_own_orders(cli, here, name):
     sweep = f"-m strategy={name} K=4 H=2 rounds=3 dtype=float64 model=logistic batch_size=4"
     sweep += " dataset.limit=200 batch_order=epoch,replacement"

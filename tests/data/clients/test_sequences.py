@@ -68,7 +68,7 @@ def test_two_batches_of_a_step_keep_their_sizes_and_are_disjoint_in_an_epoch(len
 )
 def test_a_weighted_sampler_keeps_its_probabilities(order, replacement, shares):
     plain = {one.name: getattr(create_client(5), one.name) for one in fields(Clients)}
-    options = LoaderOptions(2, weights=np.array([0.0, 1, 1, 2, 6]), replacement=replacement)
+    options = LoaderOptions(None, 2, False, np.array([0.0, 1, 1, 2, 6]), replacement=replacement)
     batches = draw_in_pieces(LoaderClients(**plain, options=(options,)), 32, order)
     np.testing.assert_allclose(np.bincount(batches.ravel()) / 1200, shares, atol=0.04)
 
