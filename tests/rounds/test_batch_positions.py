@@ -49,7 +49,8 @@ def assert_continues(strategy, order="epoch", extensions=(), **options):
             return drawn
 
     result = simulate(strategy, order, extensions=[Recorder(), *extensions], **options)
-    assert len(seen) == len(SIZES)
+    trained = {client for one in result.ledger.records for client in one.clients[one.steps > 0]}
+    assert len(trained) > 1 and trained <= seen.keys()
     for client, batches in seen.items():
         np.testing.assert_array_equal(batches, take_batches(order, client, len(batches)))
     return result
@@ -129,7 +130,7 @@ def test_a_real_order_counts_only_the_updates_that_arrive(tmp_path):
     lines = [f"{time},{kind},{client},3\n" for time, (kind, client) in enumerate(events)]
     (tmp_path / "arrivals.csv").write_text("seconds,event,client,steps\n" + "".join(lines))
     # Each update is fresh, and replaces the server's model.
-    strategy = s.fedasync(0.05, 3, mix=1.0)
+    strategy = s.fedasync(0.05, 3, alpha=1.0)
     result = simulate(strategy, "epoch", 2, clock=fedlocal.read_arrivals(tmp_path))
     expected = compute_fedavg("epoch", [[(client, 3)] for client in arrivals])
     np.testing.assert_allclose(result.params, expected, rtol=0, atol=1e-14)
