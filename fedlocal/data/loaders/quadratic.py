@@ -5,6 +5,7 @@ import torch
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.utils.arrays import FloatArray
+from fedlocal.utils.checks import check_number
 
 
 def quadratic(
@@ -14,14 +15,15 @@ def quadratic(
     heterogeneity: float = 1.0,
     condition: float = 10.0,
     seed: int = 0,
+    noise: float = 0.0,
 ) -> Dataset:
     """Client i minimizes 0.5 * ||A_i x - b_i||^2 / n_i; the clients' minimizers differ.
 
     Every Hessian A_i' A_i / n_i has eigenvalues from 1 / condition to 1, evenly spaced in the
     logarithm, with eigenvectors specific to client i: each objective is 1-smooth and (1 /
     condition)- strongly convex. Client i's own minimizer is a common point plus `heterogeneity`
-    times a standard normal vector, and reaches loss 0. Use `squared_error` and the model `linear`
-    with one output and no bias.
+    times a standard normal vector, and reaches loss 0 without `noise`. Use `squared_error` and the
+    model `linear` with one output and no bias.
 
     Args:
         num_clients: Number of clients.
@@ -31,13 +33,17 @@ def quadratic(
             all clients agree.
         condition: Condition number of every Hessian, >= 1.
         seed: Random seed. The same seed gives the same problem.
+        noise: Adds noise^2 to the total variance of one example's gradient, at every point. The
+            clients' Hessians, full gradients and minimizers do not depend on it. It needs an even
+            `examples_per_client` of at least 2 `dim`.
 
     Returns:
         float64 data, `client_ids` 0..num_clients-1, no test set. `optimum` [dim] is the minimizer
         of the uniform mean of the clients' objectives.
 
     Raises:
-        ValueError: Fewer rows than unknowns, condition < 1, a negative heterogeneity, no client.
+        ValueError: Fewer rows than unknowns, condition < 1, a negative heterogeneity or noise, no
+            client, or a number of rows that does not suit `noise`.
     """
     if num_clients < 1 or dim < 1 or examples_per_client < dim:
         raise ValueError(
@@ -49,6 +55,12 @@ def quadratic(
             "quadratic needs condition >= 1 and heterogeneity >= 0, got "
             f"condition={condition}, heterogeneity={heterogeneity}"
         )
+    check_number("dataset.noise", noise, "; 0 adds no noise", least=0)
+    if noise and (examples_per_client % 2 or examples_per_client < 2 * dim):
+        raise ValueError(
+            f"quadratic with noise={noise} has pairs of rows, so it needs an even"
+            f" examples_per_client >= 2 dim = {2 * dim}, got {examples_per_client}"
+        )
     eigenvalues = np.geomspace(1.0 / condition, 1.0, dim)
     common = np.random.default_rng([seed, 0]).standard_normal(dim)
     designs, targets = [], []
@@ -56,8 +68,15 @@ def quadratic(
         # Stream 0 is the common point's; a client's problem does not depend on how many there are.
         rng = np.random.default_rng([seed, 1 + client])
         design = _design(rng, examples_per_client, eigenvalues)
+        minimizer = common + heterogeneity * rng.standard_normal(dim)
+        offsets = 0.0
+        if noise:
+            # Opposite offsets of equal rows cancel in the full gradient, and are uncorrelated with
+            # the choice of the row. The rows' mean squared norm is the trace of the Hessian.
+            design = _draw_row_pairs(rng, design)
+            offsets = np.resize([noise, -noise], len(design)) / np.sqrt(eigenvalues.sum())
         designs.append(design)
-        targets.append(design @ (common + heterogeneity * rng.standard_normal(dim)))
+        targets.append(design @ minimizer + offsets)
     hessian = np.mean([a.T @ a for a in designs], axis=0)
     optimum = np.linalg.solve(
         hessian, np.mean([a.T @ b for a, b in zip(designs, targets, strict=True)], axis=0)
@@ -82,3 +101,11 @@ def _design(rng: np.random.Generator, num_rows: int, eigenvalues: FloatArray) ->
     rows, _ = np.linalg.qr(rng.standard_normal((num_rows, dim)))
     directions, _ = np.linalg.qr(rng.standard_normal((dim, dim)))
     return (rows * np.sqrt(num_rows * eigenvalues)) @ directions.T
+
+
+def _draw_row_pairs(rng: np.random.Generator, design: FloatArray) -> FloatArray:
+    """Return a matrix with the shape and the A'A of `design`, in which each row occurs twice."""
+    num_rows, dim = design.shape
+    rows, _ = np.linalg.qr(rng.standard_normal((num_rows // 2, dim)))
+    _, root = np.linalg.qr(design)
+    return np.repeat(rows @ root / np.sqrt(2), 2, axis=0)

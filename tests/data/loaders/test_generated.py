@@ -141,11 +141,45 @@ def test_quadratic_without_heterogeneity_agrees():
     assert residual.abs().max() < 1e-12
 
 
+def compute_example_gradients(data, client, point):
+    rows = data.client_ids == client
+    x = data.x_train[rows]
+    return x * (x @ point[:, None] - data.y_train[rows])
+
+
+@pytest.mark.parametrize(("dim", "rows"), [(20, 40), (1, 2), (3, 50)])
+def test_quadratic_noise_adds_its_variance_and_keeps_the_full_gradients(dim, rows):
+    plain = quadratic(3, dim, rows)
+    noisy = quadratic(3, dim, rows, noise=3.0)
+    torch.testing.assert_close(noisy.optimum, plain.optimum, rtol=0, atol=1e-12)
+    for client in range(3):
+        own = plain.client_ids == client
+        minimizer = torch.linalg.lstsq(plain.x_train[own], plain.y_train[own]).solution[:, 0]
+        x = noisy.x_train[own]
+        for point in (minimizer, plain.optimum, torch.ones(dim).double()):
+            found = compute_example_gradients(noisy, client, point)
+            full = compute_example_gradients(plain, client, point).mean(0)
+            torch.testing.assert_close(found.mean(0), full, rtol=0, atol=1e-12)
+            of_rows = (x * (x @ (point - minimizer))[:, None]).var(0, correction=0).sum()
+            assert float(found.var(0, correction=0).sum() - of_rows) == pytest.approx(9, rel=1e-11)
+
+
+def test_quadratic_noise_adds_a_constant_to_the_loss():
+    plain = quadratic()
+    noisy = quadratic(noise=3.0)
+    added = float((noisy.y_train.square() - plain.y_train.square()).mean() / 2)
+    assert added == pytest.approx(9 / (2 * np.geomspace(0.1, 1, 20).sum()), rel=1e-12)
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ({"dim": 50}, "examples_per_client >= dim >= 1, got .*examples_per_client=40, dim=50"),
         ({"condition": 0.5}, "condition >= 1 and heterogeneity >= 0, got condition=0.5"),
+        ({"noise": -1}, "dataset.noise must be .* got -1"),
+        ({"noise": float("nan")}, "dataset.noise must be .* got nan"),
+        ({"noise": 1, "examples_per_client": 41}, "even examples_per_client >= 2 dim = 40, got 41"),
+        ({"noise": 1, "dim": 21}, "even examples_per_client >= 2 dim = 42, got 40"),
         ({"num_clients": 0}, "num_clients >= 1"),
     ],
 )
