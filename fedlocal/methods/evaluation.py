@@ -14,16 +14,20 @@ from fedlocal.methods.logs import as_number, average_over_clients
 from fedlocal.methods.scoring import EVALUATION, DefaultEvaluation
 from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.client_columns import Columns
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.batched_metrics import compute_perplexity
 from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS
+from fedlocal.rounds.evaluations.l2_term import sum_squares
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.scoring import ClientScore, Scores
 from fedlocal.rounds.metrics import ATTACK_SUCCESS, name_columns
 
 # Returns the model with its stored values, whatever the last evaluation did to it.
 LoadModel = Callable[[], nn.Module]
+# Key of the L2 term among the scores on the training set.
+_L2_TERM = "_l2_term"
 
 
 def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns:
@@ -45,10 +49,11 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
 
 
 def average_client_models(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
-    """Return the mean columns of the clients' models; the training loss is weighted by examples."""
+    """Return the mean columns of the clients' models; `train_*` are weighted by examples."""
     named = {client: _name_columns(own) for client, own in scores.items()}
     weighted = average_over_clients(named, sim.clients.counts)
-    means = average_over_clients(named) | {k: v for k, v in weighted.items() if k == "train_loss"}
+    means = average_over_clients(named)
+    means |= {name: value for name, value in weighted.items() if name.startswith("train_")}
     if "perplexity" in sim.metrics.metrics or "perplexity" in sim.metrics.of_model:
         return means
     for name in ("test", "validation"):
@@ -112,6 +117,9 @@ def _score_set(
     values |= compute_model_metrics(
         metrics, load_for_evaluation, batches, sim.seed, sim.device, place
     )
+    if name == "train" and (decay := sim.protocol.inner.decay_of_loss):
+        trained = (one for one in load().parameters() if one.requires_grad)
+        values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})
     # A state is void if the hook has replaced its value. The reprs of two NaNs are equal.
     kept = (key for key in default.states if repr(values.get(key)) == repr(default.values[key]))
@@ -129,11 +137,13 @@ def check_scores(result: Any) -> Scores:
 
 
 def _name_columns(scores: SetScores) -> Columns:
-    """Return the training loss, all test and validation metrics, and a backdoor's success."""
+    """Return the `train_*` columns, all test and validation metrics, and a backdoor's success."""
     columns: Columns = {}
     for name, (values, _) in scores.items():
         if name == "train" and "loss" in values:
             columns["train_loss"] = values["loss"]
+            if (loss := values["loss"]) is not None and (term := values.get(_L2_TERM)) is not None:
+                columns[TRAIN_OBJECTIVE] = loss + term
         elif name == "attack":
             columns[ATTACK_SUCCESS] = values.get("accuracy")
         elif name in ("test", "validation"):

@@ -27,6 +27,7 @@ from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.rounds.client_columns import Columns, summarize_clients
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import NAMED
 from fedlocal.rounds.ledger import RoundRecord
@@ -55,6 +56,7 @@ def run_round(
     """Run the round after a state; return the next state, its metrics and its ledger record."""
     began = seconds_when_done(sim.device)
     after, columns, record = _train(sim, server, state)
+    server.objective_column.observe_logs(columns, after.round_index)
     trained = seconds_when_done(sim.device)
     measured: Columns = {}
     if ends_early(after, sim.max_steps) or is_due(sim.evaluate, after.round_index, sim.rounds):
@@ -69,7 +71,9 @@ def run_round(
         "round": after.round_index,
         "local_steps": after.steps,
         "period": after.steps - state.steps,
-        **dict.fromkeys(["lr", "answered", LOCAL_LOSS, "train_loss", "test_loss", "test_accuracy"]),
+        **dict.fromkeys(["lr", "answered", LOCAL_LOSS, "train_loss"]),
+        **({TRAIN_OBJECTIVE: None} if sim.protocol.inner.decay_of_loss else {}),
+        **dict.fromkeys(["test_loss", "test_accuracy"]),
         **measured,
         **{name: getattr(after, name) for name in ("uplink_bytes", "downlink_bytes")},
         **{name: getattr(after, name) for name in ("sim_seconds", "wall_seconds")},
@@ -82,7 +86,13 @@ def evaluate_state(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns]:
     """Return the state with the clients' scores, and the columns of its evaluation."""
+    scored, columns = _score_models(sim, server, state)
+    return scored, server.objective_column.filter_scores(columns)
 
+
+def _score_models(
+    sim: MethodSimulation, server: ServerRunner, state: MethodState
+) -> tuple[MethodState, Columns]:
     def load_global() -> nn.Module:
         server.load(state.server)
         assert server.model is not None

@@ -17,6 +17,7 @@ from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ServerWatch
 from fedlocal.methods.module_structure import has_plain_state
 from fedlocal.methods.module_values import ModuleValues, enter_train_mode, list_eval_layers
+from fedlocal.methods.objective_column import ObjectiveColumn
 from fedlocal.methods.packing import Packed, are_equal, can_pack, pack
 from fedlocal.methods.participants import Server
 from fedlocal.methods.protocol_use import ProtocolWatch
@@ -51,6 +52,7 @@ class ServerRunner:
             self._access = None if self.model is None else ModuleValues(self.model)
         self._eval_layers = list_eval_layers(self.model)
         self.protocol_watch = ProtocolWatch(sim)
+        self.objective_column = ObjectiveColumn()
         self.watch = ServerWatch(
             sim, cast(nn.Module, self.model) if self.is_global else nn.Module()
         )

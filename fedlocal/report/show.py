@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 COLUMNS = {
     "local_loss": ("local loss", "{:.4g}".format),
     "train_loss": ("train loss", "{:.4g}".format),
+    "train_objective": ("objective", "{:.4g}".format),
     "test_loss": ("test loss", "{:.4g}".format),
     "test_accuracy": ("test acc", "{:.4f}".format),
     "test_perplexity": ("perplexity", "{:.4g}".format),

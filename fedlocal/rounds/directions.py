@@ -11,6 +11,8 @@ from fedlocal.rounds.model_metric import ModelMetric
 
 # Key in a summary of the columns whose declared direction their names would not give.
 DECLARED = "higher_is_better"
+# The training loss plus the L2 term. A user's other "objective" may be one to maximize.
+TRAIN_OBJECTIVE = "train_objective"
 
 # Built-in metrics; True means that larger values are better.
 BUILT_IN = {"loss": False, "accuracy": True, "r2": True, "perplexity": False}
@@ -64,6 +66,8 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     >>> [infer_direction(name) for name in ("test_rmse", "foreground_dice", "background")]
     [False, True, None]
     """
+    if column.removeprefix("personal_") == TRAIN_OBJECTIVE and column not in declared:
+        return False
     if found := _OF_CLIENTS.fullmatch(column):
         if found[2] in OF_STATISTICS:
             return OF_STATISTICS[found[2]]

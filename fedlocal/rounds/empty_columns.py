@@ -1,5 +1,7 @@
 """Find the columns that a run cannot measure, and refuse settings that read them."""
 
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
+from fedlocal.rounds.evaluations.l2_term import has_objective_column
 from fedlocal.rounds.metrics import columns_of
 from fedlocal.rounds.simulation import Simulation
 
@@ -29,4 +31,6 @@ def empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
     """Return the columns that cannot be measured; `away` as in `check_measured`."""
     if sim.has_personal and away:
         return tuple(name for name in columns_of(sim) if not name.startswith("client_"))
-    return ("train_loss",) if sim.train is None else ()
+    if sim.train is not None:
+        return ()
+    return ("train_loss", TRAIN_OBJECTIVE) if has_objective_column(sim) else ("train_loss",)

@@ -302,7 +302,7 @@ def test_models_with_parts_of_their_own(tmp_path, machines, options):
     personal = "personal" in (options.get("buffers"), *options)
     for row, expected in zip(read_rows(folder), here.history, strict=True):
         for key in row.keys() - {"wall_seconds"}:
-            away = key in (EMPTY if personal else ["train_loss"])
+            away = key.startswith("train_") or (personal and key in EMPTY)
             assert row[key] == (None if away else expected[key]), key
             assert expected[key] is not None
 

@@ -116,6 +116,8 @@ def assert_same_run(rig: Rig, over, here, tolerance: float = 0.0) -> None:
     assert_same(over.state.server, here.state.server, tolerance)
     assert_same(kept(rig, over.state.clients), here.state.clients.everyone(), tolerance)
     absent = EMPTY if sim.has_personal else ()
+    if sim.has_personal and sim.objective.l2:
+        absent = (*absent, "train_objective")
     if sim.has_personal and sim.find(Diagnostics):
         absent = (*absent, *sorted(OF_GRADIENTS))
     for ours, theirs in zip(over.history, here.history, strict=True):

@@ -101,10 +101,10 @@ def _has_client_accuracy(run: FinishedRun) -> bool:
 def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
     rows: Sequence[dict[str, Any]] = [*run.history, run.summary]
     # With `local_only`, the training loss also belongs to a model that no client uses.
-    also = "train_loss" if run.summary.get("own_models") == "instead" else ""
+    also = ("train_loss", "train_objective") if run.summary.get("own_models") == "instead" else ()
     *history, summary = (
         {
-            key: None if key == also or ON_ALL_DATA.fullmatch(key) else value
+            key: None if key in also or ON_ALL_DATA.fullmatch(key) else value
             for key, value in row.items()
         }
         for row in rows

@@ -70,7 +70,8 @@ def results_of(runs: list[FinishedRun]) -> tuple[str, ...]:
     found = dict.fromkeys(key for run in runs for row in run.history[-1:] for key in row)
     found |= dict.fromkeys(key for run in runs for key in run.summary)
     own = [key for key in found if key not in RESULTS and is_evaluation(key)]
-    columns = (*RESULTS[:5], *own, *RESULTS[5:])
+    objective = ("train_objective",) * ("train_objective" in found)
+    columns = (*RESULTS[:3], *objective, *RESULTS[3:5], *own, *RESULTS[5:])
     evaluated = any(result(run, key) is not None for run in runs for key in columns[2:-4])
     columns = (*columns[:-2], *(key for key in REGION_COSTS if key in found), *columns[-2:])
     first = ("tokens",) * ("tokens" in found) + ("local_loss",) * (not evaluated)

@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from difflib import get_close_matches
 
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
+from fedlocal.rounds.evaluations.l2_term import has_objective_column
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.base import OF_COHORTS, Extension, RoundHooks, defined, has_cohorts
@@ -116,7 +118,11 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
     if not isinstance(columns, Mapping) or {*map(type, columns.values())} - {bool, type(None)}:
         raise ValueError(f"columns of {name} must be like {{'x': True}}, if larger x are better")
     of_links = REGION_BYTES if sim.find(RegionLinks) else ()
-    for column in sorted({*columns} & {*OF_ROUNDS, *of_links, *NAMES, *columns_of(others)}):
+    taken = {*OF_ROUNDS, *of_links, *NAMES, *columns_of(others)}
+    if has_objective_column(others):
+        # Extensions could use this name before fedlocal did.
+        taken.remove(TRAIN_OBJECTIVE)
+    for column in sorted({*columns} & taken):
         raise ValueError(
             f"{name} names the column {column}, which is taken; give the column another name"
         )

@@ -1,0 +1,34 @@
+"""Leave the column `train_objective` to a method whose hooks log that name."""
+
+from fedlocal.rounds.client_columns import Columns
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+
+class ObjectiveColumn:
+    """Passes the measured objective on until a hook logs its own; hooks declare no columns."""
+
+    def __init__(self) -> None:
+        self._is_logged = False
+        self._is_measured = False
+
+    def observe_logs(self, logged: Columns, number: int) -> None:
+        """Note the columns that the hooks have logged in a round."""
+        if self._is_logged or TRAIN_OBJECTIVE not in logged:
+            return
+        self._is_logged = True
+        if self._is_measured:
+            log.warning(
+                "the column train_objective holds the method's logged values from round %d on, and"
+                " train_loss plus the L2 term in earlier rounds; log another name",
+                number,
+            )
+
+    def filter_scores(self, measured: Columns) -> Columns:
+        """Return the columns of an evaluation, without the objective if the hooks log it."""
+        if self._is_logged:
+            return {name: value for name, value in measured.items() if name != TRAIN_OBJECTIVE}
+        self._is_measured |= measured.get(TRAIN_OBJECTIVE) is not None
+        return measured

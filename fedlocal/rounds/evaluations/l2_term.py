@@ -1,0 +1,61 @@
+"""The L2 term, which the column `train_objective` adds to the training loss."""
+
+from collections.abc import Iterable
+
+from torch import Tensor
+
+from fedlocal._compat.member_clashes import ours
+from fedlocal.objective.class_means import NearClassMeans
+from fedlocal.objective.gradients import LocalParts
+from fedlocal.objective.widening import widen
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.slots import InnerOptimiser
+from fedlocal.slots.correction import Chain, decay_of
+from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.inner.around import OptimizerWrapper
+from fedlocal.slots.inner.lars import LARS
+from fedlocal.vectors.trees import leaves
+
+# Numbers that are squared at once, so that a large model is not copied.
+_BLOCK = 2**22
+
+
+def has_objective_column(sim: Simulation) -> bool:
+    """Return whether the run has an L2 term, and no extension has taken the column's name."""
+    if not sim.once(_sum_coefficients):
+        return False
+    return not any(TRAIN_OBJECTIVE in extension.columns(sim) for extension in sim.extensions)
+
+
+def compute_l2_term(sim: Simulation, x: Tensor, parts: LocalParts) -> float:
+    """Return the L2 term of the model with the shared vector x [P] and these personal parts."""
+    spec = sim.objective.spec
+    trained = [*leaves(parts.personal)]
+    # The shared vector may hold class prototypes or base layers, which no step decays.
+    if not isinstance(sim.objective.in_context, NearClassMeans):
+        trained += [tensor for name, tensor in spec.named(x).items() if name not in spec.held]
+    return sim.once(_sum_coefficients) / 2 * sum_squares(trained)
+
+
+def sum_squares(tensors: Iterable[Tensor]) -> float:
+    """Return the squared norm of all entries, computed in at least float32."""
+    blocks = (block for tensor in tensors for block in tensor.detach().flatten().split(_BLOCK))
+    return float(sum(widen(block).abs().square().sum() for block in blocks))
+
+
+def _sum_coefficients(sim: Simulation) -> float:
+    """Return `model.l2` plus all weight decay that is added to the gradients."""
+    # `decay_of` calls a correction on a dummy vector, which a user's code need not accept.
+    corrections = (one for one in Chain(sim.strategy.correction).parts if is_builtin(type(one)))
+    decay = _get_coupled_decay(sim.strategy.inner) + sum(map(decay_of, corrections))
+    return float(sim.objective.l2 + decay)
+
+
+def _get_coupled_decay(inner: InnerOptimiser) -> float:
+    if decay := ours(inner).decay_of_loss:
+        return decay
+    if isinstance(inner, OptimizerWrapper):
+        return _get_coupled_decay(inner.inner)
+    # LARS has an L2 term, but does not declare it to corrections.
+    return inner.weight_decay if isinstance(inner, LARS) else 0.0
