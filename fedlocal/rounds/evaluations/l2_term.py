@@ -4,17 +4,12 @@ from collections.abc import Iterable
 
 from torch import Tensor
 
-from fedlocal._compat.member_clashes import ours
 from fedlocal.objective.class_means import NearClassMeans
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.widening import widen
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots import InnerOptimiser
-from fedlocal.slots.correction import Chain, decay_of
-from fedlocal.slots.custom import is_builtin
-from fedlocal.slots.inner.around import OptimizerWrapper
-from fedlocal.slots.inner.lars import LARS
+from fedlocal.slots.coupled_decay import sum_coupled_decay
 from fedlocal.vectors.trees import leaves
 
 # Numbers that are squared at once, so that a large model is not copied.
@@ -46,16 +41,4 @@ def sum_squares(tensors: Iterable[Tensor]) -> float:
 
 def _sum_coefficients(sim: Simulation) -> float:
     """Return `model.l2` plus all weight decay that is added to the gradients."""
-    # `decay_of` calls a correction on a dummy vector, which a user's code need not accept.
-    corrections = (one for one in Chain(sim.strategy.correction).parts if is_builtin(type(one)))
-    decay = _get_coupled_decay(sim.strategy.inner) + sum(map(decay_of, corrections))
-    return float(sim.objective.l2 + decay)
-
-
-def _get_coupled_decay(inner: InnerOptimiser) -> float:
-    if decay := ours(inner).decay_of_loss:
-        return decay
-    if isinstance(inner, OptimizerWrapper):
-        return _get_coupled_decay(inner.inner)
-    # LARS has an L2 term, but does not declare it to corrections.
-    return inner.weight_decay if isinstance(inner, LARS) else 0.0
+    return float(sim.objective.l2 + sum_coupled_decay(sim.strategy))

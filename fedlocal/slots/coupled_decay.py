@@ -1,0 +1,24 @@
+"""Find the weight decay of a strategy that is the gradient of an L2 term."""
+
+from fedlocal.slots.correction import Chain, decay_of
+from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.hooks import Hooks
+from fedlocal.slots.inner.around import OptimizerWrapper
+from fedlocal.slots.inner.base import InnerOptimiser
+from fedlocal.slots.inner.lars import LARS
+from fedlocal.slots.strategy import Strategy
+
+
+def sum_coupled_decay(strategy: Strategy) -> float:
+    """Return the decay that the client optimizer and built-in corrections add to the gradients."""
+    # `decay_of` calls a correction on a dummy vector, which a user's code need not accept.
+    corrections = (one for one in Chain(strategy.correction).parts if is_builtin(type(one)))
+    of_optimizer = Hooks(strategy).decay_of_loss or _get_lars_decay(strategy.inner)
+    return of_optimizer + sum(map(decay_of, corrections))
+
+
+def _get_lars_decay(inner: InnerOptimiser) -> float:
+    """Return the decay of LARS; as its `decay_of_loss`, it would change the steps of SAM."""
+    while isinstance(inner, OptimizerWrapper):
+        inner = inner.inner
+    return inner.weight_decay if isinstance(inner, LARS) else 0.0
