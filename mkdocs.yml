@@ -85,6 +85,7 @@ nav:
       - scoring.md
       - paper.md
       - study.md
+      - schedules.md
       - results.md
       - troubleshooting.md
       - upgrading.md

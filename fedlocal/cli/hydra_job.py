@@ -199,6 +199,7 @@ def _run(
     held: list[int] | None,
 ) -> float | None:
     from fedlocal.cli.job_output import print_result, print_setup
+    from fedlocal.config.search import choose_search_metric
     from fedlocal.jobs.run import run_job
     from fedlocal.rounds.goal import larger_is_better
     from fedlocal.runs.results.result_files import last, read_divergence
@@ -212,15 +213,15 @@ def _run(
             history = run_job(job, folder, description, sweep, signals)
     was_finished = finished_at == read_modification_time(folder / SUMMARY)
     name = print_result(job, folder, description, sweep, history, was_finished)
-    goal = job.simulation.goal
+    metric = choose_search_metric(job.simulation.goal, job.simulation.keep_best)
     if reason := read_divergence(folder):
         message = f"{name} ended after round {history[-1]['round']}: {reason}"
         if sweep is None:
             raise Diverged(message)
         tell(message)
         # A hyperparameter search continues with other values.
-        return -inf if larger_is_better(goal.column, goal.mode) else inf
-    return last(history, goal.column)
+        return -inf if larger_is_better(metric.column, metric.mode) else inf
+    return last(history, metric.column)
 
 
 def add_import_path(folder: str) -> None:

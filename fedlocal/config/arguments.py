@@ -37,6 +37,8 @@ OF_EVERY_MODEL = {
     "forward": str | None,
     "adapter_only": bool,
 }
+# Keys of the group rate that add a warm-up to any schedule, unless its target takes them itself.
+OF_EVERY_RATE = {"warmup_steps": int | None, "warmup_first": float, "warmup_by_round": bool}
 # Groups that may have several options in a run.
 OF_SEVERAL = ("metrics", "experiment")
 # Quotes and brackets, whose commas separate no values of a sweep.

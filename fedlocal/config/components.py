@@ -16,6 +16,7 @@ from fedlocal.config.errors import OURS, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.model import find_forward
 from fedlocal.config.partitions_used import Partition
+from fedlocal.config.rates import build_rate, warn_of_long_warmup
 from fedlocal.config.run_length import warn_of_other_steps
 from fedlocal.config.target_lookup import function_of, locate
 from fedlocal.data.dataset import NO_TOKEN, Dataset
@@ -29,7 +30,7 @@ from fedlocal.runs.callbacks import check_callbacks
 from fedlocal.slots import Companion, Component, Correction, InnerOptimiser, Period, Rate
 from fedlocal.slots.compress import Compressor, Identity, has_error_feedback
 from fedlocal.slots.correction import Chain, WeightDecay, decay_of
-from fedlocal.slots.inner import SGD, Adam, WarmupRate
+from fedlocal.slots.inner import SGD, Adam
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.slots.mixing.regions import InRegions
 from fedlocal.slots.period.around import layers
@@ -54,7 +55,7 @@ def strategy_of(cfg: DictConfig) -> Strategy:
     _check_regions(cfg, strategy)
     # The clock only takes steps away from the innermost period.
     *_, period = layers(strategy.period)
-    _check_warmup(schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
+    warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
     # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
     free = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]
     chosen = [slot for slot in free if getattr(strategy, slot) == Identity()]
@@ -229,7 +230,10 @@ def _schedules(cfg: DictConfig) -> dict[str, Component]:
                 f"strategy.period={cfg.strategy.period} would do nothing, because period= takes"
                 " precedence; leave one of the two out"
             )
-        given[setting] = instantiate_group(group, cfg[group], _convert_="all")
+        if group == "rate":
+            given[setting] = build_rate(cfg)
+        else:
+            given[setting] = instantiate_group(group, cfg[group], _convert_="all")
     if cfg.get("outer_rate") is not None:
         if Rate not in get_args(hints.get("outer_lr")):
             raise ValueError(
@@ -248,15 +252,6 @@ def _check_regions(cfg: DictConfig, strategy: Strategy) -> None:
             " regions of clock=regions; for a fair comparison raise clock.latency_seconds, or lower"
             " clock.bandwidth_bytes"
         )
-
-
-def _check_warmup(rate: Component | None, steps: int | None) -> None:
-    """Warn if the learning rate warm-up is longer than the run's local steps."""
-    if isinstance(rate, WarmupRate) and steps is not None and steps < rate.steps:
-        log.warning(
-            "the learning rate warm-up of rate.steps=%s is longer than the run, which has %s"
-            " local steps; lower rate.steps", rate.steps, steps,
-        )  # fmt: skip
 
 
 def _check_period(cfg: DictConfig, strategy: Strategy, given: Component | None) -> None:

@@ -22,7 +22,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
 from fedlocal._compat.package_shadowing import users_own, with_full_names
-from fedlocal.config.arguments import OF_EVERY_DATASET, OF_SEVERAL
+from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_RATE, OF_SEVERAL
 from fedlocal.config.known_keys import top_level
 from fedlocal.config.users_names import OWN
 from fedlocal.config.usual_names import hint_for
@@ -172,7 +172,7 @@ def _unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     if not place:
         # Groups without a choice are not in the configuration.
         known = [*dict.fromkeys([*known, *top_level()[1]])]
-    optional = [*OF_EVERY_DATASET] if place == "dataset" else []
+    optional = {"dataset": OF_EVERY_DATASET, "rate": OF_EVERY_RATE}.get(place, {})
     near = suggestion(parent, place, str(error.key), [*dict.fromkeys([*known, *optional])])
     if not place and hint_for(str(error.key)):
         return f"there is no key {error.full_key}{near}"

@@ -20,6 +20,7 @@ from fedlocal._compat.added_keys import is_added
 from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
 from fedlocal._compat.recipes_v5 import CHANGED_IN
 from fedlocal.config.aliases import Aliases, resolve_composition
+from fedlocal.config.arguments import OF_EVERY_RATE
 from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_experiment_keys
@@ -262,13 +263,13 @@ def _with_optional_plus(override: str) -> str:
     """Let `+KEY=...` set a key that earlier versions lacked, so that their commands still run.
 
     The optional keys `scoring.*` need no plus. conf/config.yaml lacks them, because they would
-    be merged into a user's own `scoring`.
+    be merged into a user's own `scoring`. The optional keys of a warm-up need none either.
 
     >>> _with_optional_plus("+deterministic=true")
     '++deterministic=true'
     """
     key = override.partition("=")[0]
-    if key.startswith("scoring."):
+    if key.startswith("scoring.") or key in (f"rate.{name}" for name in OF_EVERY_RATE):
         return f"++{override}"
     is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added(key[1:]))
     return f"+{override}" if is_later else override

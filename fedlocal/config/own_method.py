@@ -9,6 +9,7 @@ from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.client_optimizer import is_standard
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.rates import build_rate
 from fedlocal.config.target_lookup import locate
 from fedlocal.config.type_checks import OF_EVERY_METHOD, OF_STEPS, is_method_class
 from fedlocal.methods.method import Method
@@ -68,7 +69,7 @@ def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
         "period": period is not None and not length,
         "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
     }
-    rate = instantiate_group("rate", cfg.get("rate"), _convert_="all")
+    rate = build_rate(cfg)
     return method, RunProtocol(
         inner=_build_optimizer(cfg, {key: settings[key] for key in OF_STEPS if key in settings}),
         rate=None if type(rate) is ConstantRate and rate.lr == method.lr else rate,

@@ -10,6 +10,7 @@ from fedlocal.methods.simulation import get_decision
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.extensions.attack import attack_of
 from fedlocal.rounds.extensions.base import has_cohorts
+from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
@@ -164,6 +165,8 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     length = count_of(sim.rounds, "round")
     if sim.max_steps is not None:
         length = f"{count_of(sim.max_steps, 'local step')} in at most {length}"
+    if budget := find_budget(sim.goal):
+        length = f"until {budget} or {length}"
     attack = attack_of(sim) if isinstance(sim, Simulation) else sim.protocol.attack
     note += "" if attack is None else f"; {_describe_attack(attack, choices)}"
     examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")

@@ -5,6 +5,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
+from fedlocal.rounds.cost_budget import sets_budget
 from fedlocal.slots.period.adacomm import AdaComm
 from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
@@ -18,17 +19,14 @@ def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int
 
     `cfg.rounds` keeps its value, and so do the defaults that refer to it.
     """
+    if sets_budget(cfg.get("goal")):
+        _warn_of_schedules(cfg, f"the budget of {cfg.goal.metric}")
     if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
         return cfg.rounds
     needed = _count_rounds(method, cfg.steps) if isinstance(method, Strategy) else None
     limit = needed or max(cfg.steps, cfg.rounds)
-    written: Any = OmegaConf.to_container(cfg, resolve=False)
-    for group in ("rate", "outer_rate") if limit != cfg.rounds else ():
-        if "rounds}" in str(written.get(group)):
-            log.warning(
-                "the schedule of %s is planned for %s rounds; if stop_at_steps=true ends the run in"
-                " another round, set the schedule's length yourself", group, cfg.rounds,
-            )  # fmt: skip
+    if limit != cfg.rounds:
+        _warn_of_schedules(cfg, "stop_at_steps=true")
     # The noise and the accounting of restarts are planned for `cfg.rounds`.
     return min(limit, cfg.rounds) if is_private else limit
 
@@ -36,6 +34,8 @@ def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int
 def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn if the rounds counted from `steps` take another number of local steps."""
     if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
+        return
+    if sets_budget(cfg.get("goal")):
         return
     if (needed := _count_rounds(strategy, cfg.steps)) not in (None, cfg.rounds):
         log.warning(
@@ -48,6 +48,16 @@ def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
             "AdaComm shortens its period, so its %s rounds may take far fewer local steps than"
             " steps=%s; stop_at_steps=true runs until it has taken them", cfg.rounds, cfg.steps,
         )  # fmt: skip
+
+
+def _warn_of_schedules(cfg: DictConfig, cause: str) -> None:
+    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    for group in ("rate", "outer_rate"):
+        if "rounds}" in str(written.get(group)):
+            log.warning(
+                "the schedule of %s is planned for %s rounds; if %s ends the run in another round,"
+                " set the schedule's length yourself", group, cfg.rounds, cause,
+            )  # fmt: skip
 
 
 def _count_rounds(strategy: Strategy, steps: int) -> int | None:

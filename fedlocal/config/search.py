@@ -6,8 +6,9 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.plugins import Plugins
 from omegaconf import DictConfig
 
+from fedlocal.rounds.cost_budget import sets_budget
 from fedlocal.rounds.directions import find_metric_direction
-from fedlocal.rounds.goal import Goal
+from fedlocal.rounds.goal import Goal, KeepBest, find_budget
 
 _GRID_SAMPLER = "optuna.samplers.GridSampler"
 
@@ -26,8 +27,18 @@ def use_goal_direction() -> None:
         store.store("optuna", stored.node, group, provider=stored.provider)
 
 
+def choose_search_metric(goal: Goal, best: KeepBest | None) -> KeepBest:
+    """Return the column whose final value a search optimizes, and its mode."""
+    if find_budget(goal) is None:
+        return KeepBest(goal.column, goal.mode)
+    return best or KeepBest(Goal().column, "max")
+
+
 def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
     """Return "maximize" or "minimize", by the mode, the declaration of the metric or its name."""
+    if sets_budget(cfg.get("goal")):
+        metric = cfg.checkpoint.best
+        mode = cfg.checkpoint.mode if metric else "auto"
     column = metric or Goal().column
     metrics = _build_metrics(cfg) if mode == "auto" and cfg.get("metrics") else {}
     # Every trial asks for goal.mode if the direction is unknown.

@@ -13,7 +13,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL
+from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL, OF_EVERY_RATE
 from fedlocal.config.data_function import has_data_function
 from fedlocal.config.errors import suggestion
 from fedlocal.config.target_lookup import locate
@@ -145,6 +145,8 @@ def _settings(name: str, group: DictConfig) -> dict[str, Any]:
         # The group has options of the run in addition to the model's arguments.
         hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
         hints |= {key: kind for key, kind in OF_EVERY_MODEL.items() if not takes(name, group, key)}
+    if name == "rate":
+        hints |= {key: kind for key, kind in OF_EVERY_RATE.items() if not takes(name, group, key)}
     if name == "dataset":
         hints |= {"validation_fraction": float}
         hints |= {

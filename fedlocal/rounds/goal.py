@@ -1,10 +1,11 @@
-"""Target value of a metric, and early stopping."""
+"""Target value of a metric, early stopping, or a budget of time, bytes or steps."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import isfinite
 from typing import Any, Literal, NamedTuple, get_args
 
+from fedlocal.rounds.cost_budget import COST_BUDGET, COST_FIELDS, CostBudget
 from fedlocal.rounds.directions import infer_direction
 from fedlocal.utils.checks import check_number
 
@@ -51,11 +52,13 @@ class KeepBest(NamedTuple):
 
 @dataclass(frozen=True)
 class Goal:
-    """Target value of a metric, and early stopping.
+    """Target value of a metric, early stopping, or a budget of time, bytes or steps.
 
     Attributes:
         metric: The metric column to monitor. None uses client_accuracy_mean in a run that evaluates
             personalized models in addition to the global model, and test_accuracy otherwise.
+            With sim_seconds, uplink_bytes, downlink_bytes or local_steps, the target is a budget:
+            the run ends with the round that reaches it.
         target: Value to reach. The summary reports the rounds, bytes and simulated seconds needed
             to reach it. None sets no target.
         stop: Whether to end the run when the target is reached.
@@ -86,6 +89,8 @@ class Goal:
                 " early stopping"
             )
         check_number("goal.min_change", self.min_change, least=0)
+        if self.column in COST_FIELDS and self.is_set:
+            _check_budget(self)
 
     @property
     def column(self) -> str:
@@ -113,6 +118,8 @@ class Goal:
         value = row[self.column]
         if self.target is None or value is None or not isfinite(value):
             return False
+        if self.column in COST_FIELDS:
+            return CostBudget(self.column, self.target).is_spent(value)
         return self._signed(value) >= self._signed(self.target)
 
     def summary(self, rows: Rows) -> dict[str, float | None]:
@@ -136,6 +143,34 @@ class Goal:
     def _signed(self, value: float) -> float:
         """Return the value with the sign for which larger is better."""
         return value if larger_is_better(self.column, self.mode) else -value
+
+
+def find_budget(goal: Goal) -> CostBudget | None:
+    """Return the budget of a goal that ends its run at a cost."""
+    if goal.column not in COST_FIELDS or goal.target is None or not goal.stop:
+        return None
+    return CostBudget(goal.column, float(goal.target))
+
+
+def has_spent_budget(goal: Goal, state: Any) -> bool:
+    """Return whether the goal's budget ends a run in this state."""
+    budget = find_budget(goal)
+    return budget is not None and budget.is_spent(getattr(state, COST_FIELDS[budget.column]))
+
+
+def summarize_budget(goal: Goal) -> dict[str, Any]:
+    """Return the entry of a run's summary for its budget; {} without one."""
+    budget = find_budget(goal)
+    return {} if budget is None else {COST_BUDGET: budget._asdict()}
+
+
+def _check_budget(goal: Goal) -> None:
+    if goal.patience is not None or goal.mode == "min":
+        raise ValueError(
+            f"goal.metric={goal.column} only grows, so its goal is a budget; give goal.target"
+            " without goal.patience and goal.mode=min"
+        )
+    check_number(f"goal.target of {goal.column}", goal.target, above=0)
 
 
 def _spent(row: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,11 +1,12 @@
 """The values in result tables: a group's final metric, or its cost to reach a target."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import isnan, nan
 from typing import NamedTuple
 
 import numpy as np
 
+from fedlocal.report.analysis.budgets import has_budget, misses_budget
 from fedlocal.report.analysis.by_client import predicted_metrics, predicted_value
 from fedlocal.report.analysis.comparable import accuracy_of, holds_out
 from fedlocal.report.analysis.series import finals_of, last_value, mean
@@ -63,7 +64,7 @@ class Finals(NamedTuple):
         if self.is_cost(metric):
             return [self._cost(group, TO_TARGET[metric]) for group in self.groups]
         value = last_value if metric in finals_of(self.groups) else predicted_value
-        return [_sample(one, [value(run, metric) for run in one.runs]) for one in self.groups]
+        return [_sample_final(one, metric, value) for one in self.groups]
 
     def _cost(self, group: Group, key: str) -> Sample:
         """Return the cost if all runs reach the target, else the number of runs that do."""
@@ -122,6 +123,14 @@ def ask_for_direction(metric: str) -> str:
         f"{metric} is not ranked, since its name does not say whether larger values are better;"
         f" give --maximize {metric} or --minimize {metric}"
     )
+
+
+def _sample_final(group: Group, metric: str, read: Callable[[FinishedRun, str], float]) -> Sample:
+    sample = _sample(group, [read(run, metric) for run in group.runs])
+    # The column of a budget shows only how far the last round has passed it.
+    if has_budget(group, metric) or any(map(misses_budget, group.runs)):
+        return sample._replace(contends=False)
+    return sample
 
 
 def _sample(group: Group, values: Sequence[float]) -> Sample:

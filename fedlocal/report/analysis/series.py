@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fedlocal.report.analysis.budgets import has_budget
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.arrays import FloatArray
@@ -101,7 +102,8 @@ class Series(NamedTuple):
 
     Attributes:
         x: Mean positions: seeds may need different bytes or seconds for a round. After some seeds
-            have ended, x advances by the mean increment of the remaining seeds.
+            have ended, x advances by the mean increment of the remaining seeds, except in runs
+            with a budget.
         mean: Means over the seeds.
         deviation: Sample standard deviations; empty for a single seed.
     """
@@ -124,6 +126,9 @@ def series(group: Group, metric: str, axis: Axis) -> Series:
         [[one.get(r, kept) for r in rounds] for one, kept in zip(points, final, strict=True)]
     ).reshape(len(points), -1, 2)
     lasts = np.array([[r <= end for r in rounds] for end in ends])
+    if has_budget(group):
+        # The increments of the remaining seeds would extend the curve beyond the budget.
+        lasts[:] = True
     # A seed that diverged has nan or inf from there on, and so has the mean.
     with np.errstate(invalid="ignore"):
         mean = values[:, :, 1].mean(axis=0)

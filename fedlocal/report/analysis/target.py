@@ -14,6 +14,7 @@ from fedlocal.report.analysis.series import AXES
 from fedlocal.report.overrides import resolved_value
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.tables import means
+from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.directions import DECLARED, infer_direction
 
 Row = dict[str, Any]
@@ -70,8 +71,9 @@ def goal_of(groups: list[Group]) -> float | None:
     if not target or metric == accuracy_of(groups):
         return float(target) if target else None
     declared = runs[0].summary.get(DECLARED, {}).get(metric, infer_direction(metric))
-    # A goal on epsilon is a privacy budget, not a target to reach.
-    if goals or metric == "epsilon" or not all(metric in run.history[0] for run in runs):
+    # A budget of privacy or of a cost is not a target to reach.
+    is_budget = metric in ("epsilon", *COST_FIELDS)
+    if goals or is_budget or not all(metric in run.history[0] for run in runs):
         return None
     is_larger = {"max": True, "min": False}.get(mode, declared)
     if is_larger is None:

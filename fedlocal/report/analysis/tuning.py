@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedlocal.report.analysis.budgets import misses_budget
 from fedlocal.report.analysis.comparable import LEFT_OUT
 from fedlocal.report.analysis.comparison_keys import Settings, values_of
 from fedlocal.report.analysis.final_metrics import ask_for_direction, direction
@@ -44,7 +45,8 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
     """Choose the values of some keys for each combination of all others, by the mean over seeds.
 
     Each fold selects separately, since its test examples are validation examples of other folds. A
-    value with a diverged run is chosen only if every value has one. Unfinished runs are left out.
+    value with a diverged run is chosen only if every value has one, and so is a value with a run
+    far from its budget. Unfinished runs are left out.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.
@@ -121,11 +123,12 @@ def _select_best_group(groups: list[Group], fold: int, by: str) -> Group:
     rivals = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
     common = set.intersection(*({run.seed for run in runs} for _, runs in rivals))
 
-    def score(runs: list[FinishedRun]) -> tuple[bool, float]:
+    def score(runs: list[FinishedRun]) -> tuple[bool, bool, float]:
         if any(run.diverged for run in runs):
-            return False, 0.0
+            return False, False, 0.0
         values = [_value(run, by) for run in runs if run.seed in common or not common]
-        return True, direction(by, groups) * float(np.mean(values))
+        is_near_budget = not any(map(misses_budget, runs))
+        return True, is_near_budget, direction(by, groups) * float(np.mean(values))
 
     return max(rivals, key=lambda rival: score(rival[1]))[0]
 

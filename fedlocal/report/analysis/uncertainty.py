@@ -34,7 +34,7 @@ class Sample(NamedTuple):
         overlap: Ratio of test to training examples if the runs are folds; else 0.
         text: What a table shows in place of the mean, if anything.
         contends: Whether the result can be the best; False for diverged or unfinished runs, whose
-            cost is misleadingly low.
+            cost is misleadingly low, and for final metrics far from a budget.
     """
 
     mean: float

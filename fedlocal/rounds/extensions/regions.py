@@ -11,6 +11,7 @@ from fedlocal.rounds.clock.regions import region_ends, region_travel_seconds
 from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
 from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord
 from fedlocal.rounds.run_state import RunState, ServerState
 from fedlocal.rounds.simulation import Simulation
@@ -87,11 +88,12 @@ class RegionLinks(Extension):
             after = after._replace(seconds=region_ends(sim.timer, record, sim.seed, before.seconds))
             now = now._replace(after=now.after._replace(sim_seconds=float(after.seconds.max())))
         alone = has_cohorts(sim) and len(after.up) == 1
-        if now.after.round_index == sim.rounds and not (after.up.any() or alone):
+        is_last = now.after.round_index == sim.rounds or has_spent_budget(sim.goal, now.after)
+        if is_last and not (after.up.any() or alone):
             log.warning(
                 "nothing has reached the global server in %d rounds, so the evaluated model is the"
                 " initial model; lower strategy.global_every, or raise rounds",
-                sim.rounds,
+                now.after.round_index,
             )
         totals = size * int(after.up.sum()), size * int(after.down.sum())
         columns = dict(zip(REGION_BYTES, totals, strict=True))

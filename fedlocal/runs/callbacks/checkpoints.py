@@ -4,13 +4,21 @@ from collections.abc import Sequence
 from functools import cached_property
 from pathlib import Path
 
+from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
+from fedlocal.runs.callbacks.base import Callback, Snapshot, get_trainer, stored_progress
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.slot_trainer import as_trainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
+
+
+def is_checkpoint_due(schedule: Checkpointing, run: Snapshot) -> bool:
+    """Return whether to save this round; a budget may end a run before its first interval."""
+    has_budget = find_budget(get_trainer(run).settings.goal) is not None
+    has_ended = has_budget and run.is_finished and not run.divergence
+    return schedule.due(run.round) or (has_ended and schedule.every > 0)
 
 
 class Checkpoints(Callback):
@@ -36,7 +44,7 @@ class Checkpoints(Callback):
         self._held = held
 
     def on_round(self, run: Snapshot) -> None:
-        if self._held or self._schedule.due(run.round):
+        if self._held or is_checkpoint_due(self._schedule, run):
             save_checkpoint(self._folder, Checkpoint(self._identity, stored_progress(run)))
 
     @cached_property

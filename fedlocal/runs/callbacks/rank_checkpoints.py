@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
+from fedlocal.runs.callbacks.checkpoints import is_checkpoint_due
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.utils.run_layout import CHECKPOINT
@@ -33,7 +34,8 @@ class RankCheckpoints(Callback):
     def on_round(self, run: Snapshot) -> None:
         """Save a checkpoint if one is due, or if any rank had a signal."""
         saves = self._folder is not None
-        own = self._held[0] if self._held else 0, saves, saves and self._schedule.due(run.round)
+        is_due_here = saves and is_checkpoint_due(self._schedule, run)
+        own = self._held[0] if self._held else 0, saves, is_due_here
         signal, saves, is_due = self._trainer.ranks.find_largest(own)
         if is_due or (signal and saves):
             self._trainer.save(stored_progress(run), self._folder and self._folder / CHECKPOINT)

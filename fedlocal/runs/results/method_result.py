@@ -19,6 +19,7 @@ from fedlocal.methods.setup_objects import SetupObjects
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.objective.network.quantized import alias_quantized
 from fedlocal.rounds.directions import DECLARED, beyond_names
+from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
@@ -164,6 +165,7 @@ def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: P
         client_scores=_list_client_scores(sim, state),
         seconds=seconds | {"other": max(0.0, state.wall_seconds - sum(seconds.values()))},
     )
+    vars(result)["budget"] = summarize_budget(sim.goal)
     attach_warnings(result)
     return attach_protocol(result, sim)
 

@@ -234,6 +234,7 @@ class Result:
             **summarize_scoring(vars(self).get("scoring_record"), self.history),
             **vars(self).get("exchanged", {}),
             **self.to_target,
+            **vars(self).get("budget", {}),
             **({} if self.best is None else summarize_best_round(self.best.history[-1])),
             **{f"{part}_seconds": seconds for part, seconds in self.seconds.items()},
             "seed": self.seed,

@@ -14,6 +14,7 @@ from fedlocal.rounds.extensions.availability import Availability, Markov, availa
 from fedlocal.rounds.extensions.base import RoundHooks, defined
 from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.extensions.order import of_users
+from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.slots import Timing
 
@@ -43,6 +44,8 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
 
 def clock_decided(sim: AnySimulation) -> str:
     """Return why the run depends on its clock; "" where it does not."""
+    if (budget := find_budget(sim.goal)) and budget.column == "sim_seconds":
+        return "a budget of simulated seconds limited the number of rounds"
     is_method = isinstance(sim, MethodSimulation)
     availability = sim.protocol.availability if is_method else availability_of(sim)
     if type(availability) not in (Availability, Markov):

@@ -13,6 +13,7 @@ from fedlocal.rounds.evaluations.choice import row_of
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
 from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows
 from fedlocal.rounds.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
+from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.rounds.run_state import RunState
@@ -68,6 +69,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     if has_exchanged_bytes(state) and result.is_finished:
         # A clock can be fitted to the folder of `Result.save`.
         vars(result)["workload"] = summarize_workload(sim)
+    vars(result)["budget"] = summarize_budget(sim.goal)
     attach_warnings(result)
     return attach_protocol(result, sim)
 

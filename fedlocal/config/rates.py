@@ -1,0 +1,80 @@
+"""Construction of the learning rate schedule, with the warm-up that any option may have."""
+
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf, open_dict
+
+from fedlocal.config.arguments import OF_EVERY_RATE
+from fedlocal.config.errors import instantiate_group
+from fedlocal.config.type_checks import takes
+from fedlocal.slots.inner.base import ConstantRate, Rate
+from fedlocal.slots.inner.lr_schedules import CosineRate, LinearRate, WarmupRate
+from fedlocal.utils.checks import check_whole
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+
+def build_rate(cfg: DictConfig) -> Any:
+    """Return the schedule of the group `rate`; None if no option is chosen.
+
+    Raises:
+        ValueError: The warm-up is invalid, or the schedule has one already.
+    """
+    group = cfg.get("rate")
+    warmup = _read_warmup(group)
+    if not warmup:
+        return instantiate_group("rate", group, _convert_="all")
+    rate = instantiate_group("rate", _remove_keys(group, [*warmup]), _convert_="all")
+    if "warmup_steps" not in warmup:
+        log.warning("rate.%s has no effect without fedlocal's rate.warmup_steps", min(warmup))
+    if not (steps := warmup.get("warmup_steps")):
+        return rate
+    by_round = warmup.get("warmup_by_round", group.get("by_round") is True)
+    return _add_warmup(rate, steps, warmup.get("warmup_first", 0.0), by_round)
+
+
+def warn_of_long_warmup(cfg: DictConfig, rate: object, steps: int | None) -> None:
+    """Warn if the learning rate warm-up is longer than the run's local steps."""
+    if isinstance(rate, WarmupRate) and steps is not None and steps < rate.steps:
+        key = "rate.warmup_steps" if cfg.rate.get("warmup_steps") else "rate.steps"
+        log.warning(
+            "the learning rate warm-up of %s=%s is longer than the run, which has %s local steps;"
+            " lower %s", key, rate.steps, steps, key,
+        )  # fmt: skip
+
+
+def _read_warmup(group: Any) -> dict[str, Any]:
+    """Return the given settings of `OF_EVERY_RATE` that the group's target does not take."""
+    if not isinstance(group, DictConfig) or "_target_" not in group:
+        return {}
+    given = [key for key in OF_EVERY_RATE if key in group.keys()]
+    return {key: group[key] for key in given if not takes("rate", group, key)}
+
+
+def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
+    # The copy keeps its parent: a setting may refer to the rest of the configuration.
+    copy = deepcopy(group)
+    # A setting may also refer to a removed key.
+    OmegaConf.resolve(copy)
+    with open_dict(copy):
+        for key in keys:
+            del copy[key]
+    return copy
+
+
+def _add_warmup(rate: Rate | float, steps: int, first: float, by_round: bool) -> WarmupRate:
+    check_whole("rate.warmup_steps", steps, 0)
+    if not 0 <= first <= 1:
+        raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {first}")
+    if isinstance(rate, WarmupRate):
+        raise ValueError(
+            f"rate.warmup_steps={steps} would add a second warm-up to this schedule; leave it out,"
+            " or use rate=constant or rate=cosine"
+        )
+    if type(rate) is CosineRate or type(rate) is LinearRate:
+        rate = replace(rate, after=max(rate.after, steps))
+    schedule = rate if isinstance(rate, Rate) else ConstantRate(rate)
+    return WarmupRate(schedule, steps, first, by_round)

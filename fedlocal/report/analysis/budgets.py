@@ -1,0 +1,54 @@
+"""Check whether runs with a budget of time, bytes or steps ended near that budget."""
+
+from fedlocal.report.runs import FinishedRun, Group
+from fedlocal.rounds.cost_budget import COST_BUDGET, CostBudget
+
+# Largest relative distance from its budget at which a run's final metrics are ranked.
+TOLERANCE = 0.1
+
+
+def read_budget(run: FinishedRun) -> CostBudget | None:
+    """Return the budget of a finished run, if it had one."""
+    stored = run.summary.get(COST_BUDGET)
+    # A method may log a number under this name.
+    return CostBudget(**stored) if isinstance(stored, dict) else None
+
+
+def misses_budget(run: FinishedRun) -> bool:
+    """Return whether a run ended far before or after its budget."""
+    share = _measure_share(run)
+    return share is not None and round(abs(share - 1), 9) > TOLERANCE
+
+
+def note_budgets(runs: list[FinishedRun]) -> list[str]:
+    """Return a note for each budget, with the shares that its runs have spent."""
+    notes = list[str]()
+    for budget in filter(None, dict.fromkeys(map(read_budget, runs))):
+        own = [run for run in runs if read_budget(run) == budget]
+        shares = [share for share in map(_measure_share, own) if share is not None]
+        if not shares:
+            continue
+        ends = dict.fromkeys(f"{100 * share:.0f}" for share in (min(shares), max(shares)))
+        note = f"The runs with a budget of {budget} spent {' to '.join(ends)} % of it."
+        if missed := [run.label for run in own if misses_budget(run)]:
+            note += (
+                f" Final metrics more than {100 * TOLERANCE:g} % from the budget are not ranked"
+                f" (runs: {', '.join(missed)})."
+            )
+        notes.append(note)
+    return notes
+
+
+def has_budget(group: Group, column: str | None = None) -> bool:
+    """Return whether a group has a budget, on this column if one is given."""
+    budget = read_budget(group.runs[0])
+    return budget is not None and column in (None, budget.column)
+
+
+def _measure_share(run: FinishedRun) -> float | None:
+    budget = read_budget(run)
+    if budget is None or run.diverged:
+        return None
+    # A report under another clock has removed the seconds.
+    cost = run.history[-1][budget.column]
+    return None if cost is None else cost / budget.limit
