@@ -73,6 +73,7 @@ PASSED_IF_REQUIRED = {
     "dataset/mnist": "normalize merge_test size",
     "dataset/npz": "normalize merge_test",
     "dataset/on_nodes": "size structured",
+    "dataset/quadratic": "noise",
     "dataset/svhn": "normalize merge_test",
     "dataset/tiny_imagenet": "normalize",
     "dataset/tokens": "token_dtype",

@@ -40,6 +40,7 @@ from fedlocal.objective.network.model import as_dtype, check_model, freeze, plac
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
 from fedlocal.rounds.clock import Clock
+from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.evaluations.client_scores import evaluated_clients
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate, select_train_rows
@@ -236,7 +237,7 @@ def _select_train_set(
 def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSimulation:
     """Return the run with its goal's metric and mode, and the column of the best round."""
     goal = replace(sim.goal, metric=sim.goal.column)
-    if goal.is_set or goal.column != Goal().column:
+    if goal.column not in COST_FIELDS and (goal.is_set or goal.column != Goal().column):
         goal = replace(goal, mode=_resolve_mode(sim, "goal.metric", goal.column, goal.mode))
     best = None if goal.patience is None else KeepBest(goal.column, goal.mode)
     if checkpoint.best is not None:

@@ -140,7 +140,7 @@ def simulate(
         on_round: Function that is called with each round's row of metrics.
         deadline: Maximum duration of a round, and how stragglers are handled.
         diagnostics: Names of additional metric columns, or True for all diagnostics.
-        goal: Target value of a metric, and early stopping.
+        goal: Target value of a metric, early stopping, or a budget: `Goal("sim_seconds", 40)`.
         augment: Data augmentation for the images of local steps.
         precision: Precision of the forward and backward passes: "full", "tf32" for matrix products
             on a GPU, or "bf16" for mixed precision (autocast to bfloat16).

@@ -10,7 +10,7 @@ from fedlocal.jobs.job_names import line_name
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.show import show_exchanged_bytes, show_published_run, show_rounds, time_spent
 from fedlocal.rounds.clock.arrivals import RealClock
-from fedlocal.rounds.goal import Goal
+from fedlocal.rounds.goal import Goal, find_budget
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.callbacks.progress_bar import rate, status
@@ -90,6 +90,10 @@ def print_result(
 
 def _print_goal(goal: Goal, history: list[Row]) -> None:
     """Print whether the run reached its target, and whether early stopping ended it."""
+    if budget := find_budget(goal):
+        spent = history[-1][budget.column]
+        print(f"goal: by round {len(history)}, the run spent {spent:g} of its budget of {budget}")
+        return
     rows = [row for row in history if row.get(goal.column) is not None]
     if goal.target is not None:
         first = goal.summary(rows)["rounds_to_target"]

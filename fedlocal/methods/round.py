@@ -30,6 +30,7 @@ from fedlocal.rounds.client_columns import Columns, summarize_clients
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import NAMED
+from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import LOCAL_LOSS, Row, ends_early, is_due
 from fedlocal.slots import Rate
@@ -59,7 +60,8 @@ def run_round(
     server.objective_column.observe_logs(columns, after.round_index)
     trained = seconds_when_done(sim.device)
     measured: Columns = {}
-    if ends_early(after, sim.max_steps) or is_due(sim.evaluate, after.round_index, sim.rounds):
+    is_last = ends_early(after, sim.max_steps, sim.goal)
+    if is_last or is_due(sim.evaluate, after.round_index, sim.rounds):
         after, measured = evaluate_state(sim, server, after)
     ended = seconds_when_done(sim.device)
     after = after._replace(
@@ -138,7 +140,6 @@ def _train(
     )
     kept = [*carried, *carry_positions(sim, state, inbox.taken_batches)]
     seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
-    ending = availability.end(count, seconds) if number < sim.rounds else ""
     after = state._replace(
         round_index=number,
         server=server.save(HookCall("aggregate", number), kept if _carries(sim) else None),
@@ -147,9 +148,11 @@ def _train(
         uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
         downlink_bytes=state.downlink_bytes + int(record.downlink_bytes.sum()),
         sim_seconds=seconds,
-        divergence=_describe_divergence(sim, server, inbox) or ending,
+        divergence=_describe_divergence(sim, server, inbox),
         client_scores=None,
     )
+    if not after.divergence and number < sim.rounds and not has_spent_budget(sim.goal, after):
+        after = after._replace(divergence=availability.end(count, seconds))
     return after, columns, record
 
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
+from fedlocal.report.analysis.budgets import note_budgets
 from fedlocal.report.analysis.by_client import split_by_client
 from fedlocal.report.analysis.comparable import drop_incomparable_metrics
 from fedlocal.report.analysis.comparison_keys import (
@@ -139,6 +140,7 @@ class Report:
         return [
             *note_missing_keys(self.runs),
             *note_identical_weights(self.runs),
+            *note_budgets(self.runs),
             *list_record_notes(select_finished(self.groups)),
             *note_conditions(self.shown, contest, names),
             *note_protocols(finished, contest, names),

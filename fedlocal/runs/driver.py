@@ -4,8 +4,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
-from fedlocal.runs.callbacks.progress_checks import Duration, progress_checks, snapshot_keepers
+from fedlocal.runs.callbacks.progress_checks import (
+    Duration,
+    has_short_order,
+    progress_checks,
+    snapshot_keepers,
+    warn_of_missed_budget,
+)
 from fedlocal.runs.callbacks.rank_checkpoints import RankCheckpoints
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.loop import run_rounds
@@ -61,7 +68,8 @@ def drive_run(
         from fedlocal.runs.callbacks.progress_bar import progress_display
 
         ordered.append(progress_display(label))
-    if estimates_duration and trainer.settings.max_steps is None:
+    budget = find_budget(trainer.settings.goal)
+    if estimates_duration and trainer.settings.max_steps is None and budget is None:
         ordered.append(Duration(trainer.settings.evaluate))
     # After the recorders, so that a kill in between repeats a round and does not lose it.
     schedule = checkpointing or Checkpointing()
@@ -76,5 +84,7 @@ def drive_run(
         run.progress = trainer.conclude(run.progress)
         if reason := run.progress.state.divergence:
             record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
+        elif warns and budget is not None and not has_short_order(trainer):
+            warn_of_missed_budget(budget, run.progress.history)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from math import isfinite
 
-from fedlocal.rounds.goal import KeepBest
+from fedlocal.rounds.goal import KeepBest, has_spent_budget
 from fedlocal.rounds.ledger import append_record
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Best, Progress, is_finished
@@ -29,7 +29,8 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
         for earlier in run.progress.history[-1:]:
             row |= {column: None for column in earlier if column not in row}
         run.progress.history.append(row)
-        lacks_metrics = settings.defers_scores or not settings.is_evaluated(state)
+        lacks_scores = settings.defers_scores and not has_spent_budget(settings.goal, state)
+        lacks_metrics = lacks_scores or not settings.is_evaluated(state)
         if settings.goal.met(run.progress.history) and lacks_metrics:
             # A goal on `local_loss` can end the run between two evaluations.
             row |= {k: v for k, v in run.trainer.evaluate(state).items() if row.get(k) is None}

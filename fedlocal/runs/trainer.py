@@ -52,7 +52,7 @@ class RunSettings:
 
     def is_evaluated(self, state: State) -> bool:
         """Return whether the round that ended in this state has an evaluation."""
-        is_last = ends_early(state, self.max_steps)
+        is_last = ends_early(state, self.max_steps, self.goal)
         return is_last or is_due(self.evaluate, state.round_index, self.rounds)
 
 

@@ -89,6 +89,7 @@ SUMMED = {
     "best ditto": {"strategy": s.ditto(0.1, 2), "evaluate": TESTED, "large": True}
     | {"checkpoint": Checkpointing(every=1, best="test_loss", mode="max")},
     "clusters": {"strategy": s.ifca(0.1, 2, 2, spread=0.5), "evaluate": TESTED},
+    "time budget": {"strategy": FEDAVG, "evaluate": TESTED, "goal": Goal("sim_seconds", 0.2)},
     "own models": {"strategy": strategy_of("streaming_diloco"), "spill": "states"},
     "noise": {"strategy": FEDAVG, "mixing": PrivateMean(clip=0.05, noise=0.1, expected=5)},
     "too few": {"strategy": SCAFFOLD, "faults": DropOut(0.3)}

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 
+from fedlocal.report.analysis.budgets import read_budget
 from fedlocal.report.overrides import as_text, flat_text, resolved_value
 from fedlocal.report.printing import spellings
 from fedlocal.report.runs import FinishedRun
@@ -36,6 +37,7 @@ ASPECTS = {
     "local steps": (),
     TOTAL_STEPS: ("K", "participation", "sampling", "availability", "deadline", "faults"),
     "tokens": (),
+    "budget": ("goal.target",),
 }
 # For runs without the entry `protocol`: methods whose `momentum` is not that of the local steps,
 # and methods that weight all clients equally without having the key `weights`.
@@ -87,6 +89,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
         "local steps": as_text(run.summary.get("local_steps")),
         TOTAL_STEPS: _read_total_steps(run),
         "tokens": as_text(run.summary.get("tokens")),
+        "budget": str(read_budget(run) or "none"),
         **{
             f"{group}.{key} of {choices[group]}": value or "none"
             for group in filter(choices.get, _GROUPS)

@@ -18,6 +18,7 @@ from fedlocal.objective.context_argument import name_of
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.precision import comparable
+from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.extensions.availability import Availability, availability_of
 from fedlocal.rounds.extensions.deadline import deadline_of
 from fedlocal.rounds.extensions.guard import guard_of
@@ -112,6 +113,8 @@ def check_columns(sim: "Simulation") -> None:
     read = [("goal.metric", goal.column)] if goal.is_set else []
     read += [("checkpoint.best", best.column)] if best is not None else []
     for key, column in read:
+        if column in COST_FIELDS:
+            _refuse(f"{key}={column}", "the costs of the sampled clients", "rounds")
         if not column.startswith(PUBLIC):
             _refuse(f"{key}={column}", "a measurement on the clients' examples", "test_accuracy")
 

@@ -6,10 +6,12 @@ from math import isfinite
 from typing import NamedTuple
 
 from fedlocal.rounds.clock.arrivals import StoredClock
+from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.metrics import EPSILON, ends_early
+from fedlocal.rounds.metrics import EPSILON, Row, ends_early
 from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, get_trainer, stored_progress
 from fedlocal.runs.slot_trainer import SlotTrainer
+from fedlocal.runs.trainer import Trainer
 from fedlocal.runtime.changed_values import Changes
 from fedlocal.utils.run_warnings import print_warning
 
@@ -109,7 +111,7 @@ class StepsCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         wanted = get_trainer(run).settings.max_steps
-        is_at_limit = run.round == run.rounds and not _has_short_order(run)
+        is_at_limit = run.round == run.rounds and not has_short_order(get_trainer(run))
         if wanted and is_at_limit and run.row["local_steps"] < wanted:
             print_warning(
                 f"the run ends at its limit of rounds={run.rounds}, after"
@@ -121,7 +123,7 @@ class OrderCheck(Callback):
     """Warns when a stored order of arrivals ends before the goal or the requested local steps."""
 
     def on_round(self, run: Snapshot) -> None:
-        if run.round != run.rounds or not _has_short_order(run):
+        if run.round != run.rounds or not has_short_order(get_trainer(run)):
             return
         settings = get_trainer(run).settings
         steps = settings.max_steps
@@ -135,10 +137,25 @@ class OrderCheck(Callback):
             )
 
 
-def _has_short_order(run: Snapshot) -> bool:
-    trainer = get_trainer(run)
+def has_short_order(trainer: Trainer) -> bool:
+    """Return whether a run follows a stored order that has fewer rounds than it asked for."""
     clock = trainer.sim.clock if isinstance(trainer, SlotTrainer) else None
     return isinstance(clock, StoredClock) and clock.is_too_short
+
+
+def warn_of_missed_budget(budget: CostBudget, history: list[Row]) -> None:
+    """Warn unless a finished run's last round is the first to reach its budget."""
+    costs = [row[budget.column] for row in history[-2:]]
+    if costs and not budget.is_spent(costs[-1]):
+        print_warning(
+            f"the run ends with round {len(history)}, after only {costs[-1]:g} of its"
+            f" budget of {budget}; give more rounds or steps"
+        )
+    elif any(map(budget.is_spent, costs[:-1])):
+        print_warning(
+            f"the stored run has already spent {costs[-1]:g}, more than its budget of {budget};"
+            " use another folder for a shorter run"
+        )
 
 
 def progress_checks(limit: float) -> list[Callback]:

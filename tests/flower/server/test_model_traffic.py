@@ -145,6 +145,13 @@ def test_a_goal_between_evaluations_asks_for_scores_once(lab):
     assert (lab.folder / "clients.csv").exists()
 
 
+@pytest.mark.slow
+def test_a_time_budget_ends_a_run_with_a_warm_up(lab):
+    budget = "goal.metric=sim_seconds goal.target=0.01 evaluate.clients=true evaluate.every=5"
+    lab.run(f"{budget} rate=linear rate.rounds=9 rate.warmup_steps=2")
+    assert count_by_round(lab, "scores") == {1: 1}
+
+
 def test_the_delivery_has_the_averaged_buffers_but_no_control_variate(lab):
     lab.run(f"strategy=scaffold rounds=1 model.batch_norm=true {WIDE}")
     saved = load_file(lab.folder / "model.safetensors")

@@ -338,8 +338,15 @@ def test_a_rule_on_rounds_bounds_the_updates_of_a_site():
         check_required(composed, Limits(require=("rounds<=17",)))
 
 
-def test_the_sites_score_a_model_that_has_reached_its_goal(shared):
-    shared.run(f"{PLAIN} evaluate.clients=true goal.metric=test_loss goal.target=99", REAL)
+@pytest.mark.parametrize(
+    "goal",
+    [
+        "test_loss goal.target=99",
+        pytest.param("sim_seconds goal.target=1e-6", marks=pytest.mark.slow),
+    ],
+)
+def test_the_sites_score_a_model_that_has_reached_its_goal(shared, goal):
+    shared.run(f"{PLAIN} evaluate.clients=true goal.metric={goal}", REAL)
     (row,) = read_rows(shared.folder)
     assert row["client_loss_mean"] > 0
 

@@ -1,0 +1,143 @@
+"""A goal on a cost ends a run with the round that reaches it."""
+
+import pytest
+import torch
+
+import fedlocal
+import strategies
+from fedlocal import Evaluate, Goal
+from fedlocal.config.search import choose_search_metric, optimization_direction
+from fedlocal.report.analysis.final_metrics import Finals
+from fedlocal.report.analysis.series import AXES, series
+from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.runs import FinishedRun, Group, read_rows
+from fedlocal.rounds.cost_budget import CostBudget
+from fedlocal.rounds.goal import KeepBest
+from fedlocal.utils.reading import read_json
+from tests.support.problems import ragged
+from tests.support.strategies_in_conf import composed
+
+LOCAL_SGD = strategies.local_sgd(0.1, 3)
+TIMED = "K=2", "model=logistic", "dataset.limit=200", "goal.metric=sim_seconds", "evaluate.every=99"
+
+
+def train(method, rounds=50, every=100, **options):
+    given = ragged.small_model(), ragged.ragged_clients(), method, rounds
+    return fedlocal.simulate(*given, evaluate=Evaluate(every=every), progress=False, **options)
+
+
+def read_run(folder):
+    summary = read_json(folder / "summary.json")
+    return FinishedRun(label=folder.name, folder=folder, summary=summary, history=read_rows(folder))
+
+
+@pytest.mark.parametrize(
+    ("method", "column", "options"),
+    [
+        (LOCAL_SGD, "sim_seconds", {"diagnostics": True}),
+        (LOCAL_SGD, "uplink_bytes", {"runtime": "loop"}),
+        (LOCAL_SGD, "local_steps", {}),
+        (strategies.fedasync(0.1, 3), "sim_seconds", {}),
+        (fedlocal.Method(lr=0.1, period=3), "sim_seconds", {}),
+        (fedlocal.Method(lr=0.1, period=3), "downlink_bytes", {}),
+    ],
+)
+def test_a_budget_gives_the_run_of_as_many_rounds(method, column, options, capsys):
+    fixed = train(method, 3, **options)
+    limited = train(method, goal=Goal(column, 0.95 * fixed.history[-1][column]), **options)
+    untimed = {"wall_seconds": 0}
+    assert limited.history[-1] | untimed == fixed.history[-1] | untimed
+    assert limited.is_finished and torch.equal(limited.params, fixed.params)
+    assert "budget" not in capsys.readouterr().err
+
+
+def test_only_seconds_allow_for_rounding():
+    assert CostBudget("sim_seconds", 0.8).is_spent(0.7 + 0.1)
+    assert not CostBudget("uplink_bytes", 1e12).is_spent(10**12 - 1)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        strategies.adacomm(0.1, 8, block=1, loss="train_loss"),
+        strategies.fedasync(0.1, 8),
+        fedlocal.Method(lr=0.1, period=8),
+    ],
+)
+def test_a_later_limit_continues_exactly(method, tmp_path, capsys):
+    def train_until(seconds, **options):
+        return train(method, every=2, goal=Goal("sim_seconds", seconds), **options)
+
+    assert len(train_until(0.01, resume=tmp_path / "run").history) == 1
+    assert torch.equal(train_until(0.8, resume=tmp_path / "run").params, train_until(0.8).params)
+    train_until(0.01, resume=tmp_path / "run")
+    assert "more than its budget of sim_seconds=0.01" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"target": 0}, "goal.target of sim_seconds must be"),
+        ({"target": 1, "mode": "min"}, "only grows, so its goal is a budget"),
+        ({"patience": 2}, "only grows, so its goal is a budget"),
+    ],
+)
+def test_an_impossible_budget_is_refused(options, message):
+    with pytest.raises(ValueError, match=message):
+        Goal("sim_seconds", **options)
+
+
+def test_privacy_refuses_a_budget_and_a_schedule_warns(cli):
+    outcome = cli(*TIMED, "goal.target=1", "privacy=client")
+    assert outcome.code and "the costs of the sampled clients" in outcome.err
+    outcome = cli(*TIMED, "goal.target=0.1", "rate=cosine")
+    assert "planned for 100 rounds; if the budget of sim_seconds" in outcome.out + outcome.err
+
+
+def test_a_search_does_not_optimize_the_budget():
+    goal = Goal("sim_seconds", 1)
+    best = KeepBest("test_loss", "min")
+    assert choose_search_metric(goal, None) == ("test_accuracy", "max")
+    assert choose_search_metric(goal, best) == best
+    for column, direction in (("null", "maximize"), ("test_loss", "minimize")):
+        cfg = composed("goal.metric=sim_seconds", "goal.target=1", f"checkpoint.best={column}")
+        assert optimization_direction(cfg, "sim_seconds", "auto") == direction
+
+
+def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
+    # A round takes 0.1 + H / 100 seconds, and 0.0052 for its bytes.
+    sweep = "-m", "hydra.sweep.dir=sweep", "H=1,10,80"
+    outcome = cli(*sweep, *TIMED, "goal.target=1", "rounds=6")
+    assert outcome.code == 0, outcome.err
+    assert outcome.err.count("of its budget of sim_seconds=1; give more rounds") == 1
+    runs = [read_run(here / "sweep" / name) for name in "012"]
+    assert [len(run.history) for run in runs] == [6, 5, 2]
+    report = report_on(runs, ReportOptions())
+    assert [one.contends for one in Finals(report.groups).of("train_loss")] == [False, True, False]
+    assert "spent 69 to 181 % of it" in " ".join(report.below)
+    assert "goal" not in report.target_reason
+    assert report_on(runs, ReportOptions(best=["H"], by="train_loss")).tuned.chosen == [{"H": "10"}]
+    with pytest.raises(ValueError, match="a budget of simulated seconds limited"):
+        report_on(runs, ReportOptions(clock={"latency_seconds": 1.0}))
+
+
+def test_stacked_runs_end_in_their_own_rounds_and_resume(cli, here, summary):
+    sweep = "-m", "hydra/launcher=stacked", "hydra.sweep.dir=sweep"
+    outcome = cli(*sweep, *TIMED, "clock.seconds_per_step=0.01,0.04", "goal.target=0.4")
+    assert outcome.code == 0 and "one by one" not in outcome.out + outcome.err
+    outcome = cli("resume=sweep", "goal.target=1")
+    assert outcome.code == 0, outcome.err
+    fast, slow = (read_rows(here / "sweep" / name) for name in "01")
+    assert [row["round"] for row in fast if row["train_loss"]] == [2, 5]
+    assert [row["round"] for row in slow if row["train_loss"]] == [1, 2]
+    assert fast[-1]["train_loss"] == pytest.approx(summary(*TIMED, "goal.target=1")["train_loss"])
+
+
+def test_a_mean_curve_ends_at_the_budget(tmp_path):
+    def create_run(*seconds):
+        rows = [{"round": n, "sim_seconds": s, "loss": 1} for n, s in enumerate(seconds, start=1)]
+        summary = {"cost_budget": {"column": "sim_seconds", "limit": 4}}
+        return FinishedRun(label="", folder=tmp_path, summary=summary, history=rows)
+
+    group = Group("", {}, (create_run(2, 4), create_run(1, 2, 3, 4)))
+    assert series(group, "loss", AXES[-1]).x == [1.5, 3, 3.5, 4]
