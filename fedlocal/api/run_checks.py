@@ -95,11 +95,19 @@ def check_private_accumulation(sim: Simulation) -> None:
 
 
 def check_private_order(sim: Simulation) -> None:
-    """Raise ValueError if per-example privacy would have to follow a sequence of batches."""
-    if sim.objective.private is not None and sim.batch_order != "round":
+    """Raise ValueError if a sequence of batches would void the privacy accounting."""
+    if sim.batch_order == "round":
+        return
+    if sim.objective.private is not None:
         raise ValueError(
             f"batch_order={sim.batch_order} cannot apply with privacy=example, whose accounting"
             " needs a new Poisson sample in every step; leave batch_order out"
+        )
+    if sim.account is not None and sim.participation < 1:
+        raise ValueError(
+            f"batch_order={sim.batch_order} cannot apply with privacy and participation < 1:"
+            " the batches would depend on earlier cohorts, which must stay secret; leave"
+            " batch_order out"
         )
 
 

@@ -164,6 +164,8 @@ def test_refusals_name_the_setting():
     for order in ORDERS:
         with pytest.raises(ValueError, match=f"batch_order={order} cannot apply with privacy=exa"):
             simulate(FEDAVG, order, privacy=fedlocal.ExamplePrivacy(noise=1.0))
+        with pytest.raises(ValueError, match="cannot apply with privacy and participation < 1"):
+            simulate(FEDAVG, order, privacy=fedlocal.ClientPrivacy(noise=1.0), participation=0.5)
     sampler = WeightedRandomSampler(range(1, 12), 8, replacement=False)
     with pytest.raises(ValueError, match="replacement cannot follow the sampler of client 0"):
         simulate(FEDAVG, "replacement", clients=[DataLoader(SETS[0], 4, sampler=sampler)])

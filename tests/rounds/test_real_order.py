@@ -173,6 +173,7 @@ def test_an_order_from_a_spreadsheet_has_the_same_events(tmp_path, text):
         (50, {"goal": fedlocal.Goal("train_loss", patience=20)}, "ends with round 8, before"),
         (50, {"goal": fedlocal.Goal("train_loss", 99, stop=False)}, "after 8 rounds"),
         (50, {"max_steps": 17}, "has reached 17 local steps; follow the order of a longer run"),
+        (50, {"goal": fedlocal.Goal("local_steps", 99)}, "has reached its goal for local_steps"),
         (50, {"max_steps": 16}, None),
         (50, {"goal": fedlocal.Goal("train_loss", 99)}, None),
         (ROUNDS, {"goal": fedlocal.Goal("train_loss", 0)}, None),

@@ -9,6 +9,7 @@ from typing import Any
 
 import pandas as pd
 
+from fedlocal.report.analysis.budgets import misses_budget
 from fedlocal.report.analysis.comparable import accuracy_of
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.overrides import resolved_value
@@ -82,7 +83,9 @@ def goal_of(groups: list[Group]) -> float | None:
 
 
 def misses_goal(run: FinishedRun) -> bool:
-    """Return whether a run was to stop at its goal's target, and ended without reaching it."""
+    """Return whether a run was to stop at its goal's target or budget, and ended elsewhere."""
+    if misses_budget(run):
+        return True
     target = goal_of([Group(run.label, {}, (run,))])
     if target is None or resolved_value(run, "goal.stop") != "true":
         return False

@@ -14,5 +14,5 @@ def note_update_shares(runs: list[FinishedRun]) -> list[str]:
 
 
 def _list_shares(run: FinishedRun) -> list[str]:
-    sites = run.summary.get("sites", ())
+    sites = [site for site in run.summary.get("sites", ()) if "update_share" in site]
     return [f"site {site['name']} sent {100 * site['update_share']:.3g}%" for site in sites]

@@ -127,7 +127,8 @@ class OrderCheck(Callback):
             return
         settings = get_trainer(run).settings
         steps = settings.max_steps
-        if settings.goal.met(run.history) or ends_early(stored_progress(run).state, steps):
+        state = stored_progress(run).state
+        if settings.goal.met(run.history) or ends_early(state, steps, settings.goal):
             return
         if steps or settings.goal.ends_run:
             wanted = f"{steps} local steps" if steps else f"its goal for {settings.goal.column}"
