@@ -22,7 +22,7 @@ from fedlocal.config.errors import instantiate_group
 from fedlocal.config.model import find_forward
 from fedlocal.config.named_clients import assume_count, fill_open_settings
 from fedlocal.config.partition import splits_by_client_id
-from fedlocal.config.partitions_used import Partition, credit, multiplicity
+from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import takes
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import list_sizes
@@ -382,10 +382,7 @@ def _check_owners(dataset: Dataset, partition: Partition) -> None:
     for client, chunks in enumerate(partition.chunks):
         others = set(dataset.client_ids[np.concatenate(chunks)].tolist()) - {client}
         if others:
-            remedy = "needs partition=natural"
-            if multiplicity(partition).max() > 1:
-                remedy = "cannot have the copies that strategy=ri_sgd and partition=redundant make"
             raise ValueError(
                 f"partition: client {client} would hold examples of client {min(others)}, which"
-                f" are on another machine; dataset {dataset.name} {remedy}"
+                f" are on another machine; dataset {dataset.name} needs partition=natural"
             )

@@ -120,6 +120,7 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
+    _check_copies(cfg, dataset)
     check_mixed_loaders(dataset, found)
     warn_of_other_clients(cfg, dataset, _by_client_id(scheme))
     return found if ties is None else _of_examples(found, ties)
@@ -128,6 +129,19 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
 def splits_by_client_id(cfg: DictConfig) -> bool:
     """Return whether the chosen scheme gets the client ids of the examples, not their labels."""
     return _by_client_id(_scheme(cfg)[0])
+
+
+def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
+    """Refuse copies between machines by the settings: a server may have no examples to copy."""
+    if dataset.here is None or cfg.K == 1:
+        return
+    for group, target in (("strategy", RI_SGD), ("partition", REDUNDANT)):
+        if OmegaConf.select(cfg, f"{group}._target_") == target and cfg[group].get("mu") != 0:
+            raise ValueError(
+                f"dataset {dataset.name} cannot have the copies that strategy=ri_sgd and"
+                " partition=redundant make, since its examples stay on their machines; use"
+                " strategy=local_sgd partition=natural"
+            )
 
 
 def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
