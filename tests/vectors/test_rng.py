@@ -100,6 +100,7 @@ def test_the_streams_of_a_run_never_change():
         "HOOKS": 20,
         "TRANSFORMS": 21,
         "COMPANION": 22,
+        "BATCH_SEQUENCE": 23,
     }
 
 
