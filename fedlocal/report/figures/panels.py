@@ -20,7 +20,6 @@ from fedlocal.report.analysis.series import (
     series,
     summarize_last_values,
 )
-from fedlocal.report.analysis.target import misses_goal
 from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
 from fedlocal.report.figures.lines import (
     LINES,
@@ -148,7 +147,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     for settings, group in zip(lines, groups, strict=True):
         moments = summarize_last_values(group, metric)
         # The cost of such a run says only when it was cut off.
-        if is_cost and any(run.diverged or misses_goal(run) for run in group.runs):
+        if is_cost and _is_cut_off(group):
             moments = (nan, nan)
             missed = "no point where a run missed its target or diverged"
         rows.append((settings, float(settings[x]), *moments))
@@ -156,6 +155,14 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     note = "; ".join(filter(None, [note, own, missed]))
     curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x)]
     return Plot(curves, names.keys([x])[x], y_label, True, note, losses=losses)
+
+
+def _is_cut_off(group: Group) -> bool:
+    """Return whether a run of the group diverged or missed its goal."""
+    # That module imports pandas, which the curves of a plain run do not need.
+    from fedlocal.report.analysis.target import misses_goal
+
+    return any(run.diverged or misses_goal(run) for run in group.runs)
 
 
 def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
