@@ -27,7 +27,7 @@ BatchOrder = Literal["round", "epoch", "replacement"]
 _BLOCK = 512
 # Blocks of random numbers between the generators of a client's pools.
 _POOL_STRIDE = 1 << 40
-# Number of cached clients from which small ones, whose blocks are cheap, are no longer added.
+# Limit of the cache for small clients, whose blocks are cheap; large clients are always cached.
 _CACHED_CLIENTS = 1 << 14
 
 

@@ -159,7 +159,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
 
 def _is_cut_off(group: Group) -> bool:
     """Return whether a run of the group diverged or missed its goal."""
-    # That module imports pandas, which the curves of a plain run do not need.
+    # Imported here, so that a plain run draws its curves without loading pandas.
     from fedlocal.report.analysis.target import misses_goal
 
     return any(run.diverged or misses_goal(run) for run in group.runs)
