@@ -10,6 +10,7 @@ exclude_docs: |
   public_api.py
   reference_pages.py
   experiments/*.py
+  experiments/papers
   experiments/results
   quickstart.ipynb
 hooks: [docs/hooks.py]

@@ -1,7 +1,6 @@
 # @package _global_
 # Measures how the rounds that double compression needs to reach a target loss depend on the number
-# of clients. docs/experiments/double_compression.md adds the sweeps with momentum and without
-# compression.
+# of clients. See compressed_speedup for a test of the paper's claim.
 #   fedlocal -m experiment=compression_speedup
 # https://doi.org/10.1609/aaai.v35i9.16920
 defaults:

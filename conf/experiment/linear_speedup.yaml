@@ -1,6 +1,6 @@
 # @package _global_
 # Measures how the local steps needed to reach a target loss depend on the number of clients.
-# docs/experiments/build.py chooses the learning rate that needs the fewest steps.
+# See convex_speedup and noniid_speedup for tests of the papers' claims.
 #   fedlocal -m experiment=linear_speedup
 # https://arxiv.org/abs/1805.09767 and https://arxiv.org/abs/1912.12844
 defaults:

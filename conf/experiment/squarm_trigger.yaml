@@ -1,6 +1,6 @@
 # @package _global_
 # Measures the bytes that SQuARM-SGD needs to reach a target loss, by the threshold of its trigger.
-# docs/experiments/gossip.md adds the sweep of the baselines.
+# See gossip_bytes and trigger_bytes for tests of the paper's claims.
 #   fedlocal -m experiment=squarm_trigger strategy.threshold=0,100,1000,10000
 # https://arxiv.org/abs/2005.07041
 defaults:

@@ -1,6 +1,6 @@
 # @package _global_
 # Compares the loss for different H and K after the same number of examples.
-# docs/experiments/build.py chooses the learning rate with the lowest training loss.
+# See scale_accuracy for a test of the paper's claims.
 #   fedlocal -m experiment=tradeoffs_at_scale strategy.momentum=0.9 strategy.nesterov=true
 # https://arxiv.org/abs/2110.08133
 defaults:

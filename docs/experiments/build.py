@@ -1,7 +1,7 @@
 """Builds the pages of the experiments from the results of their runs.
 
-    uv run fedlocal -m experiment=vrl_noniid hydra.sweep.dir=runs/vrl_noniid
-    uv run python docs/experiments/build.py runs/vrl_noniid
+    uv run fedlocal -m experiment=noniid_speedup hydra.sweep.dir=runs/noniid_speedup
+    uv run python docs/experiments/build.py runs/noniid_speedup
 
 The first argument is a folder of finished runs with the name of its experiment; its curves go into
 results/. Without it the pages are built from the results that are there. A page is written by hand
@@ -11,19 +11,26 @@ but for the part between two markers, so no number of a run is typed.
 import re
 import shlex
 import sys
-from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
 
-import numpy as np
 import pandas as pd
-from claims import CLAIMS
+from claims import tabulate_claims
 from crossed import crossed_table
 from drawing import draw, figures, label_of, split_across
-from experiment import Experiment, Finding
+from experiment import Experiment
 from findings import EXPERIMENTS
-from result_table import HERE, chosen, collect, last_points, read, settings_of
+from result_table import (
+    HERE,
+    chosen,
+    collect,
+    has_results,
+    judge_findings,
+    last_points,
+    read,
+    settings_of,
+)
 from tuning import ranks
+from verdicts import describe_criterion, format_value
 
 from fedlocal.report.analysis.series import COSTS
 from fedlocal.report.printing import name_of
@@ -55,9 +62,7 @@ def part(name: str, results: pd.DataFrame) -> str:
         ),
         experiment.caption.format(results.seeds.max()) + "\n",
         tabled(experiment, best),
-        *(["| finding | seen | |\n|---|---|---|"] if experiment.findings else []),
-        *(f"| {one.finding.text} | {' and '.join(map(format_value, one.values))} | {one.verdict} |"
-          for one in judge_findings(experiment.findings, name, results)),
+        *tabulate_findings(name, results),
         "",
     ])  # fmt: skip
 
@@ -121,66 +126,36 @@ def _table(experiment: Experiment, settings: list[dict[str, str]], rows: list[pd
     values = {
         metric: [tuple(row.loc[metric, MOMENTS]) for row in rows] for metric in experiment.columns
     }
-    return paper_table(settings, values, experiment.unmeasured).markdown()
+    # Bold rests on unpaired intervals, which could contradict the paired findings.
+    unranked = experiment.columns if "values" in rows[0] else experiment.unmeasured
+    return paper_table(settings, values, unranked).markdown()
 
 
-class Outcome(NamedTuple):
-    """A finding with the two values that it compares."""
-
-    finding: Finding
-    values: tuple[float, float]
-
-    @property
-    def verdict(self) -> str:
-        """Text that says whether the runs show the finding."""
-        lower, higher = self.values
-        return "yes" if lower <= self.finding.factor * higher else "**no**"
-
-
-def judge_findings(findings: Sequence[Finding], name: str, results: pd.DataFrame) -> list[Outcome]:
-    """Return the outcome of each finding.
-
-    A setting that is tuned has its best value, unless the finding names another.
-    """
-    ends, best = last_points(results), last_points(chosen(name, results))
-
-    def value(metric: str, settings: dict[str, str]) -> float:
-        rows = ends if EXPERIMENTS[name].tuned in settings else best
-        for key, wanted in ({"metric": metric} | settings).items():
-            rows = rows[rows[key] == wanted]
-        (found,) = rows["mean"]
-        return found
-
-    return [
-        Outcome(one, (value(one.metric, one.lower), value(one.metric, one.higher)))
-        for one in findings
-    ]
+def tabulate_findings(name: str, results: pd.DataFrame) -> list[str]:
+    """Return the lines of the table of an experiment's findings."""
+    findings = EXPERIMENTS[name].findings
+    rows = []
+    for finding, outcome in zip(findings, judge_findings(findings, name, results), strict=True):
+        row = {"finding": finding.text, "means": f"{outcome.lower} and {outcome.higher}"}
+        if outcome.interval:
+            row |= {"criterion": describe_criterion(finding), "95 % interval": outcome.interval}
+        rows.append(row | {"holds" if outcome.interval else "holds for the means": outcome.verdict})
+    lines = [rows[0], ["---"] * len(rows[0]), *(row.values() for row in rows)]
+    return [f"| {' | '.join(cells)} |" for cells in lines]
 
 
-def format_value(value: float) -> str:
-    """Return a value with three significant digits, or a dash for a missed target."""
-    return "-" if np.isnan(value) else f"{float(f'{value:.3g}'):,.12g}"
-
-
-def tabulate_claims() -> str:
-    """Return the table of the papers' claims, each judged by some findings of an experiment."""
-    lines = ["| paper | claim | our result | holds here |", "|---|---|---|---|"]
-    for paper, claims in CLAIMS.items():
-        for text, name, places, result in claims:
-            experiment, results = EXPERIMENTS[name], read(name)
-            findings = [experiment.findings[place] for place in places]
-            outcomes = judge_findings(findings, name, results)
-            shown = result.format(*(format_value(x) for one in outcomes for x in one.values))
-            first, *others = {one.verdict for one in outcomes}
-            link = f"[{text}]({experiment.page or name}.md)"
-            lines.append(f"| {paper} | {link} | {shown} | {'partly' if others else first} |")
+def describe_protocol(name: str) -> str:
+    """Return the generated part of a page whose experiment has not run."""
+    lines = [f"    {shlex.join(command)}" for command in commands(name)]
+    lines.append("\nThis experiment has not run. It tests these findings:\n")
+    lines += [f"- {one.text} ({describe_criterion(one)})" for one in EXPERIMENTS[name].findings]
     return "\n".join([*lines, ""])
 
 
 def overview() -> str:
     """Return the generated part of the index: each page with its figure."""
     lines = []
-    for name in PAGES:
+    for name in filter(has_results, PAGES):
         title = (HERE / f"{name}.md").read_text(encoding="utf-8").splitlines()[0].removeprefix("# ")
         lines.append(f"## [{title}]({name}.md)\n\n![{title}](figures/{name}.svg)\n")
     return "\n".join(lines)
@@ -190,8 +165,11 @@ def page(name: str) -> str:
     """Return a page with its generated parts renewed."""
 
     def renew_part(found: re.Match[str]) -> str:
-        key, of_index = found[2] or name, {"index": overview, "claims": tabulate_claims}
-        return found[1] + (of_index[key]() if key in of_index else part(key, read(key)))
+        key = found[2] or name
+        of_index = {"index": overview, "claims": tabulate_claims}
+        if key in of_index:
+            return found[1] + of_index[key]()
+        return found[1] + (part(key, read(key)) if has_results(key) else describe_protocol(key))
 
     return PART.sub(renew_part, (HERE / f"{name}.md").read_text(encoding="utf-8"))
 
@@ -201,7 +179,7 @@ def main() -> None:
     for given in map(Path, sys.argv[1:]):
         file = HERE / f"results/{given.resolve().name}.csv"
         collect(given.resolve()).to_csv(file, index=False, float_format="%.5g")
-    for name in EXPERIMENTS:
+    for name in filter(has_results, EXPERIMENTS):
         draw(name, read(name))
     for name in (*PAGES, "index"):
         (HERE / f"{name}.md").write_text(page(name), encoding="utf-8")

@@ -7,7 +7,7 @@ import pandas as pd
 from crossed import draw_crossed
 from experiment import Experiment
 from findings import EXPERIMENTS
-from result_table import AXIS, HERE, chosen, last_points, settings_of
+from result_table import ABSENT, AXIS, HERE, TO_TARGET, chosen, last_points, settings_of
 from tuning import draw_ranking
 
 from fedlocal.report.analysis.series import COSTS, Series
@@ -70,7 +70,9 @@ def draw_against(results: pd.DataFrame, cost: str, experiment: Experiment, file:
 
 def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file: Path) -> None:
     """Draw a metric over an axis or over a setting."""
-    x, keys, shown = experiment.x, settings_of(results), results[results.metric == metric]
+    x = experiment.x
+    keys = settings_of(results)
+    shown = results[results.metric == metric].replace(ABSENT, "")
     if x in AXIS:
         curves = [
             Curve(
@@ -85,4 +87,6 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
         ]
         curves = join_points(points, x)
     plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, losses="loss" in metric)
+    if metric in TO_TARGET and shown["mean"].isna().any():
+        plot = plot._replace(note="no point where a run missed its target")
     draw_panels(plot, file, Design([experiment.panel] if experiment.panel else []))

@@ -1,12 +1,25 @@
 """Types that describe an experiment: its figures, its table and what the paper states."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import pandas as pd
 
 from fedlocal.report.runs import FinishedRun
+
+SECONDS = "sim_seconds_to_target"
+# Arguments that give a released recipe fresh seeds, and batches that do not depend on H.
+THREE_SEEDS = "batch_order=replacement seed=10,11,12"
+SIX_SEEDS = f"{THREE_SEEDS},13,14,15"
+
+# Computes a value of a run, given all runs of its experiment.
+Measure = Callable[[FinishedRun, Sequence[FinishedRun]], float]
+
+
+def select(**settings: object) -> dict[str, str]:
+    """Return settings as texts; two underscores in a key stand for a dot."""
+    return {key.replace("__", "."): str(value) for key, value in settings.items()}
 
 
 class Finding(NamedTuple):
@@ -18,6 +31,8 @@ class Finding(NamedTuple):
         lower: Settings with the lower value.
         higher: Settings with the higher one.
         factor: The lower value is at most `factor` times the higher one.
+        margin: In place of a factor, in a paired experiment: the lower value minus the higher one
+            is at most `margin`.
     """
 
     text: str
@@ -25,6 +40,30 @@ class Finding(NamedTuple):
     lower: dict[str, str]
     higher: dict[str, str]
     factor: float = 1.0
+    margin: float | None = None
+
+    @property
+    def limit(self) -> float:
+        """The largest ratio or difference with which the finding holds."""
+        return self.factor if self.margin is None else self.margin
+
+
+class Claim(NamedTuple):
+    """A row of the index.
+
+    Attributes:
+        text: The claim in words.
+        experiment: Name of the experiment that tests it.
+        findings: Findings of that experiment, all of which must hold; none if it is not testable.
+        result: Format of the result, whose arguments are the `Outcome` of each finding.
+        caveat: The main limit of the test.
+    """
+
+    text: str
+    experiment: str
+    findings: tuple[Finding, ...] = ()
+    result: str = ""
+    caveat: str = ""
 
 
 class Experiment(NamedTuple):
@@ -49,8 +88,7 @@ class Experiment(NamedTuple):
         sweeps: Further settings of each sweep, where one command cannot have all.
         unmeasured: Columns of the table that have no best row, such as those from theory.
         page: Name of the page that it shares with another experiment; empty for its own page.
-        measures: Further metrics, each with the function that computes it from a run's folder.
-        points: Values of x that the results keep, in place of evenly spaced ones.
+        measures: Further metrics, each with the function that computes it.
         caption: Line above the table, with a field for the number of seeds.
         draw: Function that draws the figure from the results, in place of the usual curves.
     """
@@ -73,7 +111,6 @@ class Experiment(NamedTuple):
     sweeps: tuple[str, ...] = ("",)
     unmeasured: tuple[str, ...] = ()
     page: str = ""
-    measures: tuple[tuple[str, Callable[[FinishedRun], float]], ...] = ()
-    points: tuple[int, ...] = ()
+    measures: tuple[tuple[str, Measure], ...] = ()
     caption: str = "Means and deviations over {} seeds, at the end of the runs:"
     draw: Callable[[pd.DataFrame, Path], None] | None = None

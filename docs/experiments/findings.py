@@ -1,12 +1,10 @@
-"""Figures, tables and findings of the experiments."""
+"""All experiments: those of `papers/`, and further ones whose findings compare means."""
 
 import pandas as pd
-from comparisons import COMPARISONS
-from curves import with_excess, with_way_to
+from curves import with_way_to
 from experiment import Experiment, Finding
+from papers import PAIRED_EXPERIMENTS
 from speed_up import with_speed_up
-
-from fedlocal.slots.mixing import as_graph, spectral_gap
 
 
 def _vrl(strategy: str, steps: int, partition: str = "label_blocks") -> dict[str, str]:
@@ -25,28 +23,8 @@ def _ranked(strategy: str, alpha: float) -> dict[str, str]:
     return {"strategy": strategy, "partition.alpha": f"{alpha:g}"}
 
 
-def _copies(mu: float, faults: str) -> dict[str, str]:
-    return {"partition.mu": str(mu), "faults": faults}
-
-
-def _graph(name: str, steps: int) -> dict[str, str]:
-    return {"strategy.graph": name, "H": str(steps)}
-
-
-def with_spectral_gap(results: pd.DataFrame) -> pd.DataFrame:
-    """Add the spectral gap of each row's graph over 16 clients as a metric."""
-    rows = results.drop_duplicates(["strategy.graph", "H"])
-    gaps = [float(f"{spectral_gap(as_graph(name), 16):.2g}") for name in rows["strategy.graph"]]
-    added = rows.assign(metric="spectral_gap", mean=gaps, deviation=0.0)
-    return pd.concat([results, added], ignore_index=True)
-
-
 def _speed(clients: int, period: int, batch: int = 1) -> dict[str, str]:
     return {"K": str(clients), "H": str(period), "batch_size": str(batch)}
-
-
-def _spread(strategy: str, spread: float) -> dict[str, str]:
-    return {"strategy": strategy, "clock.spread": str(spread), "H": "16"}
 
 
 def _feedback(kept: bool, momentum: float, partition: str = "iid") -> dict[str, str]:
@@ -59,22 +37,6 @@ def _feedback(kept: bool, momentum: float, partition: str = "iid") -> dict[str, 
 
 def _random(strategy: str, shift: float) -> dict[str, str]:
     return {"strategy": strategy, "clock.law.shift": f"{shift:g}"}
-
-
-def _coupled(alpha: float, partition: str) -> dict[str, str]:
-    return {"strategy.alpha": str(alpha), "partition": partition}
-
-
-def _period(steps: int, partition: str) -> dict[str, str]:
-    return {"H": str(steps), "partition": partition}
-
-
-def _many(clients: int, **settings: str) -> dict[str, str]:
-    return {"strategy": "local_sgd", "partition": "iid", "K": str(clients)} | settings
-
-
-def _apart(clients: int, strategy: str) -> dict[str, str]:
-    return {"strategy": strategy, "partition": "label_blocks", "K": str(clients)}
 
 
 def _rule(
@@ -115,6 +77,7 @@ def _private(clients: int, epsilon: float) -> dict[str, str]:
 
 
 EXPERIMENTS = {
+    **PAIRED_EXPERIMENTS,
     "stich_speedup": Experiment(
         "H",
         "speed_up",
@@ -148,48 +111,6 @@ EXPERIMENTS = {
         derive=with_speed_up,
         arguments="dataset.path=w8a",
         unmeasured=("speed_up_in_theory", "speed_up_if_cheap_in_theory"),
-    ),
-    "async_speedup": Experiment(
-        "clock.spread",
-        "sim_seconds_to_target",
-        ("sim_seconds_to_target", "local_steps"),
-        (
-            Finding(
-                "With equally fast clients and H=16, asynchronous Local SGD takes at most 1.3"
-                " times as long as Local SGD.",
-                "sim_seconds_to_target",
-                _spread("async_local_sgd", 0), _spread("local_sgd", 0), 1.3,
-            ),
-            Finding(
-                "With a spread of 1 and H=16, asynchronous Local SGD takes less than half as"
-                " long as Local SGD.",
-                "sim_seconds_to_target",
-                _spread("async_local_sgd", 1), _spread("local_sgd", 1), 0.5,
-            ),
-        ),
-        tuned="lr",
-        tuned_by="sim_seconds_to_target",
-    ),
-    "vrl_noniid": Experiment(
-        "local_steps",
-        "train_loss",
-        ("train_loss", "test_accuracy"),
-        (
-            Finding(
-                "On non-IID data with H=20, VRL-SGD has less than half the loss of Local SGD.",
-                "train_loss", _vrl("vrl_sgd", 20), _vrl("local_sgd", 20), 0.5,
-            ),
-            Finding(
-                "On non-IID data, VRL-SGD with H=20 has at most 1.5 times the loss of"
-                " synchronous SGD (H=1).",
-                "train_loss", _vrl("vrl_sgd", 20), _vrl("local_sgd", 1), 1.5,
-            ),
-            Finding(
-                "On IID data with H=20, Local SGD has at most 1.2 times the loss of VRL-SGD.",
-                "train_loss", _vrl("local_sgd", 20, "iid"), _vrl("vrl_sgd", 20, "iid"), 1.2,
-            ),
-        ),
-        panel="partition",
     ),
     "vrl_sgd_mnist": Experiment(
         "local_steps",
@@ -241,35 +162,6 @@ EXPERIMENTS = {
         arguments="dataset.path=input.txt",
         panel="partition",
     ),
-    "double_compression": Experiment(
-        "bytes",
-        "test_accuracy",
-        ("test_accuracy", "uplink_bytes", "downlink_bytes"),
-        (
-            Finding(
-                "On IID data, the accuracy with double compression is within 1 % of the accuracy"
-                " without compression.",
-                "test_accuracy", _on("local_sgd", "iid"), _on("double_compression", "iid"), 1.01,
-            ),
-            Finding(
-                "On Dirichlet(0.1) data, the accuracy with double compression is within 1 % of"
-                " the accuracy without compression.",
-                "test_accuracy",
-                _on("local_sgd", "dirichlet"), _on("double_compression", "dirichlet"), 1.01,
-            ),
-            Finding(
-                "On IID data, double compression reaches a mean accuracy of 0.95 with less than"
-                " a tenth of the megabytes of Local SGD.",
-                "way", _on("double_compression", "iid"), _on("local_sgd", "iid"), 0.1,
-            ),
-            Finding(
-                "On Dirichlet(0.1) data, double compression reaches a mean accuracy of 0.95 with"
-                " less than a tenth of the megabytes of Local SGD.",
-                "way", _on("double_compression", "dirichlet"), _on("local_sgd", "dirichlet"), 0.1,
-            ),
-        ),
-        derive=with_way_to("test_accuracy", 0.95),
-    ),
     "error_feedback": Experiment(
         "local_steps",
         "train_loss",
@@ -292,40 +184,6 @@ EXPERIMENTS = {
             ),
         ),
         panel="partition",
-    ),
-    "overlap": Experiment(
-        "seconds",
-        "train_loss",
-        ("train_loss", "test_accuracy", "sim_seconds"),
-        (
-            Finding(
-                "On IID data, CoCoD-SGD reaches a mean training loss of 0.1 in less than 0.7 of"
-                " the time of Local SGD.",
-                "way", _on("cocod_sgd", "iid"), _on("local_sgd", "iid"), 0.7,
-            ),
-            Finding(
-                "On IID data, Overlap-Local-SGD reaches a mean training loss of 0.1 in less than"
-                " 0.7 of the time of Local SGD.",
-                "way", _on("overlap_local_sgd", "iid"), _on("local_sgd", "iid"), 0.7,
-            ),
-            Finding(
-                "On IID data, CoCoD-SGD has at most 1.2 times the loss of Local SGD after the"
-                " same number of steps.",
-                "train_loss", _on("cocod_sgd", "iid"), _on("local_sgd", "iid"), 1.2,
-            ),
-            Finding(
-                "On IID data, Overlap-Local-SGD has at most 1.2 times the loss of Local SGD"
-                " after the same number of steps.",
-                "train_loss", _on("overlap_local_sgd", "iid"), _on("local_sgd", "iid"), 1.2,
-            ),
-            Finding(
-                "On Dirichlet(0.1) data, Overlap-Local-SGD ends with a lower loss than"
-                " CoCoD-SGD.",
-                "train_loss",
-                _on("overlap_local_sgd", "dirichlet"), _on("cocod_sgd", "dirichlet"),
-            ),
-        ),
-        derive=with_way_to("train_loss", 0.1),
     ),
     "stragglers": Experiment(
         "clock.law.shift",
@@ -357,122 +215,6 @@ EXPERIMENTS = {
             ),
         ),
     ),
-    "redundancy": Experiment(
-        "partition.mu",
-        "train_loss",
-        ("train_loss", "test_accuracy", "sim_seconds", "gradient_diversity"),
-        (
-            Finding(
-                "Copying half of the data reduces the loss by more than half.",
-                "train_loss", _copies(0.5, "none"), _copies(0, "none"), 0.5,
-            ),
-            Finding(
-                "Without copies, a failed client reduces the accuracy by a factor of more than"
-                " 1.05.",
-                "test_accuracy", _copies(0, "dead"), _copies(0, "none"), 1 / 1.05,
-            ),
-            Finding(
-                "With an eighth of the data copied, a failed client reduces the accuracy by less"
-                " than 2 %.",
-                "test_accuracy", _copies(0.125, "none"), _copies(0.125, "dead"), 1.02,
-            ),
-        ),
-    ),
-    "cooperative": Experiment(
-        "H",
-        "train_loss",
-        ("spectral_gap", "train_loss", "test_accuracy", "consensus_distance"),
-        (
-            Finding(
-                "On a ring, the loss with H=20 is more than twice the loss with H=1.",
-                "train_loss", _graph("ring", 1), _graph("ring", 20), 0.5,
-            ),
-            Finding(
-                "With H=20, the loss on a ring is higher than on the complete graph.",
-                "train_loss", _graph("complete", 20), _graph("ring", 20),
-            ),
-            Finding(
-                "With H=20, the loss on the exponential graph is lower than on the ring.",
-                "train_loss", _graph("exponential", 20), _graph("ring", 20),
-            ),
-        ),
-        derive=with_spectral_gap,
-    ),
-    "periodic_gossip": Experiment(
-        "seconds",
-        "train_loss",
-        ("train_loss", "test_accuracy", "sim_seconds", "sim_seconds_to_target"),
-        (
-            Finding(
-                "On IID data, H=5 reaches a training loss of 0.3 in less than half the time of"
-                " H=1.",
-                "sim_seconds_to_target", _period(5, "iid"), _period(1, "iid"), 0.5,
-            ),
-            Finding(
-                "On Dirichlet(0.1) data, H=5 reaches a training loss of 0.3 in less than half"
-                " the time of H=1.",
-                "sim_seconds_to_target", _period(5, "dirichlet"), _period(1, "dirichlet"), 0.5,
-            ),
-            Finding(
-                "On Dirichlet(0.1) data, H=20 has more than twice the loss of H=1 after the same"
-                " number of steps.",
-                "train_loss", _period(1, "dirichlet"), _period(20, "dirichlet"), 0.5,
-            ),
-        ),
-    ),
-    "easgd_alpha": Experiment(
-        "strategy.alpha",
-        "train_loss",
-        ("train_loss", "test_accuracy", "consensus_distance"),
-        (
-            Finding(
-                "On IID data, alpha = 0.2 ends with a lower loss than alpha = 0.1.",
-                "train_loss", _coupled(0.2, "iid"), _coupled(0.1, "iid"),
-            ),
-            Finding(
-                "On IID data, alpha = 0.2 ends with a lower loss than alpha = 0.22.",
-                "train_loss", _coupled(0.2, "iid"), _coupled(0.22, "iid"),
-            ),
-            Finding(
-                "On Dirichlet(0.1) data, alpha = 0.2 ends with a lower loss than alpha = 0.1.",
-                "train_loss", _coupled(0.2, "dirichlet"), _coupled(0.1, "dirichlet"),
-            ),
-        ),
-    ),
-    "adacomm": Experiment(
-        "seconds",
-        "train_loss",
-        ("train_loss", "test_accuracy", "sim_seconds_to_target", "sim_seconds", "local_steps"),
-        (
-            Finding(
-                "A constant period of 10 reaches a training loss of 0.3 in less than 0.7 of the"
-                " time of a period of 1.",
-                "sim_seconds_to_target", _at("local_sgd", H=10), _at("local_sgd", H=1), 0.7,
-            ),
-            Finding(
-                "A constant period of 10 ends with more than 1.1 times the loss of a period of"
-                " 1.",
-                "train_loss", _at("local_sgd", H=1), _at("local_sgd", H=10), 1 / 1.1,
-            ),
-            Finding(
-                "With an initial period of 10, AdaComm's largest loss ratio is below 0.9 times"
-                " the largest loss ratio of a constant period of 10.",
-                "excess", _at("adacomm", H=10), _at("local_sgd", H=10), 0.9,
-            ),
-            Finding(
-                "With an initial period of 10, AdaComm ends with at most 1.1 times the loss of a"
-                " constant period of 1.",
-                "train_loss", _at("adacomm", H=10), _at("local_sgd", H=1), 1.1,
-            ),
-            Finding(
-                "AdaComm's largest loss ratio is at most 5 % higher with an initial period of 50"
-                " than with an initial period of 10.",
-                "excess", _at("adacomm", H=50), _at("adacomm", H=10), 1.05,
-            ),
-        ),
-        also="period",
-        derive=with_excess,
-    ),
     "gossip": Experiment(
         "bytes",
         "test_accuracy",
@@ -495,87 +237,6 @@ EXPERIMENTS = {
             ),
         ),
         derive=with_way_to("test_accuracy", 0.95),
-    ),
-    "tradeoffs_at_scale": Experiment(
-        "H",
-        "train_loss",
-        ("test_accuracy", "train_loss"),
-        (
-            Finding(
-                "With 32 clients, the loss of Local SGD is more than twice as high with H=16 as"
-                " with H=1.",
-                "train_loss", _at("local_sgd", K=32, H=1), _at("local_sgd", K=32, H=16), 0.5,
-            ),
-            Finding(
-                "With H=16, the loss of Local SGD is more than twice as high with 32 clients as"
-                " with 4.",
-                "train_loss", _at("local_sgd", K=4, H=16), _at("local_sgd", K=32, H=16), 0.5,
-            ),
-            Finding(
-                "With 32 clients and H=16, slow momentum ends with less than half the loss of"
-                " Local SGD.",
-                "train_loss", _at("slowmo", K=32, H=16), _at("local_sgd", K=32, H=16), 0.5,
-            ),
-            Finding(
-                "With 32 clients and H=16, post-local SGD ends with less than half the loss of"
-                " Local SGD.",
-                "train_loss", _at("post_local_sgd", K=32, H=16), _at("local_sgd", K=32, H=16), 0.5,
-            ),
-            Finding(
-                "With 32 clients, Local SGD is less accurate with H=16 than with H=1, by a"
-                " factor of more than 1.01.",
-                "test_accuracy",
-                _at("local_sgd", K=32, H=16), _at("local_sgd", K=32, H=1), 1 / 1.01,
-            ),
-            Finding(
-                "With 32 clients and H=16, slow momentum is more accurate than Local SGD, by a"
-                " factor of more than 1.01.",
-                "test_accuracy",
-                _at("local_sgd", K=32, H=16), _at("slowmo", K=32, H=16), 1 / 1.01,
-            ),
-        ),
-        panel="K",
-        tuned="lr",
-        tuned_by="train_loss",
-        arguments="strategy.momentum=0.9 strategy.nesterov=true",
-    ),
-    "linear_speedup": Experiment(
-        "lr",
-        "local_steps",
-        ("local_steps", "rounds_to_target", "train_loss"),
-        (
-            Finding(
-                "On IID data, 4 clients need less than a third of the steps of one client.",
-                "local_steps", _many(4), _many(1), 1 / 3,
-            ),
-            Finding(
-                "On IID data, 16 clients need less than an eighth of the steps of one client.",
-                "local_steps", _many(16), _many(1), 1 / 8,
-            ),
-            Finding(
-                "On IID data with the learning rate fixed at 0.04, one client needs less than"
-                " twice the steps of 16 clients.",
-                "local_steps", _many(1, lr="0.04"), _many(16, lr="0.04"), 2,
-            ),
-            Finding(
-                "On IID data with the learning rate fixed at 0.32, 16 clients reach the target"
-                " in less than a twentieth of the steps after which the runs of one client end.",
-                "local_steps", _many(16, lr="0.32"), _many(1, lr="0.32"), 1 / 20,
-            ),
-            Finding(
-                "On non-IID data with VRL-SGD, 16 clients need less than an eighth of the steps"
-                " of one client.",
-                "local_steps", _apart(16, "vrl_sgd"), _apart(1, "vrl_sgd"), 1 / 8,
-            ),
-            Finding(
-                "On non-IID data with Local SGD, 16 clients need less than an eighth of the"
-                " steps of one client.",
-                "local_steps", _apart(16, "local_sgd"), _apart(1, "local_sgd"), 1 / 8,
-            ),
-        ),
-        panel="strategy",
-        tuned="lr",
-        tuned_by="local_steps",
     ),
     "family_table": Experiment(
         "partition.alpha",
@@ -786,5 +447,4 @@ EXPERIMENTS = {
             ),
         ),
     ),
-    **COMPARISONS,
 }  # fmt: skip

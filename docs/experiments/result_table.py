@@ -1,26 +1,32 @@
 """Results of the experiments as tables: a row for each setting, metric and point."""
 
-from math import nan
+from collections.abc import Sequence
+from math import ceil, nan
 from pathlib import Path
-from statistics import fmean, stdev
 
 import pandas as pd
+from experiment import Finding
 from findings import EXPERIMENTS
 from omegaconf import OmegaConf
+from papers import PAIRED_EXPERIMENTS
+from seed_values import summarize_seeds
 from tuning import at_best
+from verdicts import Outcome, judge_finding
 
-from fedlocal.report.analysis.series import AXES, COSTS, metrics_of, series, summarize_last_values
-from fedlocal.report.runs import Group, read_runs
+from fedlocal.report.analysis.series import AXES, COSTS, last_value, metrics_of, series
+from fedlocal.report.runs import FinishedRun, Group, read_runs
 from fedlocal.report.selection.groups import groups_of, varied_settings
 
 HERE = Path(__file__).resolve().parent
 AXIS = {axis.key: axis for axis in AXES}
 # Values of a run's summary.
 TO_TARGET = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
+# Value of a setting that a method does not have.
+ABSENT = "-"
 # Points of a curve that are kept.
 MOST = 50
 # Columns of the results besides the settings.
-NUMBERS = ["seeds", "metric", "x", "mean", "deviation"]
+NUMBERS = ["seeds", "metric", "x", "mean", "deviation", "values"]
 
 
 def collect(folder: Path) -> pd.DataFrame:
@@ -29,40 +35,49 @@ def collect(folder: Path) -> pd.DataFrame:
     The last point of each curve has the last values of its runs. Where x is a setting, it is the
     only one.
     """
-    experiment, groups = EXPERIMENTS[folder.name], groups_of(read_runs([folder]))
+    experiment = EXPERIMENTS[folder.name]
+    runs = read_runs([folder])
+    groups = groups_of(runs)
     measured = {*metrics_of(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
-    wanted = (*experiment.columns, *experiment.kept, experiment.also)
+    wanted = dict.fromkeys([*experiment.columns, *experiment.kept, experiment.also])
+    metrics = [metric for metric in wanted if metric in measured]
     # The same data may have another place on each machine.
     places = {argument.partition("=")[0] for argument in experiment.arguments.split()}
     check_command(folder.name, {key for group in groups for key in group.settings} - places)
     keys = [key for key in varied_settings(groups) if key not in places]
     rows = []
     for group in groups:
-        settings = {key: group.settings.get(key) or "-" for key in keys}
-        for metric in (one for one in wanted if one in measured):
-            points = []
-            if experiment.x in AXIS and metric not in TO_TARGET:
-                x, mean, deviation = series(group, metric, AXIS[experiment.x])
-                points = list(zip(x, mean, deviation or [0.0] * len(x), strict=True))
-                # The chosen points or every n-th, and the last one.
-                kept = [point for point in points if point[0] in experiment.points]
-                kept = kept or points[:: -(-len(points) // MOST)]
-                points = kept if kept[-1] == points[-1] else [*kept, points[-1]]
-            end = points.pop()[0] if points else float(settings.get(experiment.x, nan))
-            value = (
-                to_target(group, metric)
-                if metric in TO_TARGET
-                else summarize_last_values(group, metric)
-            )
-            for point in [*points, (end, *value)]:
-                numbers = dict(zip(NUMBERS, (group.size, metric, *point), strict=True))
-                rows.append({**settings, **numbers})
+        settings = {key: group.settings.get(key) or ABSENT for key in keys}
+        ends = {metric: [get_final(run, metric) for run in group.runs] for metric in metrics}
         for metric, measure in experiment.measures:
-            values = pd.Series([measure(run) for run in group.runs])
-            moments = values.mean(skipna=False), values.std(skipna=False)
-            numbers = dict(zip(NUMBERS, (group.size, metric, nan, *moments), strict=True))
-            rows.append({**settings, **numbers})
-    return pd.DataFrame(rows)
+            ends[metric] = [nan if run.diverged else measure(run, runs) for run in group.runs]
+        for metric, values in ends.items():
+            points = sample_curve(group, metric, experiment.x)
+            points = points or [{"x": float(settings.get(experiment.x, nan))}]
+            by_seed = pd.Series(values, [run.seed for run in group.runs], dtype=float)
+            points[-1] |= summarize_seeds(by_seed)
+            rows += [{**settings, "seeds": group.size, "metric": metric, **one} for one in points]
+    results = pd.DataFrame(rows)
+    return results if folder.name in PAIRED_EXPERIMENTS else results.drop(columns="values")
+
+
+def get_final(run: FinishedRun, metric: str) -> float | None:
+    """Return a run's last value of a metric; None for the cost of a target that it missed."""
+    return run.summary[metric] if metric in TO_TARGET else last_value(run, metric)
+
+
+def sample_curve(group: Group, metric: str, axis: str) -> list[dict[str, float]]:
+    """Return evenly spaced points of a curve, and its last one; none if there is no curve."""
+    if axis not in AXIS:
+        return []
+    curve = series(group, metric, AXIS[axis])
+    deviations = curve.deviation or [0.0] * len(curve.x)
+    points = [
+        {"x": x, "mean": mean, "deviation": deviation}
+        for x, mean, deviation in zip(curve.x, curve.mean, deviations, strict=True)
+    ]
+    stride = max(1, ceil(len(points) / MOST))
+    return points[:-1:stride] + points[-1:]
 
 
 def check_command(name: str, given: set[str]) -> None:
@@ -78,12 +93,9 @@ def check_command(name: str, given: set[str]) -> None:
         )
 
 
-def to_target(group: Group, key: str) -> tuple[float, float]:
-    """Return mean and deviation of a value of the summary; NaN if a run misses its target."""
-    values = [run.summary[key] for run in group.runs]
-    if None in values:
-        return nan, nan
-    return fmean(values), stdev(values) if len(values) > 1 else 0.0
+def has_results(name: str) -> bool:
+    """Return whether an experiment has run; its protocol is committed before that."""
+    return (HERE / f"results/{name}.csv").exists()
 
 
 def read(name: str) -> pd.DataFrame:
@@ -114,3 +126,24 @@ def settings_of(results: pd.DataFrame) -> list[str]:
 def last_points(results: pd.DataFrame) -> pd.DataFrame:
     """Return the end of each curve."""
     return results.drop_duplicates([*settings_of(results), "metric"], keep="last")
+
+
+def judge_findings(findings: Sequence[Finding], name: str, results: pd.DataFrame) -> list[Outcome]:
+    """Return the outcome of each finding.
+
+    A setting that is tuned has its best value, unless the finding names another.
+    """
+    ends = last_points(results)
+    best = last_points(chosen(name, results))
+
+    def find_row(metric: str, settings: dict[str, str]) -> pd.Series:
+        rows = ends if EXPERIMENTS[name].tuned in settings else best
+        for key, wanted in ({"metric": metric} | settings).items():
+            rows = rows[rows[key] == wanted]
+        ((_, row),) = rows.iterrows()
+        return row
+
+    return [
+        judge_finding(one, find_row(one.metric, one.lower), find_row(one.metric, one.higher))
+        for one in findings
+    ]

@@ -1,68 +1,99 @@
-"""Fewest rounds that keep the loss of synchronous SGD, and their growth with the total steps T."""
+"""The fewest rounds that keep the error of synchronous SGD, and their growth with T or K."""
 
+from collections.abc import Mapping
+from math import nan
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pandas as pd
+from seed_values import parse_seeds, summarize_seeds
 
-LENGTHS = (64, 128, 256, 512, 1024, 2048, 4096)
-# A period keeps the loss if its mean loss is at most this multiple of the synchronous one.
-TOLERANCE = 1.2
+from fedlocal.report.figures.axes import mark_values, set_scale
+from fedlocal.report.figures.lines import PALETTE
+from fedlocal.report.printing import PLAIN
+
+# A period keeps the error if that is at most this multiple of the synchronous error.
+TOLERANCE = 2
 # Other tolerances show how much the exponent depends on this choice.
-EXPONENTS = {"exponent": TOLERANCE, "exponent_at_1.1": 1.1, "exponent_at_1.5": 1.5}
-KEYS = ["rate", "strategy", "partition"]
+EXPONENTS = {"exponent": TOLERANCE, "exponent_at_1.5": 1.5, "exponent_at_3": 3}
 
 
-def count_rounds(losses: pd.DataFrame, tolerance: float) -> pd.Series:
-    """Return the fewest rounds by T, with each period at its best learning rate for that T."""
-    best = losses.astype({"H": int}).groupby(["x", "H"])["mean"].min().unstack()
-    keeps = best.le(tolerance * best[1], axis=0)
-    return best.index.to_series() / (keeps * best.columns).max(axis=1)
+def find_longest_period(errors: pd.Series, tolerance: float) -> float:
+    """Return the H at which the error first passes a multiple of the error of H=1; NaN if never.
+
+    The errors are indexed by increasing H, and interpolated on logarithmic axes.
+    """
+    ratios = errors / errors[1]
+    (above,) = np.nonzero(ratios > tolerance)
+    if not len(above):
+        return nan
+    ends = ratios.iloc[above[0] - 1 : above[0] + 1]
+    return np.exp(np.interp(np.log(tolerance), np.log(ends), np.log(ends.index)))
+
+
+def count_rounds(results: pd.DataFrame, root: str, tolerance: float) -> pd.DataFrame:
+    """Return one method's fewest rounds by the square of the setting `root`, and by seed."""
+    rounds = {}
+    for value, rows in results.groupby(root):
+        errors = rows[rows.metric == "error"].astype({"H": int}).set_index("H").sort_index()
+        by_seed = errors["values"].apply(parse_seeds)
+        (steps,) = rows[rows.metric == "local_steps"]["mean"].unique()
+        rounds[int(value) ** 2] = steps / by_seed.apply(find_longest_period, tolerance=tolerance)
+    return pd.DataFrame(rounds).T.sort_index()
 
 
 def fit_exponent(rounds: pd.Series) -> float:
-    """Return the least-squares slope of log rounds over log T, with two decimals."""
-    return round(100 * np.polyfit(np.log(rounds.index), np.log(rounds), 1)[0]) / 100
+    """Return the least-squares slope of the rounds over their index, on logarithmic axes."""
+    centered = np.log(rounds.index) - np.mean(np.log(rounds.index))
+    return np.dot(centered, np.log(rounds)) / np.dot(centered, centered)
 
 
-def derive_growth(results: pd.DataFrame) -> pd.DataFrame:
-    """Replace the losses by the fewest rounds, their fitted exponent and the papers' bound."""
-    losses = results[(results.metric == "train_loss") & results.x.isin(LENGTHS)]
-    prescribed = losses[np.isclose(losses.lr.astype(float), 4 / np.sqrt(losses.x))]
-    both = pd.concat([losses.assign(rate="tuned"), prescribed.assign(rate="4/√T")])
+def derive_growth(results: pd.DataFrame, root: str, bounds: Mapping[str, float]) -> pd.DataFrame:
+    """Replace the errors by each method's fewest rounds, their exponents and its bound."""
     rows = []
-    for (rate, strategy, partition), own in both[both.H != "1"].groupby(KEYS, sort=False):
-        baseline = both[(both.H == "1") & (both.rate == rate) & (both.partition == partition)]
-        periods = pd.concat([baseline, own])
-        fits = {key: fit_exponent(count_rounds(periods, one)) for key, one in EXPONENTS.items()}
-        bound = 0.75 if strategy == "local_sgd" and partition != "iid" else 0.5
-        points = [("fewest_rounds", *point) for point in count_rounds(periods, TOLERANCE).items()]
-        points += [(key, np.nan, value) for key, value in (fits | {"bound": bound}).items()]
-        rows += [(rate, strategy, partition, *point) for point in points]
-    found = pd.DataFrame(rows, columns=[*KEYS, "metric", "x", "mean"])
-    return found.assign(seeds=results.seeds.max(), deviation=0.0)
+    for strategy, bound in bounds.items():
+        runs = results[(results.strategy == strategy) | (results.H == "1")]
+        rounds = count_rounds(runs, root, TOLERANCE)
+        points = [("fewest_rounds", size, values) for size, values in rounds.iterrows()]
+        points.append(("bound", nan, pd.Series(bound, rounds.columns)))
+        for metric, tolerance in EXPONENTS.items():
+            points.append((metric, nan, count_rounds(runs, root, tolerance).apply(fit_exponent)))
+        rows += [
+            {"strategy": strategy, "metric": metric, "x": x, **summarize_seeds(values)}
+            for metric, x, values in points
+        ]
+    return pd.DataFrame(rows)
 
 
-def draw_growth(results: pd.DataFrame, path: Path) -> None:
-    """Draw the fewest rounds over T, and from each first point the slope of its bound."""
+def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None = None) -> None:
+    """Draw the fewest rounds, the slopes of their bounds, and the rounds of synchronous SGD.
+
+    Args:
+        results: See `derive_growth`.
+        path: File that ends in .svg.
+        label: Name of the horizontal axis.
+        steps: Total steps T of all runs; None if T is that axis.
+    """
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7, 5.5), layout="constrained")
-    plots: Any = figure.subplots(2, 2, sharex=True, sharey=True)
-    panels = results.groupby(["rate", "partition"], sort=False)
-    for plot, ((rate, partition), panel) in zip(plots.flat, panels, strict=True):
-        for style, (strategy, rows) in zip(("o-", "x-"), panel.groupby("strategy"), strict=True):
-            ends = rows.set_index("metric")["mean"]
-            steps, rounds = rows[rows.metric == "fewest_rounds"][["x", "mean"]].to_numpy().T
-            label = f"{strategy}: exponent {ends.exponent:g}, bound {ends.bound:g}"
-            (line,) = plot.loglog(steps, rounds, style, base=2, label=label)
-            plot.plot(steps, rounds[0] * (steps / steps[0]) ** ends.bound, ":", c=line.get_color())
-        plot.set_title(f"{partition}, learning rate {rate}", fontsize="small")
-        plot.set(xlabel="total steps T", ylabel="fewest rounds")
-        plot.label_outer()
-        plot.legend(fontsize="small")
+    figure = Figure(figsize=(7, 4), layout="constrained")
+    plot = figure.subplots()
+    measured = results[results.metric == "fewest_rounds"]
+    bounds = results[results.metric == "bound"].set_index("strategy")["mean"]
+    sizes = measured.x.unique()
+    ceiling = [steps or size for size in sizes]
+    plot.plot(sizes, ceiling, color="0.5", label="synchronous SGD: T rounds")
+    for color, (strategy, rows) in zip(PALETTE, measured.groupby("strategy"), strict=False):
+        name = PLAIN.value("strategy", strategy)
+        plot.errorbar(sizes, rows["mean"], rows.deviation, color=color, marker="o", label=name)
+        bound = rows["mean"].iloc[0] * (sizes / sizes[0]) ** bounds[strategy]
+        plot.plot(sizes, bound, ":", color=color, label=f"{name}, bound: slope {bounds[strategy]}")
+    plot.set(xlabel=label, ylabel="fewest rounds", xscale="log")
+    set_scale(plot, "y", [*measured["mean"], *ceiling], wide=1, inches=3)
+    mark_values(plot, sizes, inches=6)
+    plot.grid(alpha=0.3)
+    figure.legend(loc="outside lower center", ncols=2, frameon=False)
     # The same results give the same file.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none"}):
         figure.savefig(path, metadata={"Date": None})

@@ -3,12 +3,17 @@
 import subprocess
 import sys
 from importlib import import_module
+from itertools import product
 from math import nan
 from pathlib import Path
 
 import pandas as pd
 import pytest
 import torch
+
+import fedlocal
+import strategies
+from fedlocal.data import digits
 
 FOLDER = Path(__file__).parents[2] / "docs/experiments"
 DATA = Path(__file__).parents[2].parent / "shared/data"
@@ -47,7 +52,7 @@ def test_pages_are_built_from_the_results(build):
 
 def test_a_shared_page_shows_its_experiments(build):
     for name, experiment in build.EXPERIMENTS.items():
-        assert f"figures/{name}.svg" in (FOLDER / f"{experiment.page or name}.md").read_text()
+        assert f"experiment={name}" in (FOLDER / f"{experiment.page or name}.md").read_text()
 
 
 def test_a_best_value_at_the_edge_of_its_own_grid_is_marked(build):
@@ -66,12 +71,59 @@ def test_a_finding_that_is_not_seen(build):
     assert [one.verdict for one in outcomes] == ["yes", "**no**"]
 
 
-def test_a_finding_has_the_best_step_size_unless_it_names_one(build):
-    one = {"strategy": "local_sgd", "partition": "iid", "K": "1"}
-    finding = build.Finding("", "local_steps", one, one | {"lr": "0.32"})
-    (outcome,) = build.judge_findings([finding], "linear_speedup", build.read("linear_speedup"))
-    best, given = outcome.values
-    assert best < given == 1500
+def test_a_finding_has_the_best_learning_rate_unless_it_names_one(build):
+    local = {"strategy": "local_sgd", "H": "10"}
+    finding = import_module("experiment").Finding(
+        "", "sim_seconds_to_target", local, local | {"lr": "0.1"}, 0.5
+    )
+    (outcome,) = build.judge_findings([finding], "overlap_time", build.read("overlap_time"))
+    assert outcome.verdict == "yes"
+
+
+def judge(lower, higher, **criterion):
+    summarize = import_module("seed_values").summarize_seeds
+    # The order of the seeds must not matter.
+    sides = summarize(pd.Series(lower)), summarize(pd.Series(higher)[::-1])
+    finding = import_module("experiment").Finding("", "", {}, {}, **criterion)
+    return import_module("verdicts").judge_finding(finding, *map(pd.Series, sides))
+
+
+@pytest.mark.parametrize(("margin", "verdict"), [(0.5, "yes"), (0, "undecided"), (-4.5, "**no**")])
+def test_a_verdict_needs_the_whole_paired_interval(build, margin, verdict):
+    # The differences are -1, -2 and -3, and the t quantile is 4.303.
+    outcome = judge([10, 50, 90], [11, 52, 93], margin=margin)
+    assert outcome == ("50", "52", "-2 (-4.48 to 0.484)", verdict)
+
+
+def test_the_interval_of_a_ratio_is_logarithmic(build):
+    assert judge([1, 10, 100], [2, 40, 800]).interval == "0.25 (0.0447 to 1.4)"
+
+
+def test_a_missed_target_or_a_few_ties_decide_nothing(build):
+    assert judge([1, 1.1, 1.2, nan], [9, 9, 9, 9]).verdict == "undecided"
+    assert judge([1, 1, 1], [9, 9, 9]).verdict == "undecided"
+
+
+def test_each_claim_has_a_caveat_and_findings_that_its_page_shows(build):
+    for paper in import_module("papers").PAPERS.values():
+        for claim in paper.CLAIMS:
+            shown = paper.EXPERIMENTS[claim.experiment].findings
+            assert claim.caveat and all(finding in shown for finding in claim.findings)
+
+
+def test_full_batch_training_ends_at_the_logistic_minimum(build):
+    data = digits()
+    result = fedlocal.simulate(
+        torch.nn.Linear(64, 10),
+        [(data.x_train, data.y_train)],
+        strategies.local_sgd(0.05, 400, momentum=0.9),
+        rounds=1,
+        batch_size=0,
+        l2=0.1,
+        progress=False,
+    )
+    minimum = import_module("measures").solve_logistic(0.1)
+    assert result.history[-1]["train_objective"] == pytest.approx(minimum, abs=1e-6)
 
 
 def test_values_read_off_curves(build):
@@ -86,7 +138,6 @@ def test_values_read_off_curves(build):
     for name, add, expected in (
         ("way", curves.with_way_to("train_loss", 0.2), [10, nan, 10]),
         ("way", curves.with_way_to("train_loss", 0.5), [10, 1, 1]),
-        ("excess", curves.with_excess, [2, 5, 2]),
     ):
         found = add(results).query("metric == @name")["mean"]
         assert found.tolist() == pytest.approx(expected, nan_ok=True), name
@@ -94,23 +145,18 @@ def test_values_read_off_curves(build):
 
 def test_the_exponent_of_the_fewest_rounds(build):
     growth = import_module("round_growth")
-    # Periods up to the square root of the steps keep the loss, but only at one learning rate.
-    points = [
-        (steps, str(period), loss)
-        for steps in (4, 16, 64)
-        for period in (1, 2, 4, 8, 16)
-        for loss in (1 + 0.19 * period**2 / steps, 9, nan)
-    ]
-    rounds = growth.count_rounds(pd.DataFrame(points, columns=["x", "H", "mean"]), 1.2)
-    assert rounds.to_dict() == {4: 2, 16: 4, 64: 8}
-    assert growth.fit_exponent(rounds) == 0.5
-
-
-def test_the_diversity_of_equal_and_of_orthogonal_gradients(build):
-    compute = import_module("diversity").compute_diversity
-    model, labels = torch.nn.Linear(3, 2, bias=False), torch.zeros(3, dtype=torch.int64)
-    assert compute(model, torch.ones(3, 3), labels) == pytest.approx(1, rel=1e-5)
-    assert compute(model, torch.eye(3), labels) == pytest.approx(3, rel=1e-5)
+    summarize = import_module("seed_values").summarize_seeds
+    rows = []
+    for root, period in product((16, 64, 256), (64, 1, 2, 8)):
+        # With seed 0, the error doubles at H = T^(1/4), and with seed 1 at H = 3.
+        errors = [1, 1] if period == 1 else [2 * period / root**0.5, 2 * period / 3]
+        for metric, values in (("error", errors), ("local_steps", [root**2] * 2)):
+            settings = {"root": str(root), "H": str(period), "metric": metric}
+            rows.append(settings | summarize(pd.Series(values)))
+    rounds = growth.count_rounds(pd.DataFrame(rows), "root", 2)
+    assert rounds[0].to_dict() == pytest.approx({256: 64, 4096: 512, 65536: 4096}, rel=1e-5)
+    assert rounds.apply(growth.fit_exponent).tolist() == pytest.approx([0.75, 1], rel=1e-5)
+    assert growth.count_rounds(pd.DataFrame(rows), "root", 1000).isna().all(axis=None)
 
 
 def test_runs_of_another_command_are_refused(build):
@@ -150,14 +196,16 @@ def test_a_column_of_theory_has_no_best_row(build):
 @pytest.mark.slow  # minutes each
 @pytest.mark.parametrize("name", sorted(path.stem for path in (FOLDER / "results").glob("*.csv")))
 def test_the_command_gives_the_results_again(build, name, tmp_path):
-    for command in build.commands(name):
+    if name == "scale_accuracy" and not (DATA / "FashionMNIST").exists():
+        pytest.skip(f"needs Fashion-MNIST in {DATA}")
+    for number, command in enumerate(build.commands(name)):
         for place, argument in enumerate(command):
             if file := FILES.get(argument):
                 if not file.exists():
                     pytest.skip(f"needs {file}")
                 command[place] = f"{argument.partition('=')[0]}={file}"
         if "-m" in command:
-            command += [*PARTS.get(name, ()), f"hydra.sweep.dir={name}"]
+            command += [*PARTS.get(name, ()), f"hydra.sweep.dir={name}/{number}"]
         subprocess.run([sys.executable, "-m", *command], cwd=tmp_path, check=True)
     again, known = build.collect(tmp_path / name), build.read(name)
     assert others(build, again, known).empty

@@ -1,0 +1,70 @@
+"""Wang, Joshi. Adaptive Communication Strategies. https://arxiv.org/abs/1810.08313."""
+
+from experiment import Claim, Experiment, Finding, select
+from measures import measure_late_objective, measure_time_to_baseline
+
+DATA = {"iid": "IID", "dirichlet": "Dirichlet(0.3)"}
+
+SOONER = {
+    partition: Finding(
+        f"On {data} data, AdaComm reaches the target sooner than synchronous SGD.",
+        "seconds_to_target",
+        select(partition=partition, strategy="adacomm"),
+        select(partition=partition, H=1),
+    )
+    for partition, data in DATA.items()
+}
+THREEFOLD = SOONER["iid"]._replace(
+    text="On IID data, it needs at most a third of the time.", factor=1 / 3
+)
+LOWER_FLOOR = tuple(
+    Finding(
+        f"On {data} data, AdaComm ends with a lower objective than a constant period of 10.",
+        "final_objective",
+        select(partition=partition, strategy="adacomm"),
+        select(partition=partition, strategy="local_sgd", H=10),
+        margin=0,
+    )
+    for partition, data in DATA.items()
+)
+
+EXPERIMENTS = {
+    "adacomm_time": Experiment(
+        x="seconds",
+        y="train_objective",
+        columns=("seconds_to_target", "final_objective", "local_steps"),
+        findings=(*SOONER.values(), THREEFOLD, *LOWER_FLOOR),
+        also="period",
+        panel="partition",
+        kept=("train_objective",),
+        sweeps=("", "strategy=local_sgd H=1"),
+        measures=(
+            ("seconds_to_target", measure_time_to_baseline),
+            ("final_objective", measure_late_objective),
+        ),
+    ),
+}
+CLAIMS = (
+    Claim(
+        "It reaches the final objective of synchronous SGD sooner",
+        "adacomm_time",
+        (SOONER["iid"],),
+        result="{0.interval} times the time; limit 1",
+        caveat="One convex problem with IID data.",
+    ),
+    Claim(
+        "It ends lower than a long constant period",
+        "adacomm_time",
+        LOWER_FLOOR,
+        result="its objective differs from that of H=10 by {0.interval} on IID data, and by"
+        " {1.interval} on non-IID data; limit 0",
+        caveat="One learning rate and one first period.",
+    ),
+    Claim(
+        "It needs a third of the time",
+        "adacomm_time",
+        (THREEFOLD,),
+        result="{0.interval} times the time; limit 0.333",
+        caveat="The factor depends on the cost of an exchange, here four steps.",
+    ),
+)

@@ -1,0 +1,135 @@
+"""Haddadpour et al. Trading Redundancy for Communication. ICML 2019."""
+
+import pandas as pd
+from experiment import SECONDS, SIX_SEEDS, Claim, Experiment, Finding, select
+
+DATA = {"iid": "IID", "label_blocks": "non-IID"}
+
+
+def drop_batch_size(results: pd.DataFrame) -> pd.DataFrame:
+    """Leave out the size of a chunk's batch, which only keeps the examples per step equal."""
+    return results.drop(columns="batch_size")
+
+
+RESIDUAL = Finding(
+    "Copies of a quarter of the data at least halve the loss.",
+    "train_loss",
+    select(partition__mu=0.25, faults="none"),
+    select(partition__mu=0, faults="none"),
+    factor=0.5,
+)
+FAILURE_WITHOUT_COPIES = Finding(
+    "Without copies, a failed client costs at least 5 points of accuracy.",
+    "test_accuracy",
+    select(partition__mu=0, faults="dead"),
+    select(partition__mu=0, faults="none"),
+    margin=-0.05,
+)
+FAILURE_WITH_COPIES = Finding(
+    "With copies of a quarter of the data, it costs at most 2 points.",
+    "test_accuracy",
+    select(partition__mu=0.25, faults="none"),
+    select(partition__mu=0.25, faults="dead"),
+    margin=0.02,
+)
+FASTER = tuple(
+    Finding(
+        f"On {data} data, RI-SGD has a lower loss than Local SGD after equal work.",
+        "train_loss",
+        select(partition=partition, strategy="ri_sgd"),
+        select(partition=partition, strategy="local_sgd"),
+    )
+    for partition, data in DATA.items()
+)
+UNEQUAL = {
+    size: tuple(
+        Finding(
+            f"On {data} data, unequal batches take at most 0.9 of the time of batches of {size}.",
+            SECONDS,
+            select(partition=partition, batch_size="[8,8,32,64]", strategy__weights="uniform"),
+            select(partition=partition, batch_size=size),
+            factor=0.9,
+        )
+        for partition, data in DATA.items()
+    )
+    for size in (28, 8)
+}
+
+EXPERIMENTS = {
+    "redundancy": Experiment(
+        x="partition.mu",
+        y="train_loss",
+        columns=("train_loss", "test_accuracy"),
+        findings=(RESIDUAL, FAILURE_WITHOUT_COPIES, FAILURE_WITH_COPIES),
+        also="test_accuracy",
+        derive=drop_batch_size,
+        arguments=f"diagnostics=false {SIX_SEEDS}",
+        sweeps=(
+            "partition.mu=0 batch_size=24",
+            "partition.mu=0.125 batch_size=12",
+            "partition.mu=0.25 batch_size=8",
+        ),
+    ),
+    "redundancy_progress": Experiment(
+        x="local_steps",
+        y="train_loss",
+        columns=("train_loss", "test_accuracy"),
+        findings=FASTER,
+        panel="partition",
+        tuned="lr",
+        tuned_by="train_loss",
+        derive=drop_batch_size,
+        sweeps=("", "strategy=local_sgd batch_size=24"),
+        page="redundancy",
+    ),
+    "unequal_batches": Experiment(
+        x="lr",
+        y=SECONDS,
+        columns=(SECONDS, "rounds_to_target"),
+        findings=UNEQUAL[28] + UNEQUAL[8],
+        panel="partition",
+        tuned="lr",
+        tuned_by=SECONDS,
+        arguments=SIX_SEEDS,
+        sweeps=("", "batch_size=[8,8,32,64] strategy.weights=batch_size"),
+        page="redundancy",
+    ),
+}
+CLAIMS = (
+    Claim(
+        "Redundancy lowers the residual error",
+        "redundancy",
+        (RESIDUAL,),
+        result="{0.interval} times the loss without copies; limit 0.5",
+        caveat="Strongly non-IID data, and the loss after 1,000 steps, not at convergence.",
+    ),
+    Claim(
+        "Redundancy tolerates a failed client",
+        "redundancy",
+        (FAILURE_WITH_COPIES, FAILURE_WITHOUT_COPIES),
+        result="the failure costs {0.interval} of accuracy; limit 0.02. Without copies, the"
+        " accuracy falls from {1.higher} to {1.lower}",
+        caveat="One client of eight fails, and each holds three times its share of the data.",
+    ),
+    Claim(
+        "It converges faster than Local SGD",
+        "redundancy_progress",
+        FASTER,
+        result="after equal work, {0.interval} times the loss on IID data, and {1.interval} on"
+        " non-IID data; limit 1",
+        caveat="The training loss after 200 steps, both tuned. Copying the data is not counted.",
+    ),
+    Claim(
+        "Gradients within a client are more diverse",
+        "redundancy",
+        caveat="We lack the authors' measure, and the usual one grows with a client's size alone.",
+    ),
+    Claim(
+        "Unequal batches suit unequal machines",
+        "unequal_batches",
+        UNEQUAL[28],
+        result="{0.interval} times the time of equal batches with as many examples on IID data,"
+        " and {1.interval} on non-IID data; limit 0.9",
+        caveat="Small equal batches give most of this gain too.",
+    ),
+)

@@ -1,0 +1,141 @@
+"""Liang et al. Variance Reduced Local SGD. https://arxiv.org/abs/1912.12844."""
+
+from functools import partial
+
+from experiment import THREE_SEEDS, Claim, Experiment, Finding, select
+from measures import measure_late_error, measure_quadratic_error
+from round_growth import EXPONENTS, derive_growth, draw_growth
+
+METHODS = {"vrl_sgd": "VRL-SGD", "local_sgd": "Local SGD"}
+
+BEATS_LOCAL = Finding(
+    "On non-IID data with H=20, VRL-SGD has at most half the loss of Local SGD.",
+    "train_loss",
+    select(strategy="vrl_sgd", H=20, partition="label_blocks"),
+    select(strategy="local_sgd", H=20, partition="label_blocks"),
+    factor=0.5,
+)
+MATCHES_SYNCHRONOUS = Finding(
+    "On non-IID data, VRL-SGD with H=20 has at most 1.2 times the loss of synchronous SGD.",
+    "train_loss",
+    select(strategy="vrl_sgd", H=20, partition="label_blocks"),
+    select(strategy="local_sgd", H=1, partition="label_blocks"),
+    factor=1.2,
+)
+EQUAL_ON_IID = Finding(
+    "On IID data with H=20, Local SGD has at most 1.2 times the loss of VRL-SGD.",
+    "train_loss",
+    select(strategy="local_sgd", H=20, partition="iid"),
+    select(strategy="vrl_sgd", H=20, partition="iid"),
+    factor=1.2,
+)
+SPEEDUP = {
+    strategy: tuple(
+        Finding(
+            f"{name} with {clients} clients has at most twice the error of one client.",
+            "error",
+            select(strategy=strategy, K=clients),
+            select(strategy=strategy, K=1),
+            factor=2,
+        )
+        for clients in (4, 16)
+    )
+    for strategy, name in METHODS.items()
+}
+WITHIN_BOUNDS = tuple(
+    Finding(
+        f"The exponent of {name} exceeds its bound by at most 0.1.",
+        "exponent",
+        select(strategy=strategy),
+        select(strategy=strategy, metric="bound"),
+        margin=0.1,
+    )
+    for strategy, name in METHODS.items()
+)
+SLOWER_GROWTH = Finding(
+    "The exponent of VRL-SGD is below that of Local SGD.",
+    "exponent",
+    select(strategy="vrl_sgd"),
+    select(strategy="local_sgd"),
+    margin=0,
+)
+GROWTH = Experiment(
+    x="T",
+    y="fewest_rounds",
+    columns=("fewest_rounds", "bound", *EXPONENTS),
+    findings=WITHIN_BOUNDS,
+    kept=("local_steps",),
+    sweeps=("", "strategy=vrl_sgd H=32,64,128,256,512,1024"),
+    measures=(("error", measure_quadratic_error),),
+    caption="Means and deviations over {} seeds; the fewest rounds are those of the last point:",
+)
+
+EXPERIMENTS = {
+    "vrl_noniid": Experiment(
+        x="local_steps",
+        y="train_loss",
+        columns=("train_loss", "test_accuracy"),
+        findings=(BEATS_LOCAL, MATCHES_SYNCHRONOUS, EQUAL_ON_IID),
+        panel="partition",
+        arguments=THREE_SEEDS,
+        sweeps=("H=20", "strategy=local_sgd H=1"),
+    ),
+    "noniid_speedup": Experiment(
+        x="K",
+        y="error",
+        columns=("error", "local_steps"),
+        findings=SPEEDUP["vrl_sgd"] + SPEEDUP["local_sgd"],
+        page="vrl_noniid",
+        measures=(("error", measure_late_error),),
+    ),
+    "rounds_by_steps": GROWTH._replace(
+        findings=(*WITHIN_BOUNDS, SLOWER_GROWTH),
+        derive=partial(
+            derive_growth, root="sqrt_steps", bounds={"local_sgd": 0.75, "vrl_sgd": 0.5}
+        ),
+        draw=partial(draw_growth, label="total steps T"),
+    ),
+    "rounds_by_clients": GROWTH._replace(
+        x="K",
+        derive=partial(
+            derive_growth, root="sqrt_clients", bounds={"local_sgd": 0.75, "vrl_sgd": 1.5}
+        ),
+        draw=partial(draw_growth, label="clients K", steps=4096),
+        page="rounds_by_steps",
+    ),
+}
+CLAIMS = (
+    Claim(
+        "It matches synchronous SGD on non-IID data",
+        "vrl_noniid",
+        (MATCHES_SYNCHRONOUS, BEATS_LOCAL),
+        result="{0.interval} times the synchronous loss; limit 1.2. {1.interval} times that of"
+        " Local SGD; limit 0.5",
+        caveat="One learning rate and H=20. At larger rates it [can"
+        " diverge](vrl_sgd_mnist.md#sensitivity-to-the-learning-rate).",
+    ),
+    Claim(
+        "The speedup stays linear on non-IID data",
+        "noniid_speedup",
+        SPEEDUP["vrl_sgd"],
+        result="with 1/K of the steps, 4 and 16 clients have {0.interval} and {1.interval} times"
+        " the error of one; limit 2",
+        caveat="One strongly convex problem. The clients' data differ more as K grows.",
+    ),
+    Claim(
+        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾)",
+        "rounds_by_steps",
+        (*WITHIN_BOUNDS, SLOWER_GROWTH),
+        result="exponents {0.lower} and {1.lower}, which differ from the bounds by {0.interval}"
+        " and {1.interval}; limit 0.1. Their difference is {2.interval}; limit 0",
+        caveat="A quadratic problem and three values of T. VRL-SGD's few rounds mostly measure"
+        " its start.",
+    ),
+    Claim(
+        "Its rounds grow at most as K^1.5",
+        "rounds_by_clients",
+        WITHIN_BOUNDS[:1],
+        result="exponent {0.lower}, which differs from the bound by {0.interval}; limit 0.1",
+        caveat="A weak test: the periods tried allow no exponent above 1.6.",
+    ),
+)

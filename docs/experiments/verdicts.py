@@ -1,0 +1,81 @@
+"""Judge findings by paired confidence intervals, or by means if the seeds were not stored."""
+
+from collections.abc import Sequence
+from math import isnan
+from typing import NamedTuple
+
+import numpy as np
+import pandas as pd
+from experiment import Finding
+from seed_values import parse_seeds
+
+from fedlocal.report.analysis.uncertainty import Sample, compare_paired
+from fedlocal.report.runs import Repeat
+
+YES = "yes"
+NO = "**no**"
+UNDECIDED = "undecided"
+
+
+class Outcome(NamedTuple):
+    """The verdict on a finding, with the texts of the numbers behind it.
+
+    Attributes:
+        lower: Mean of the side that should be lower.
+        higher: Mean of the other side.
+        interval: Their paired ratio or difference, with its 95 % interval; "" if it is unknown.
+        verdict: `YES`, `NO` or `UNDECIDED`.
+    """
+
+    lower: str
+    higher: str
+    interval: str
+    verdict: str
+
+
+def judge_finding(finding: Finding, lower: pd.Series, higher: pd.Series) -> Outcome:
+    """Return the outcome of a finding, given the rows of its two sides."""
+    means = format_value(lower["mean"]), format_value(higher["mean"])
+    if "values" not in lower:
+        holds = lower["mean"] <= finding.factor * higher["mean"]
+        return Outcome(*means, interval="", verdict=YES if holds else NO)
+    sides = parse_seeds(lower["values"]), parse_seeds(higher["values"])
+    if finding.margin is None:
+        estimate, low, high = np.exp(compute_interval(*map(np.log, sides)))
+    else:
+        estimate, low, high = compute_interval(*sides)
+    if high <= finding.limit:
+        verdict = YES
+    elif low > finding.limit:
+        verdict = NO
+    else:
+        verdict = UNDECIDED
+    interval = f"{format_value(estimate)} ({format_value(low)} to {format_value(high)})"
+    return Outcome(*means, interval=interval, verdict=verdict)
+
+
+def compute_interval(first: pd.Series, second: pd.Series) -> tuple[float, float, float]:
+    """Return the mean difference of two values by seed, and the ends of its 95 % t interval."""
+    samples = [
+        Sample(side.mean(), values={Repeat(seed, -1): value for seed, value in side.items()})
+        for side in (first, second)
+    ]
+    paired = compare_paired(*samples)
+    return paired.difference, paired.low, paired.high
+
+
+def combine_verdicts(outcomes: Sequence[Outcome]) -> str:
+    """Return the verdict on a claim that needs all of these findings."""
+    verdicts = {outcome.verdict for outcome in outcomes}
+    return next(verdict for verdict in (NO, UNDECIDED, YES) if verdict in verdicts)
+
+
+def describe_criterion(finding: Finding) -> str:
+    """Return what the whole interval of a finding must satisfy."""
+    quantity = "ratio" if finding.margin is None else "difference"
+    return f"{quantity} ≤ {format_value(finding.limit)}"
+
+
+def format_value(value: float) -> str:
+    """Return a value with three significant digits, or a dash for a missed target."""
+    return "-" if isnan(value) else f"{float(f'{value:.3g}'):,.12g}"
