@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from fedlocal._compat.member_clashes import ours
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
@@ -118,7 +117,7 @@ def _score_set(
     values |= compute_model_metrics(
         metrics, load_for_evaluation, batches, sim.seed, sim.device, place
     )
-    if name == "train" and (decay := ours(sim.protocol.inner).decay_of_loss):
+    if name == "train" and (decay := sim.protocol.coupled_decay):
         trained = (one for one in load().parameters() if one.requires_grad)
         values[_L2_TERM] = decay / 2 * sum_squares(trained)
     default = evaluation.score or ClientScore({}, {})

@@ -6,10 +6,12 @@ from typing import Any
 
 from fedlocal.rounds.attacks import Attack, Backdoor, UpdateAttack
 from fedlocal.rounds.extensions.availability import Availability
-from fedlocal.slots import Compressor, Period, Rate, Sampling
+from fedlocal.slots import Compressor, Period, Rate, Sampling, Strategy
 from fedlocal.slots.compress import Identity
+from fedlocal.slots.coupled_decay import sum_coupled_decay
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.mixing.base import Weights
+from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.sampling import UniformSampling
 
 # The components that have a counterpart in `torch.optim`.
@@ -45,6 +47,11 @@ class RunProtocol:
     attack: Attack | None = None
     taken: Mapping[str, Any] = field(default_factory=dict, compare=False)
     refused: tuple[str, ...] = field(default=(), compare=False)
+
+    @property
+    def coupled_decay(self) -> float:
+        """The client optimizer's weight decay, if it is the gradient of an L2 term; else 0."""
+        return sum_coupled_decay(Strategy(self.inner, ConstantPeriod(1)))
 
     def list_changes(self) -> dict[str, Any]:
         """Return the settings that differ from their defaults."""

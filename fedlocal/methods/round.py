@@ -74,7 +74,7 @@ def run_round(
         "local_steps": after.steps,
         "period": after.steps - state.steps,
         **dict.fromkeys(["lr", "answered", LOCAL_LOSS, "train_loss"]),
-        **({TRAIN_OBJECTIVE: None} if ours(sim.protocol.inner).decay_of_loss else {}),
+        **({TRAIN_OBJECTIVE: None} if sim.protocol.coupled_decay else {}),
         **dict.fromkeys(["test_loss", "test_accuracy"]),
         **measured,
         **{name: getattr(after, name) for name in ("uplink_bytes", "downlink_bytes")},
