@@ -22,14 +22,17 @@ Differences from the paper:
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
+import torch
 from torch import Tensor
 
 from fedlocal.slots import Compressor, OptionalField, Rate, Round
+from fedlocal.slots.capabilities import LocalRound
 from fedlocal.slots.compress import ScaledSign
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
 from fedlocal.slots.mixing.gossip import gossip_link
 from fedlocal.slots.mixing.graph import GraphLike, pull
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_rule
 from fedlocal.slots.mixing.on_graph import (
     EncodedOnGraph,
     as_direction,
@@ -37,6 +40,7 @@ from fedlocal.slots.mixing.on_graph import (
     check_gossip_step,
     uniforms,
 )
+from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, map_rows, repeat
@@ -118,6 +122,70 @@ class CompressedTracking(EncodedOnGraph):
         return Copies(copies.values + link.decode_rows(messages, noise, exact.shape[1]), links)
 
 
+@dataclass(frozen=True)
+class _DifferencePair(Compressor):
+    """Sends two vectors [2, P] as differences to their public copies; decodes to [2 P]."""
+
+    compressor: Compressor
+
+    def bind(self, spec: ParamSpec) -> Self:
+        return replace(self, compressor=self.compressor.bind(spec))
+
+    def init(self, x: Tensor) -> Copies:
+        return Copies(x.new_zeros(2, len(x)), (self.compressor.init(x), self.compressor.init(x)))
+
+    def noise_size(self, size: int) -> int:
+        return 2 * self.compressor.noise_size(size)
+
+    def layout(self, size: int) -> Tree:
+        return (self.compressor.layout(size),) * 2
+
+    def encode(self, v: Tensor, state: Copies, noise: Tensor) -> tuple[Tree, Copies]:
+        encoded = map(self.compressor.encode, v - state.values, state.links, noise.tensor_split(2))
+        message, links = zip(*encoded, strict=True)
+        differences = self.decode(message, noise, v.shape[-1])
+        return message, Copies(state.values + differences.view(2, -1), links)
+
+    def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
+        halves = zip(message, noise.tensor_split(2), strict=True)
+        return torch.cat([self.compressor.decode(part, draws, size) for part, draws in halves])
+
+
+@dataclass(frozen=True)
+class TrackingOnClients(OnClients):
+    """The server replies with step (W - I) H and the correction, which the next step applies."""
+
+    rule: CompressedTracking
+
+    def build_uplink(self) -> Compressor:
+        return _DifferencePair(self.rule.compressor)
+
+    def init(self, x: Tensor, num_clients: int) -> Tracked:
+        zeros = self.rule.init(x, num_clients).correction
+        return Tracked(Copies(zeros, ()), Copies(zeros, ()), zeros)
+
+    def begin(self, memory: NodeMemory, incoming: Tensor) -> tuple[Tensor, Tensor]:
+        return memory.model, incoming
+
+    def compute_controls(self, state: Tracked, anchor: Tensor, round_index: int) -> PerClient:
+        return PerClient(state.correction)
+
+    def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
+        tracker = as_direction(local.trained - local.start, local.lr) + local.control.value
+        model = local.start + (local.incoming - local.lr * tracker)
+        return torch.stack([model, tracker]), NodeMemory(model)
+
+    def mix(
+        self, state: Tracked, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tracked]:
+        of_models, of_trackers = received.chunk(2, dim=1)
+        models = state.models.values.index_add(0, clients, of_models)
+        trackers = state.trackers.values.index_add(0, clients, of_trackers)
+        replies = pull(self.graph, info.round_index, models, self.rule.step)
+        correction = state.correction + pull(self.graph, info.round_index, trackers, self.rule.step)
+        return replies - anchor, Tracked(Copies(models, ()), Copies(trackers, ()), correction)
+
+
 def _is_optional(layout: Tree) -> bool:
     inside = isinstance(layout, tuple) and any(map(_is_optional, layout))
     return inside or isinstance(layout, OptionalField)
@@ -131,6 +199,7 @@ def beer(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    on_clients: bool = False,
 ) -> Strategy:
     """Return BEER, gradient tracking with compressed gossip and one local step per round.
 
@@ -145,9 +214,12 @@ def beer(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        on_clients: Whether the clients compute the rule, so that a deployment uploads only the
+            messages that the ledger counts. Otherwise the server computes it from whole updates.
     """
-    return Strategy(
+    strategy = Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(1),
         mixing=CompressedTracking(as_graph(graph), gossip_step, gossip_link(uplink)),
     )
+    return place_rule(strategy, TrackingOnClients, on_clients)

@@ -17,21 +17,28 @@ the models as they were before the gradient step. Neighbors whose parameters dif
 theta may decode each other's models incorrectly, and the run warns when that happens.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Literal, get_args
 
 import torch
 from torch import Tensor
 
-from fedlocal.slots import Field, Rate, Round
+from fedlocal.objective.widening import widen
+from fedlocal.slots import Compressor, Field, Rate, Round
+from fedlocal.slots.capabilities import LocalRound, SharesNoise
 from fedlocal.slots.inner import sgd
-from fedlocal.slots.mixing import as_graph, check_graph
+from fedlocal.slots.mixing import Graph, as_graph, check_graph
 from fedlocal.slots.mixing.graph import GraphLike, sparse_matrix_of
-from fedlocal.slots.mixing.on_graph import EncodedOnGraph, check_gossip_step, uniforms
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_rule
+from fedlocal.slots.mixing.on_graph import MESSAGES, EncodedOnGraph, check_gossip_step, uniforms
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import check_number, check_whole
 from fedlocal.utils.run_warnings import warn
+from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import Tree
 
 Rounding = Literal["stochastic", "nearest"]
@@ -81,21 +88,89 @@ class ModuloGossip(EncodedOnGraph):
         levels, span = 2**self.bits, self.span
         up = 0.5 if self.rounding == "nearest" else uniforms(models.shape[1:], info, models)
         sent = torch.floor(models * (levels / span) + up).remainder(levels) * (span / levels)
-        matrix = sparse_matrix_of(self.graph, info.round_index, len(models))
-        nodes = torch.from_numpy(matrix.indices).to(models.device, torch.int64)
-        weights, move = torch.from_numpy(matrix.data).to(models), changes.clone()
-        for i, own in enumerate(models):
-            row = slice(matrix.indptr[i], matrix.indptr[i + 1])
+        move = changes.clone()
+        for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, models)):
+            own = models[i]
             # Each x-hat less the node's own model.
-            read = _centred(sent[nodes[row]] - own, span)
-            move[i] += self.step * (weights[row] @ (read - _centred(sent[i] - own, span)))
-            if ((own + read - models[nodes[row]]).abs() > span / 2).any():
+            read = _centred(sent[nodes] - own, span)
+            move[i] += self.step * (weights @ (read - _centred(sent[i] - own, span)))
+            if ((own + read - models[nodes]).abs() > span / 2).any():
                 warn(
                     f"neighbors differ by more than theta={self.theta} and misread each other's"
                     " models; raise theta, or lower lr",
                     stacklevel=1,
                 )
         return move, state
+
+
+@dataclass(frozen=True)
+class _LowBits(Compressor, SharesNoise):
+    """Rounds to integers at random, and sends their lowest bits."""
+
+    bits: int
+
+    def noise_size(self, size: int) -> int:
+        return size
+
+    def shared_noise(self, seed: int, round_index: int, size: int) -> FloatArray:
+        return generator(seed, Purpose.NEIGHBOUR, MESSAGES, round_index).random(size)
+
+    def layout(self, size: int) -> Field:
+        return Field(size, self.bits)
+
+    def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tensor, Tree]:
+        return torch.floor(v + noise).long().remainder(2**self.bits), state
+
+    def decode(self, message: Tensor, noise: Tensor, size: int) -> Tensor:
+        return message.to(noise.dtype)
+
+
+@dataclass(frozen=True)
+class ModuloOnClients(OnClients):
+    """The server reads each neighbor's message relative to the client's own message."""
+
+    rule: ModuloGossip
+
+    def __post_init__(self) -> None:
+        """Raise ValueError for nearest rounding, after which a difference can be ambiguous."""
+        if self.rule.rounding != "stochastic":
+            raise ValueError("on_clients=true needs rounding=stochastic")
+
+    def build_uplink(self) -> Compressor:
+        return _LowBits(self.rule.bits)
+
+    def init(self, x: Tensor, num_clients: int) -> Tree:
+        return self.rule.init(x, num_clients)
+
+    def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
+        return widen(local.start) * (2**self.rule.bits / self.rule.span), NodeMemory(local.trained)
+
+    def mix(
+        self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tree]:
+        levels = 2**self.rule.bits
+        sent = received[clients.argsort()]
+        replies = torch.empty_like(anchor)
+        for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, sent)):
+            differences = _centred(sent[nodes] - sent[i], levels)
+            replies[i] = self.rule.step * self.rule.span / levels * (weights @ differences)
+            # The server cannot see a difference beyond the range, so it warns earlier.
+            if differences.abs().max() > levels / 4:
+                warn(
+                    f"neighbors differ by more than half of theta={self.rule.theta} and may"
+                    " misread each other's models; raise theta, or lower lr",
+                    stacklevel=1,
+                )
+        return replies - anchor, state
+
+
+def _list_neighbors(graph: Graph, info: Round, rows: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield each client's neighbors and their weights; `rows` [K, P] gives dtype and device."""
+    matrix = sparse_matrix_of(graph, info.round_index, len(rows))
+    nodes = torch.from_numpy(matrix.indices).to(rows.device, torch.int64)
+    weights = torch.from_numpy(matrix.data).to(rows)
+    for first, last in pairwise(matrix.indptr):
+        yield nodes[first:last], weights[first:last]
 
 
 def _centred(values: Tensor, span: float) -> Tensor:
@@ -113,6 +188,7 @@ def moniqua(
     momentum: float = 0.0,
     nesterov: bool = False,
     weight_decay: float = 0.0,
+    on_clients: bool = False,
 ) -> Strategy:
     """Build Moniqua: decentralized SGD with modulo-quantized messages and one step per round.
 
@@ -128,9 +204,12 @@ def moniqua(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
+        on_clients: Whether the clients compute the rule, so that a deployment uploads only the
+            messages that the ledger counts. Otherwise the server computes it from whole updates.
     """
-    return Strategy(
+    strategy = Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(1),
         mixing=ModuloGossip(as_graph(graph), theta, bits, rounding, gossip_step),
     )
+    return place_rule(strategy, ModuloOnClients, on_clients)

@@ -19,18 +19,24 @@ Differences from the paper:
 
 from dataclasses import dataclass, replace
 
+import torch
 from torch import Tensor
 
-from fedlocal.slots import Period, Rate, Round
+from fedlocal.slots import Compressor, Period, Rate, Round
+from fedlocal.slots.capabilities import LocalRound
+from fedlocal.slots.compress import Identity, Triggered
 from fedlocal.slots.inner.adamw import Decayed
 from fedlocal.slots.inner.sgd import check_momentum, check_without
 from fedlocal.slots.mixing import RandomPairs, check_graph
-from fedlocal.slots.mixing.graph import pull
+from fedlocal.slots.mixing.graph import links_of, pull
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_rule
 from fedlocal.slots.mixing.on_graph import OnGraph
+from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.outer.base import OuterState
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
+from fedlocal.vectors.trees import Tree
 
 from .diloco import diloco
 
@@ -67,6 +73,40 @@ class GossipMomentum(OnGraph):
         return velocity, OuterState(velocity)
 
 
+@dataclass(frozen=True)
+class MomentumOnClients(OnClients):
+    """The server replies with the gossip term of delta, and tells a client if it has a partner."""
+
+    rule: GossipMomentum
+
+    def build_uplink(self) -> Compressor:
+        # A vector of zeros is not sent.
+        return Triggered(Identity(), threshold=0.0)
+
+    def init(self, x: Tensor, num_clients: int) -> Tree:
+        check_graph(self.graph, num_clients)
+        return ()
+
+    def memory(self, x: Tensor) -> NodeMemory:
+        return NodeMemory(x, torch.zeros_like(x))
+
+    def compute_controls(self, state: Tree, anchor: Tensor, round_index: int) -> PerClient:
+        has_partner = links_of(self.graph, round_index, len(anchor)).sum(1) > 0
+        return PerClient(torch.as_tensor(has_partner).to(anchor).unsqueeze(1))
+
+    def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
+        own = self.rule.lr * (local.trained - local.start)
+        velocity = self.rule.momentum * (memory.state + local.incoming) + own
+        message = local.control.value * (own + self.rule.pull * local.start)
+        return message, NodeMemory(local.start + velocity, velocity)
+
+    def mix(
+        self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
+    ) -> tuple[Tensor, Tree]:
+        messages = received[clients.argsort()]
+        return pull(self.graph, info.round_index, messages) - anchor, state
+
+
 def noloco(
     lr: float | Rate = 1e-3,
     period: int | Period = 50,
@@ -79,6 +119,7 @@ def noloco(
     momentum: float = 0.0,
     nesterov: bool = False,
     decayed: Decayed = "all",
+    on_clients: bool = False,
 ) -> Strategy:
     """Build NoLoCo: DiLoCo without a server, in which clients synchronize in random pairs.
 
@@ -97,6 +138,8 @@ def noloco(
         nesterov: Must be False: the clients use AdamW.
         decayed: Parameters that weight decay applies to: `"all"`, or `"matrices"`, which excludes
             biases and normalization gains.
+        on_clients: Whether the clients compute the rule, so that a deployment uploads only the
+            messages that the ledger counts. Otherwise the server computes it from whole updates.
     """
     reason = (
         "AdamW's momentum is the first of betas, the outer momentum is outer_momentum. Set one of"
@@ -105,4 +148,5 @@ def noloco(
     check_without("noloco", reason, momentum=momentum, nesterov=nesterov)
     whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = GossipMomentum(RandomPairs(seed), outer_lr, outer_momentum, pull)
-    return replace(whole, mixing=mixing, outer=OuterSGD())
+    strategy = replace(whole, mixing=mixing, outer=OuterSGD())
+    return place_rule(strategy, MomentumOnClients, on_clients)

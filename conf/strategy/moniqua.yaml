@@ -11,3 +11,4 @@ strategy:
   momentum: 0.0
   nesterov: false
   weight_decay: 0.0
+  on_clients: false   # true: a deployment uploads only the messages that the ledger counts

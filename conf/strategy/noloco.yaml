@@ -10,3 +10,4 @@ decayed: all        # all, or matrices: no weight decay on biases and normalizat
 betas: [0.9, 0.95]
 momentum: 0.0       # must be 0, and nesterov must be false; use betas and outer_momentum
 nesterov: false
+on_clients: false   # true: a deployment uploads only the messages that the ledger counts

@@ -87,6 +87,7 @@ PASSED_IF_REQUIRED = {
     "partition/dirichlet_prior": "per_example",
     "period/epochs": "max_epochs",
     "runtime/flower": "min_nodes secure_aggregation arrivals",
+    "strategy/beer": "on_clients",
     "strategy/decoupled_diloco": "merge",
     "strategy/demo": "mean_over",
     "strategy/ef21": "first_message",
@@ -97,6 +98,8 @@ PASSED_IF_REQUIRED = {
     "strategy/fedsmoo": "decay_in_sam",
     "strategy/fedyogi": "bias_correction",
     "strategy/local_adam": "bias_correction",
+    "strategy/moniqua": "on_clients",
+    "strategy/noloco": "on_clients",
     "strategy/scaffold": "weights form",
     "strategy/sparse_loco": "mean_over",
 }

@@ -1,6 +1,6 @@
 """Check that the model, the loss, the method and the clients of a run are compatible."""
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import TypeVar
 
 from fedlocal._compat.member_clashes import ours
@@ -10,9 +10,12 @@ from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.clock import Clock, FittedClock, Law
 from fedlocal.rounds.clock.workload import read_workload
 from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.extensions.diagnostics import OF_UPDATES, Diagnostics
+from fedlocal.rounds.extensions.guard import guard_of
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.workload import summarize_workload
-from fedlocal.slots import Timing
+from fedlocal.slots import Strategy, Timing
+from fedlocal.slots.capabilities import RunsOnClients
 from fedlocal.slots.custom import find_custom
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import cohort_size
@@ -28,6 +31,7 @@ def check_run(sim: Simulation) -> None:
     _check_buffers(sim)
     _check_context(sim)
     _check_pairs(sim)
+    _check_client_rule(sim)
 
 
 def check_clock(clock: Clock, count: int) -> None:
@@ -131,4 +135,24 @@ def _check_pairs(sim: Simulation) -> None:
             "%d of %d clients train on fewer than %d examples: the two mini-batches of each of"
             " their steps are identical, and the global model may overfit to them",
             *(few, len(sim.clients), least),
+        )
+
+
+def _check_client_rule(sim: Simulation) -> None:
+    """Raise ValueError for settings that would mistake a rule's own messages for updates."""
+    strategy = sim.strategy
+    mixing = strategy.mixing
+    if not isinstance(mixing, RunsOnClients):
+        return
+    plain = Strategy(strategy.inner, strategy.period, uplink=mixing.build_uplink(), mixing=mixing)
+    slots = (slot.name for slot in fields(Strategy) if slot.name != "rounds")
+    refused = [f"another {one}" for one in slots if getattr(strategy, one) != getattr(plain, one)]
+    if guard_of(sim).factor is not None:
+        refused.append("guard.factor")
+    if diagnostics := sim.find(Diagnostics):
+        refused += [f"the diagnostic {name}" for name in diagnostics.names if name in OF_UPDATES]
+    if refused:
+        raise ValueError(
+            "with on_clients=true the server receives no updates, so the run does not support"
+            f" {', '.join(refused)}; leave that out, or use on_clients=false"
         )

@@ -14,7 +14,7 @@ from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState,
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.start_models import start_models
 from fedlocal.slots import Compressor, Round, Timing, Updates
-from fedlocal.slots.capabilities import ForwardsUpdates, TracksDirection
+from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
 from fedlocal.slots.correction.after_step import compute_step_lengths
 from fedlocal.slots.correction.example_weights import weighs_examples
 from fedlocal.slots.hooks import Hooks
@@ -237,6 +237,8 @@ def _step(
         strategy.downlink, state.downlink, move, downlink_noise, (received, clients, info)
     )
     correction = strategy.correction.combine(state.correction, updates.correction, received, info)
+    if isinstance(strategy.mixing, RunsOnClients):
+        correction = strategy.mixing.compute_controls(mixing, state.anchor, info.round_index + 1)
     return (
         ServerState(
             # Decoded, not `move`: after a lossy broadcast both ends must hold the same model.

@@ -6,7 +6,7 @@ from a mixin may use that mixin's member names for any other purpose.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 
@@ -65,11 +65,47 @@ class EncodesMessages(ABC):
         """Return a `Field` for each tensor of the message to one neighbor; `size` is P."""
 
 
+class LocalRound(NamedTuple):
+    """A client's round, as a rule with `RunsOnClients` reads it.
+
+    start: The model before the local steps, [P].
+    trained: The model after them, [P].
+    lr: Their mean learning rate, [].
+    incoming: The second result of the rule's `begin`, [P].
+    control: The client's part of the result of `compute_controls`.
+    """
+
+    start: Tensor
+    trained: Tensor
+    lr: Tensor
+    incoming: Tensor
+    control: Tree
+
+
+class RunsOnClients(ABC):
+    """An aggregation rule whose clients upload messages of the rule's own, and no updates."""
+
+    @abstractmethod
+    def build_uplink(self) -> "Compressor":
+        """Return the compressor of the messages, which must be the strategy's uplink."""
+
+    @abstractmethod
+    def compute_message(self, memory: Tree, local: LocalRound) -> tuple[Tensor, Tree]:
+        """Return the values that the uplink encodes, and the client's next memory.
+
+        It is called in place of `Mixing.transmitted_model`.
+        """
+
+    def compute_controls(self, state: Tree, anchor: Tensor, round_index: int) -> Tree:
+        """Return the `PerClient` values that a round broadcasts in place of a correction's."""
+        return ()
+
+
 class SharesNoise(ABC):
     """A compressor whose first random numbers are equal for all messages of a round."""
 
     @abstractmethod
-    def shared_noise(self, seed: int, round_index: int, size: int) -> IntArray:
+    def shared_noise(self, seed: int, round_index: int, size: int) -> IntArray | FloatArray:
         """Return the random numbers that all messages of a round share; `size` is P."""
 
 

@@ -11,6 +11,8 @@ from fedlocal.rounds.simulation import Simulation, has_real_order
 from fedlocal.slots import Mixing, Timing
 from fedlocal.slots.capabilities import EncodesMessages
 from fedlocal.slots.compress import Identity
+from fedlocal.slots.custom import is_builtin
+from fedlocal.slots.mixing.on_graph import EncodedOnGraph
 
 
 def describe_simulated_savings(sim: Simulation) -> str:
@@ -26,7 +28,10 @@ def _list_bytes(sim: Simulation) -> Iterator[str]:
     links = mixing.links(0, len(sim.clients))
     counts_messages = type(mixing).message_counts is not Mixing.message_counts
     if isinstance(mixing, EncodesMessages) or counts_messages:
-        yield f"the smaller traffic of mixing={type(mixing).__name__} (sites send whole updates)"
+        cause = "sites send whole updates"
+        if isinstance(mixing, EncodedOnGraph) and is_builtin(type(mixing)):
+            cause += "; see strategy.on_clients=true"
+        yield f"the smaller traffic of mixing={type(mixing).__name__} ({cause})"
     if sim.find(RegionLinks):
         yield "regions (every update travels to the one server)"
     elif has_neighbors(sim):

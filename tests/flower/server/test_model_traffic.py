@@ -76,6 +76,7 @@ def read_advice(capsys):
     [
         "choco_sgd",
         "overlap_local_sgd",
+        *(f"{name} strategy.on_clients=true" for name in ("beer", "moniqua", "noloco")),
         *mark_slow("squarm_sgd", "sparq_sgd", "cser", "cocod_sgd", "d_psgd", "d_pasgd", "d2"),
         *mark_slow("k_gt", "sgp", "slowmo_sgp", "qg_dsgdm", "relay_sgd", "ad_psgd"),
     ],
@@ -246,3 +247,12 @@ def test_a_callback_can_read_the_models_of_a_result_in_a_later_round(tmp_path):
         path = f"+callbacks.keep.path={tmp_path}/{rounds}.pt"
         Lab(tmp_path / str(rounds)).run(f"strategy=easgd rounds={rounds} {keeper} {path}")
     assert torch.equal(torch.load(tmp_path / "1.pt"), torch.load(tmp_path / "4.pt"))
+
+
+@pytest.mark.parametrize("strategy", ["beer", *mark_slow("moniqua", "noloco")])
+def test_a_resumed_rule_on_the_sites_equals_its_form_on_the_server(lab, strategy):
+    overrides = f"strategy={strategy}"
+    lab.run(f"{overrides} strategy.on_clients=true rounds=2")
+    lab.run(f"{overrides} strategy.on_clients=true rounds=4")
+    expected = lab.undisturbed(f"{overrides} rounds=4")
+    torch.testing.assert_close(lab.weights(), expected, rtol=0, atol=1e-9)

@@ -18,6 +18,7 @@ SAVINGS = {
     "sgp": "sending only to neighbors",
     "squarm_sgd": "sending only to neighbors, receiving compressed messages",
     "moniqua": r"the smaller traffic of mixing=\w+, sending only to neighbors",
+    "beer strategy.on_clients=true": "sending only to neighbors, receiving compressed messages",
     "hierarchical_fedavg": "regions",
     "local_only": "rounds without messages",
     "fedavg deadline=drop": "not waiting for stragglers",
