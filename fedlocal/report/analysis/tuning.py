@@ -14,6 +14,7 @@ from fedlocal.report.analysis.series import finals_of, last_value
 from fedlocal.report.overrides import labels
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import select_finished
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.utils.escaping import is_number
 
 USUAL = ("validation_accuracy", "validation_loss")
@@ -86,6 +87,12 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
     if is_test_metric(by):
         tuned.notes.append(
             f"--by {by} selects on test examples, so the test results are optimistically biased"
+        )
+    decays = [key for key in keys if key.rpartition(".")[2] in ("l2", "weight_decay")]
+    if decays and by.endswith(TRAIN_OBJECTIVE):
+        tuned.notes.append(
+            f"--by {by} includes the L2 term, so it favors a small {decays[0]}; select on a"
+            " validation set"
         )
     return tuned
 

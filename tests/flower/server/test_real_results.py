@@ -1,6 +1,8 @@
 """The report and the log of a run with real arrivals."""
 
 from fedlocal.flower.runtime import _show
+from fedlocal.report.analysis.measured_seconds import has_measured_seconds
+from fedlocal.report.analysis.update_shares import note_update_shares
 from fedlocal.report.figures import curves
 from fedlocal.report.figures.panels import plot_of
 from fedlocal.report.report import ReportOptions, report_on
@@ -8,6 +10,7 @@ from fedlocal.report.runs import read_run
 from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.report.webpage.page import write_page
 from tests.support.flower.delays import is_update, name_site
+from tests.support.report.folders import amended, run_folder
 
 JOB = "strategy=async_local_sgd K=3 rounds=2"
 REAL = "runtime=flower runtime.arrivals=real"
@@ -35,3 +38,10 @@ def test_the_log_of_the_engine_shows_the_shares(lab, capsys):
     for line in capsys.readouterr().out.splitlines():
         _show("", line)
     assert capsys.readouterr().out.count("sent 2 of 6 updates (33%)") == 3
+
+
+def test_sites_that_follow_a_stored_order_have_no_shares(tmp_path):
+    folder = run_folder(tmp_path / "0", choices={"clock": "arrivals"})
+    run = read_run(amended(folder, sites=[{"name": "north"}]), "0")
+    assert has_measured_seconds(run)
+    assert note_update_shares([run]) == []

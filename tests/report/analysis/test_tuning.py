@@ -67,3 +67,12 @@ def test_refusals(tmp_path, capsys, options, words):
     with pytest.raises(SystemExit):
         report([str(tmp_path), *options])
     assert words in capsys.readouterr().err
+
+
+def test_choosing_a_decay_by_the_objective_gets_a_note(tmp_path, capsys):
+    for decay in (0.1, 0.2):
+        columns = {"train_objective": (decay,)}
+        method_folder(tmp_path, "a", f"model.l2={decay}", accuracies=(0.5,), columns=columns)
+    options = ["--best", "model.l2", "--by", "train_objective", "--table", str(tmp_path / "t.md")]
+    report([str(tmp_path), *options])
+    assert "favors a small model.l2" in capsys.readouterr().err

@@ -13,7 +13,7 @@ from fedlocal.report.figures.lines import Design
 from fedlocal.report.figures.panels import Curve, Plot, draw_groups
 from fedlocal.report.runs import read_runs
 from fedlocal.report.selection.groups import groups_of
-from tests.support.report.folders import run_folder
+from tests.support.report.folders import amended, run_folder
 
 SETTINGS = [
     dict(zip(("H", "strategy", "partition"), one, strict=True))
@@ -214,3 +214,11 @@ def test_the_caption_names_lines_that_hide_each_other(tmp_path):
     drawn = [curve({"strategy": name}, 2.0, end) for name, end in ends.items()]
     notes = panels.draw_panels(Plot(drawn, "x", "y"), tmp_path / "a.svg", for_paper=True)
     assert notes == ["lines that coincide: Local SGD and AdaComm"]
+
+
+def test_a_run_that_ended_far_from_its_budget_has_no_cost(tmp_path):
+    budget = {"column": "local_steps", "limit": 30}
+    amended(run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7)), cost_budget=budget)
+    amended(run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9)), cost_budget=budget)
+    plot = panels.plot_of(groups_of(read_runs([tmp_path])), "local_steps", "K")
+    assert plot.curves[0].series.mean == pytest.approx([30, nan], nan_ok=True)
