@@ -16,7 +16,7 @@ from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts, CohortWork
 from fedlocal.runtime.padded import pad_work
-from fedlocal.runtime.round_parts import begin_of_many, by_step, step_of_many
+from fedlocal.runtime.round_parts import begin_of_many, by_step, compute_start_models, step_of_many
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.flop_count import count_flops
 from fedlocal.vectors.trees import Tree, take, tree_map
@@ -57,16 +57,20 @@ class StepProbe:
                     " results depend on it, keep it in a buffer of the model"
                 )
 
+    @cached_property
+    def _start_model(self) -> Tensor:
+        return compute_start_models(self.client, *self._round)
+
     def _compute_gradient(self) -> Tree:
         """Return the step's gradient, which is computed eagerly."""
         state, broadcast, work = self._round
-        points = broadcast.model, self.client.parts(state, broadcast), batch(work, 0)
+        points = self._start_model, self.client.parts(state, broadcast), batch(work, 0)
         return self.client.gradients.step(*take(points, 0))
 
     def gradient_flops(self) -> int:
         """Compute the step's gradient, and return its multiplications and additions."""
         # Padding the work may take trial gradients, which must not be counted.
-        _ = self._round
+        _ = self._start_model
         return count_flops(self._compute_gradient)
 
     @cached_property

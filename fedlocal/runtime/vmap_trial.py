@@ -9,7 +9,13 @@ from fedlocal.objective.precision import comparable
 from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts
-from fedlocal.runtime.round_parts import begin_of_many, by_step, end_of_many, step_of_many
+from fedlocal.runtime.round_parts import (
+    begin_of_many,
+    by_step,
+    compute_start_models,
+    end_of_many,
+    step_of_many,
+)
 from fedlocal.runtime.tracing.trace import in_a_line
 from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.vectors.trees import Tree, expand, leaves, like, take
@@ -37,8 +43,12 @@ def why_not_batched(
     Raises:
         Exception: The round of a single client fails.
     """
-    first = batch(work, 0)
-    points = broadcast.model, client.parts(states, broadcast), first
+    try:
+        with suppress_warnings():
+            models = compute_start_models(client, states, broadcast, work)
+    except UNBATCHED as error:
+        return in_a_line(error)
+    points = models, client.parts(states, broadcast), batch(work, 0)
     reason = why_not_vmapped(client.gradients.step, points, client.gradients.precision)
     if reason:
         return reason

@@ -10,7 +10,7 @@ from torch.nn import functional as F
 from fedlocal import simulate
 from fedlocal.slots import Correction
 from fedlocal.slots.sampling import PoissonSampling
-from strategies import fedavg, mime
+from strategies import choco_sgd, fedavg, mime
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(12) % 3
@@ -76,3 +76,12 @@ def test_the_first_pair_is_tried_in_a_later_round(is_mixed):
     assert sizes[0] == 1 and 2 in sizes
     assert ("a different gradient" in result.executor) == is_mixed
     torch.testing.assert_close(result.params, run(*given, **options, runtime="loop").params)
+
+
+def test_clients_that_keep_their_models_are_tried_at_these_models():
+    # At zero weights, the gradient of two layers does not depend on the inputs.
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 3))
+    model.register_forward_pre_hook(lambda _, inputs: MixClients.apply(*inputs))
+    result = simulate(model, EQUAL, choco_sgd(0.1), 1, 6, device="cpu")
+    assert "a different gradient" in result.executor

@@ -8,7 +8,7 @@ import pytest
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.slots.compress import RandomK, TopK
+from fedlocal.slots.compress import PowerSGD, RandomK, TopK
 from strategies import beer, moniqua, noloco
 from tests.support.problems.least_squares import distance, simulate
 from tests.support.strategies.decentralized import PROBLEM, RATE, ROUNDS, from_the_minimum, sent
@@ -16,6 +16,7 @@ from tests.support.strategies.decentralized import PROBLEM, RATE, ROUNDS, from_t
 METHODS = {
     "beer": partial(beer, RATE, gossip_step=0.4),
     "beer with momentum": partial(beer, RATE, uplink=TopK(0.4), momentum=0.5, weight_decay=0.1),
+    "beer with layers": partial(beer, RATE, uplink=PowerSGD(1)),
     "moniqua": partial(moniqua, RATE, bits=6, gossip_step=0.8),
     "moniqua in pairs": partial(moniqua, 0.02, "random_pairs", theta=4.0, bits=2),
     "noloco": partial(noloco, 0.03, 4, 0.6, 0.5, 0.8, seed=3),
@@ -66,3 +67,11 @@ def test_unsupported_settings_are_refused(override, message):
 def test_another_uplink_is_refused():
     with pytest.raises(ValueError, match="does not support another uplink"):
         simulate(PROBLEM, replace(noloco(on_clients=True), uplink=TopK(0.5)), 1)
+
+
+@pytest.mark.parametrize("method", [beer, moniqua, partial(noloco, period=1)])
+def test_a_gradient_that_is_not_finite_ends_the_last_round_as_diverged(method):
+    def root_of_zero(output, target):
+        return (0 * output).sum().sqrt()
+
+    assert simulate(PROBLEM, method(on_clients=True), 1, loss=root_of_zero).divergence
