@@ -71,5 +71,6 @@ def place_rule(strategy: Strategy, client_form: type[OnClients], on_clients: boo
         raise ValueError(f"on_clients must be true or false, got {on_clients!r}")
     if not on_clients:
         return strategy
+    assert isinstance(strategy.mixing, OnGraph)
     mixing = client_form(strategy.mixing)
     return replace(strategy, mixing=mixing, uplink=mixing.build_uplink())

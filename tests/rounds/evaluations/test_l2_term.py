@@ -110,6 +110,11 @@ def test_lower_is_better(method, settings):
     assert direction(COLUMN) == -1
 
 
+def test_a_goal_needs_an_l2_term():
+    with pytest.raises(ValueError, match="has no L2 term; use train_loss"):
+        run(PLAIN, goal=Goal(COLUMN, 1))
+
+
 def test_a_goal_needs_the_training_examples():
     sim = replace(simulation(replace(PLAIN, inner=DECAYED)), train=None, goal=Goal(COLUMN, 1))
     with pytest.raises(ValueError, match="train_objective is empty in every row"):

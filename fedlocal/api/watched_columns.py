@@ -1,0 +1,54 @@
+"""Check the column that a goal or the best round reads, and find its direction."""
+
+from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_direction
+from fedlocal.rounds.goal import Mode, choose_mode
+from fedlocal.rounds.metrics import LOCAL_LOSS, columns_of, is_model_column, list_held_out_sets
+from fedlocal.rounds.simulation import Simulation
+from fedlocal.utils.checks import did_you_mean
+
+
+def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
+    """Return whether larger ("max") or smaller ("min") values of a column are better.
+
+    Args:
+        sim: The run.
+        key: The option that names the column, for messages.
+        column: The column.
+        mode: The given mode; "auto" takes that of the metric.
+
+    Raises:
+        ValueError: The run has no such column, or no mode is given and the metric has none.
+    """
+    columns = {**columns_of(sim), LOCAL_LOSS: False}
+    if column not in columns and is_model_column(sim, column):
+        return choose_mode(key, column, mode, sim.metrics.find_direction(column))
+    columns |= {
+        f"{one}_{name}": None for one, _ in list_held_out_sets(sim) for name in sim.metrics.of_model
+    }
+    defined = [name for name in columns if not _is_undefined(sim, name)]
+    if column == TRAIN_OBJECTIVE and column not in columns:
+        raise ValueError(
+            f"{key}={column} is not a column of this run, which has no L2 term; use train_loss, or"
+            " set model.l2"
+        )
+    if column not in columns:
+        raise ValueError(
+            f"{key}={column} is not a column of this run{did_you_mean(column, columns)}; it has"
+            f" {', '.join(defined)}"
+        )
+    if column not in defined:
+        raise ValueError(
+            f"{key}={column} is not defined for this dataset; it has {', '.join(defined)}"
+        )
+    larger = infer_direction(column) if columns[column] is None else columns[column]
+    return choose_mode(key, column, mode, larger)
+
+
+def _is_undefined(sim: Simulation, column: str) -> bool:
+    """Return whether a column is empty for lack of test examples or classes."""
+    objective = sim.objective
+    has_numbers = (
+        objective.sample_targets.is_floating_point() and not objective.decision.has_classes
+    )
+    numbers = has_numbers and "accuracy" in column
+    return numbers or (column.startswith("test_") and sim.test is None)
