@@ -5,7 +5,6 @@
 # https://arxiv.org/abs/1912.12844
 defaults:
   - override /dataset: quadratic
-  - override /hydra/launcher: stacked
 
 sqrt_clients: 2
 K: ${mul:${sqrt_clients},${sqrt_clients}}
@@ -19,7 +18,6 @@ dtype: float64
 evaluate: {every: "${ceil_div:${rounds},64}", train_examples: 0, batch_size: 32768}
 checkpoint: {every: 100000}
 hydra:
-  launcher: {jobs_at_once: 4}
   sweeper:
     params:
       strategy: local_sgd

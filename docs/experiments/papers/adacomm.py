@@ -1,9 +1,18 @@
 """Wang, Joshi. Adaptive Communication Strategies. https://arxiv.org/abs/1810.08313."""
 
+import pandas as pd
 from experiment import Claim, Experiment, Finding, select
-from measures import measure_late_objective, measure_time_to_baseline
+from measures import measure_late_objective, measure_time_to_baseline, solve_logistic
 
 DATA = {"iid": "IID", "dirichlet": "Dirichlet(0.3)"}
+
+
+def subtract_minimum(results: pd.DataFrame) -> pd.DataFrame:
+    """Add the curves of the objective above its minimum, in which late differences are visible."""
+    curves = results[results.metric == "train_objective"]
+    errors = curves.assign(metric="error", mean=curves["mean"] - solve_logistic(0.01), values="")
+    return pd.concat([results, errors], ignore_index=True)
+
 
 SOONER = {
     partition: Finding(
@@ -31,12 +40,13 @@ LOWER_FLOOR = tuple(
 EXPERIMENTS = {
     "adacomm_time": Experiment(
         x="seconds",
-        y="train_objective",
+        y="error",
         columns=("seconds_to_target", "final_objective", "local_steps"),
         findings=(*SOONER.values(), THREEFOLD, *LOWER_FLOOR),
         also="period",
         panel="partition",
         kept=("train_objective",),
+        derive=subtract_minimum,
         sweeps=("", "strategy=local_sgd H=1"),
         measures=(
             ("seconds_to_target", measure_time_to_baseline),
@@ -50,7 +60,7 @@ CLAIMS = (
         "adacomm_time",
         (SOONER["iid"],),
         result="{0.interval} times the time; limit 1",
-        caveat="One convex problem with IID data.",
+        caveat="One convex problem with IID data, on which a constant H=10 is about as fast.",
     ),
     Claim(
         "It ends lower than a long constant period",

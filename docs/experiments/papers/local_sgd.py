@@ -108,7 +108,8 @@ CLAIMS = (
         FEW_ROUNDS,
         result="√(TK) rounds have {0.interval}, {1.interval} and {2.interval} times the"
         " synchronous error at T = 256, 1,024 and 4,096; limit 2",
-        caveat="One strongly convex problem. At small T, the starting point dominates the error.",
+        caveat="A weak test on one strongly convex problem: a single round passes at the two"
+        " smaller T, and is undecided at the largest.",
     ),
     Claim(
         "With stragglers, the asynchronous form saves half of the time",

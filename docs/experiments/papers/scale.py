@@ -48,7 +48,7 @@ CLAIMS = (
         (SLOW_MOMENTUM[64],),
         result="with 64 clients, {0.lower} without it and {0.higher} with it: a difference of"
         " {0.interval}; limit 0",
-        caveat="Only 36 rounds. Slow momentum doubles the effective learning rate, which is not"
-        " tuned.",
+        caveat="Only 36 rounds; with 8 clients and 288 rounds it is undecided. Slow momentum"
+        " doubles the effective learning rate, which is not tuned.",
     ),
 )

@@ -1,5 +1,8 @@
 """Singh et al. SQuARM-SGD. https://arxiv.org/abs/2005.07041."""
 
+from functools import partial
+
+from dot_plot import draw_dots
 from experiment import Claim, Experiment, Finding, select
 from measures import measure_megabytes
 
@@ -52,7 +55,7 @@ TRIGGER = compare_with_always_sending("A threshold of 1,000", threshold=1000, pe
 
 EXPERIMENTS = {
     "gossip_bytes": Experiment(
-        x="lr",
+        x="method",
         y=BYTES,
         columns=(BYTES, "rounds_to_target", "test_accuracy"),
         findings=(BEATS_GOSSIP, BEATS_CHOCO, EQUAL_COMPRESSORS, TRIGGER_TO_TARGET),
@@ -64,6 +67,7 @@ EXPERIMENTS = {
             "strategy=choco_sgd uplink=signtopk",
         ),
         page="gossip",
+        draw=partial(draw_dots, metric=BYTES, keys=["strategy", "strategy.threshold", "uplink"]),
     ),
     "trigger_bytes": Experiment(
         x="bytes",
@@ -85,7 +89,7 @@ CLAIMS = (
         "gossip_bytes",
         (BEATS_GOSSIP,),
         result="{0.interval} times the bytes to a target loss, at equal H and momentum; limit 1",
-        caveat="It needs more rounds.",
+        caveat="It needs twice as many rounds.",
     ),
     Claim(
         "It needs fewer bits than CHOCO-SGD",
@@ -93,7 +97,8 @@ CLAIMS = (
         (BEATS_CHOCO, EQUAL_COMPRESSORS),
         result="{0.interval} times the bytes at equal H and momentum, and {1.interval} with"
         " equal compressors too; limit 1",
-        caveat="The gossip step size is not tuned.",
+        caveat="A threshold of 100; with 1,000 the bytes are about equal. The gossip step sizes"
+        " are not tuned, and CHOCO-SGD's best learning rate is the smallest one tried.",
     ),
     Claim(
         "The trigger saves bits at similar accuracy",
@@ -101,7 +106,7 @@ CLAIMS = (
         TRIGGER,
         result="after equal steps, {0.interval} times the bytes; limit 0.9. It loses"
         " {1.interval} of accuracy; limit 0.01",
-        caveat="An easy task, on which doubling H halves the bytes.",
+        caveat="A threshold of 1,000 on an easy task, where doubling H saves more.",
     ),
     Claim(
         "The trigger also saves bits to a target loss",

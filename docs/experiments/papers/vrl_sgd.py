@@ -111,7 +111,8 @@ CLAIMS = (
         (MATCHES_SYNCHRONOUS, BEATS_LOCAL),
         result="{0.interval} times the synchronous loss; limit 1.2. {1.interval} times that of"
         " Local SGD; limit 0.5",
-        caveat="One learning rate and H=20. At larger rates it [can"
+        caveat="The loss after 1,000 steps with H=20; it lags in the first half. At larger"
+        " learning rates it [can"
         " diverge](vrl_sgd_mnist.md#sensitivity-to-the-learning-rate).",
     ),
     Claim(
@@ -128,8 +129,8 @@ CLAIMS = (
         (*WITHIN_BOUNDS, SLOWER_GROWTH),
         result="exponents {0.lower} and {1.lower}, which differ from the bounds by {0.interval}"
         " and {1.interval}; limit 0.1. Their difference is {2.interval}; limit 0",
-        caveat="A quadratic problem and three values of T. VRL-SGD's few rounds mostly measure"
-        " its start.",
+        caveat="A quadratic problem and three values of T. Local SGD's exponent is above ¾,"
+        " within our margin. VRL-SGD's few rounds mostly measure its start.",
     ),
     Claim(
         "Its rounds grow at most as K^1.5",

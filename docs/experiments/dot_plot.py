@@ -1,0 +1,27 @@
+"""A figure with one row for each setting, for results whose lines would cover each other."""
+
+from pathlib import Path
+
+import pandas as pd
+
+from fedlocal.report.figures.axes import set_scale
+from fedlocal.report.figures.lines import PALETTE
+from fedlocal.report.printing import PLAIN, name_of
+
+
+def draw_dots(results: pd.DataFrame, path: Path, metric: str, keys: list[str]) -> None:
+    """Draw the mean and deviation of a metric for each combination of some settings."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    rows = results[results.metric == metric].sort_values("mean", ascending=False)
+    labels = PLAIN.labels(rows[keys].replace("-", "").to_dict("records"))
+    figure = Figure(figsize=(9, 3), layout="constrained")
+    plot = figure.subplots()
+    plot.errorbar(rows["mean"], labels, xerr=rows.deviation, fmt="o", color=PALETTE[0])
+    plot.set(xlabel=name_of(metric))
+    set_scale(plot, "x", rows["mean"].tolist(), wide=8, inches=5)
+    plot.grid(alpha=0.3, which="both")
+    # The same results give the same file.
+    with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none"}):
+        figure.savefig(path, metadata={"Date": None})
