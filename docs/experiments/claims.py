@@ -19,9 +19,8 @@ def tabulate_claims() -> str:
 
 def judge_claim(claim: Claim) -> tuple[str, str]:
     """Return the verdict on a claim, and the result behind it."""
-    if not claim.findings:
-        return "not testable here", ""
     if not has_results(claim.experiment):
         return "not run", ""
     outcomes = judge_findings(claim.findings, claim.experiment, read(claim.experiment))
-    return combine_verdicts(outcomes), claim.result.format(*outcomes)
+    verdict = combine_verdicts(outcomes) if claim.is_testable else "not testable here"
+    return verdict, claim.result.format(*outcomes)

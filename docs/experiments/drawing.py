@@ -83,7 +83,8 @@ def draw_curves(results: pd.DataFrame, metric: str, experiment: Experiment, file
         ]
     else:
         points = [
-            (dict(row[keys]), row.x, row["mean"], row.deviation) for _, row in shown.iterrows()
+            (dict(row[keys]), float(row[x]), row["mean"], row.deviation)
+            for _, row in shown.iterrows()
         ]
         curves = join_points(points, x)
     plot = Plot(curves, label_of(x), name_of(metric), x not in AXIS, losses="loss" in metric)

@@ -54,9 +54,10 @@ class Claim(NamedTuple):
     Attributes:
         text: The claim in words.
         experiment: Name of the experiment that tests it.
-        findings: Findings of that experiment, all of which must hold; none if it is not testable.
+        findings: Findings of that experiment, all of which must hold.
         result: Format of the result, whose arguments are the `Outcome` of each finding.
         caveat: The main limit of the test.
+        is_testable: False if no result of the experiment could refute the claim.
     """
 
     text: str
@@ -64,6 +65,7 @@ class Claim(NamedTuple):
     findings: tuple[Finding, ...] = ()
     result: str = ""
     caveat: str = ""
+    is_testable: bool = True
 
 
 class Experiment(NamedTuple):

@@ -79,7 +79,7 @@ def _private(clients: int, epsilon: float) -> dict[str, str]:
 EXPERIMENTS = {
     **PAIRED_EXPERIMENTS,
     "stich_speedup": Experiment(
-        "H",
+        "K",
         "speed_up",
         ("speed_up", "speed_up_in_theory", "speed_up_if_cheap", "speed_up_if_cheap_in_theory"),
         (

@@ -120,5 +120,6 @@ CLAIMS = (
         "Overlap halves the time of EASGD",
         "easgd_alpha",
         caveat="Overlap changes no model, so the simulated clock's settings alone fix the saving.",
+        is_testable=False,
     ),
 )

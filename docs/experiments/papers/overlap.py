@@ -58,27 +58,30 @@ CLAIMS = (
         "overlap_time",
         (BEATS_SYNCHRONOUS,),
         result="{0.interval} times the time to a target loss, both tuned; limit 0.7",
-        caveat="The gain includes that of local steps and of anchor momentum.",
+        caveat="H=10 against H=1. Local SGD without overlap has almost the same gain.",
     ),
     Claim(
         "It saves 30 % against Local SGD at an equal effective learning rate",
         "overlap_time",
         (EQUAL_EFFECTIVE_RATES,),
         result="{0.interval} times the time to a target loss; limit 0.7",
-        caveat="A small, untuned learning rate. The 30 % in these rows are our criterion.",
+        caveat="Untuned rates of 0.25 against 0.1, without anchor momentum. Our clock alone"
+        " gives 0.62. The 30 % in these rows are our criterion.",
     ),
     Claim(
         "It saves 30 % against tuned Local SGD",
         "overlap_time",
         (WITHOUT_MOMENTUM, BEATS_LOCAL),
         result="{0.interval} times the time, and {1.interval} with anchor momentum; limit 0.7",
-        caveat="Tuned runs have few rounds, so one round of delay matters.",
+        caveat="All are best at the same learning rate, at which the pull scales the progress by"
+        " 0.4 without anchor momentum. The runs have fewer than 20 rounds.",
     ),
     Claim(
-        "It does so with the authors' settings",
+        "It saves 30 % against Local SGD with the authors' K, H and momenta",
         "overlap_momentum",
         (AUTHORS,),
         result="{0.interval} times the time, both tuned; limit 0.7",
-        caveat="Short runs again. Only the overlapping method has server momentum.",
+        caveat="Short runs, with our task and clock. Only the overlapping method has server"
+        " momentum.",
     ),
 )

@@ -123,6 +123,7 @@ CLAIMS = (
         "Gradients within a client are more diverse",
         "redundancy",
         caveat="We lack the authors' measure, and the usual one grows with a client's size alone.",
+        is_testable=False,
     ),
     Claim(
         "Unequal batches suit unequal machines",
@@ -130,6 +131,7 @@ CLAIMS = (
         UNEQUAL[28],
         result="{0.interval} times the time of equal batches with as many examples on IID data,"
         " and {1.interval} on non-IID data; limit 0.9",
-        caveat="Small equal batches give most of this gain too.",
+        caveat="Speeds differ eightfold. Small equal batches give most of this gain too; against"
+        " them, the IID case is undecided.",
     ),
 )

@@ -38,16 +38,16 @@ CLAIMS = (
         "Local steps cost accuracy with many clients",
         "scale_accuracy",
         (LOCAL_STEPS[64],),
-        result="with 64 clients, {0.lower} at H=16 and {0.higher} at H=1: a difference of"
-        " {0.interval}; limit 0",
+        result="with 64 clients, {0.lower} at H=16 and {0.higher} at H=1: local steps change the"
+        " accuracy by {0.interval}; limit 0",
         caveat="Fashion-MNIST for 20 epochs, with a scaled and untuned learning rate.",
     ),
     Claim(
         "Slow momentum raises the accuracy",
         "scale_accuracy",
         (SLOW_MOMENTUM[64],),
-        result="with 64 clients, {0.lower} without it and {0.higher} with it: a difference of"
-        " {0.interval}; limit 0",
+        result="with 64 clients, {0.lower} without it and {0.higher} with it: it loses"
+        " {0.interval} of accuracy; limit 0",
         caveat="Only 36 rounds; with 8 clients and 288 rounds it is undecided. Slow momentum"
         " doubles the effective learning rate, which is not tuned.",
     ),

@@ -92,13 +92,20 @@ CLAIMS = (
         caveat="It needs twice as many rounds.",
     ),
     Claim(
-        "It needs fewer bits than CHOCO-SGD",
+        "It needs fewer bits than CHOCO-SGD with sign compression",
         "gossip_bytes",
-        (BEATS_CHOCO, EQUAL_COMPRESSORS),
-        result="{0.interval} times the bytes at equal H and momentum, and {1.interval} with"
-        " equal compressors too; limit 1",
-        caveat="A threshold of 100; with 1,000 the bytes are about equal. The gossip step sizes"
-        " are not tuned, and CHOCO-SGD's best learning rate is the smallest one tried.",
+        (BEATS_CHOCO,),
+        result="{0.interval} times the bytes at equal H and momentum; limit 1",
+        caveat="A threshold of 100; with 1,000 the bytes are about equal. The gossip step size"
+        " is not tuned.",
+    ),
+    Claim(
+        "It needs fewer bits than CHOCO-SGD with the same compressor",
+        "gossip_bytes",
+        (EQUAL_COMPRESSORS,),
+        result="{0.interval} times the bytes at equal H and momentum; limit 1",
+        caveat="The gain is about the same without the trigger. CHOCO-SGD's best learning rate"
+        " is the smallest one tried.",
     ),
     Claim(
         "The trigger saves bits at similar accuracy",
@@ -106,7 +113,8 @@ CLAIMS = (
         TRIGGER,
         result="after equal steps, {0.interval} times the bytes; limit 0.9. It loses"
         " {1.interval} of accuracy; limit 0.01",
-        caveat="A threshold of 1,000 on an easy task, where doubling H saves more.",
+        caveat="A threshold of 1,000 on an easy task, where doubling H saves more. It triples"
+        " the training loss, and a threshold of 100 misses the limit on bytes.",
     ),
     Claim(
         "The trigger also saves bits to a target loss",

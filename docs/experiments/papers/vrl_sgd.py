@@ -124,7 +124,7 @@ CLAIMS = (
         caveat="One strongly convex problem. The clients' data differ more as K grows.",
     ),
     Claim(
-        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾)",
+        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾), within 0.1 in the exponent",
         "rounds_by_steps",
         (*WITHIN_BOUNDS, SLOWER_GROWTH),
         result="exponents {0.lower} and {1.lower}, which differ from the bounds by {0.interval}"
@@ -136,7 +136,9 @@ CLAIMS = (
         "Its rounds grow at most as K^1.5",
         "rounds_by_clients",
         WITHIN_BOUNDS[:1],
-        result="exponent {0.lower}, which differs from the bound by {0.interval}; limit 0.1",
-        caveat="A weak test: the periods tried allow no exponent above 1.6.",
+        result="exponent {0.lower}",
+        caveat="The periods tried allow no exponent above our limit of 1.6, and the rounds"
+        " mostly measure the start.",
+        is_testable=False,
     ),
 )
