@@ -60,7 +60,8 @@ CLAIMS = (
         "adacomm_time",
         (SOONER["iid"],),
         result="{0.interval} times the time; limit 1",
-        caveat="One convex problem with IID data, on which a constant H=10 is about as fast.",
+        caveat="One convex problem with IID data, on which a constant H=10 is about as fast. The"
+        " gain is smaller on non-IID data.",
     ),
     Claim(
         "It ends lower than a long constant period",

@@ -108,8 +108,8 @@ CLAIMS = (
         FEW_ROUNDS,
         result="√(TK) rounds have {0.interval}, {1.interval} and {2.interval} times the"
         " synchronous error at T = 256, 1,024 and 4,096; limit 2",
-        caveat="A weak test on one strongly convex problem: a single round passes at the two"
-        " smaller T, and is undecided at the largest.",
+        caveat="A weak test on one strongly convex problem: a single round has almost the same"
+        " mean error at the two smaller T.",
     ),
     Claim(
         "With stragglers, the asynchronous form saves half of the time",

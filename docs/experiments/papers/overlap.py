@@ -58,7 +58,8 @@ CLAIMS = (
         "overlap_time",
         (BEATS_SYNCHRONOUS,),
         result="{0.interval} times the time to a target loss, both tuned; limit 0.7",
-        caveat="H=10 against H=1. Local SGD without overlap has almost the same gain.",
+        caveat="H=10 with anchor momentum, against H=1. Local SGD without overlap has almost the"
+        " same gain.",
     ),
     Claim(
         "It saves 30 % against Local SGD at an equal effective learning rate",

@@ -113,8 +113,9 @@ CLAIMS = (
         TRIGGER,
         result="after equal steps, {0.interval} times the bytes; limit 0.9. It loses"
         " {1.interval} of accuracy; limit 0.01",
-        caveat="A threshold of 1,000 on an easy task, where doubling H saves more. It triples"
-        " the training loss, and a threshold of 100 misses the limit on bytes.",
+        caveat="A threshold of 1,000 on an easy task, where doubling H saves more. This"
+        " threshold triples the training loss, and a threshold of 100 misses the limit on"
+        " bytes.",
     ),
     Claim(
         "The trigger also saves bits to a target loss",

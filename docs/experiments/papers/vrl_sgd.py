@@ -124,7 +124,8 @@ CLAIMS = (
         caveat="One strongly convex problem. The clients' data differ more as K grows.",
     ),
     Claim(
-        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾), within 0.1 in the exponent",
+        "On non-IID data, it needs O(T^½) rounds, and Local SGD O(T^¾), with exponents at"
+        " most 0.1 above these",
         "rounds_by_steps",
         (*WITHIN_BOUNDS, SLOWER_GROWTH),
         result="exponents {0.lower} and {1.lower}, which differ from the bounds by {0.interval}"
