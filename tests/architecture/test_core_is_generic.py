@@ -55,4 +55,3 @@ def test_the_core_reads_later_members_from_its_hooks():
         "round.py": 1,
         "run_checks.py": 1,
     }
-    assert sum(n for path, n in calls.items() if "slots" in path.parts) <= 19

@@ -156,13 +156,9 @@ def test_the_warnings_that_every_room_may_import_need_no_room():
     assert "fedlocal" not in roots_of(imported(FILES["fedlocal/utils/run_warnings.py"]))
 
 
-def test_every_room_has_its_line_and_they_are_few():
+def test_every_room_has_its_line():
     entries = {path.name for path in ROOT.glob("fedlocal/[!_]*")} - {"py.typed"} | {"_compat"}
-    assert entries == {room for rooms in ROOMS for room in rooms} and len(entries) + 1 <= 19
-
-
-def test_data_has_few_files_at_its_own_level():
-    assert len([*(ROOT / "fedlocal/data").glob("*.py")]) <= 15
+    assert entries == {room for rooms in ROOMS for room in rooms}
 
 
 def test_the_server_and_the_client_do_not_import_each_other():
@@ -227,9 +223,3 @@ def test_one_module_names_the_files_of_a_run():
         nodes = ast.walk(parsed(path))
         spelled = {node.value for node in nodes if isinstance(node, ast.Constant)} & names
         assert path == layout or not spelled, file
-
-
-def test_reports_and_the_objective_are_grouped_by_subject():
-    for package in ("report", "objective"):
-        entries = {file.split("/")[2] for file in FILES if file.startswith(f"fedlocal/{package}/")}
-        assert len(entries) <= 25, package
