@@ -123,5 +123,5 @@ _ALL = frozenset(
 
 
 def is_added(key: str) -> bool:
-    """Return whether some option gained a key, such as `model.padding`."""
+    """Return whether a key, such as `model.padding`, was added after its option's release."""
     return key in _ALL

@@ -26,7 +26,7 @@ SAID = set[str]()
 
 
 def present_name(former: str) -> str | None:
-    """Return the present name of a module, or of something in one; None if it has not changed.
+    """Return the current dotted name of a renamed module or object; None if it is unchanged.
 
     >>> present_name("fedlocal.compress.sparse"), present_name("fedlocal.clock.together")
     ('fedlocal.slots.compress.sparse', 'fedlocal.rounds.clock.combined_seconds')
@@ -131,7 +131,7 @@ def adopt_overrides(kind: type) -> None:
     for base in kind.__mro__[1:]:
         names = MEMBERS.get(f"{base.__module__}.{base.__qualname__}", {})
         for former, present in names.items():
-            # The name was free again for a while, for helpers and fields of the user's own.
+            # A user's unrelated helper or field may have the legacy name.
             if defines(kind, former, vars(base)[present], by_name=False):
                 _warn(f"{kind.__name__}.{former}", present, "rename it", stacklevel=5)
                 if present not in vars(kind):
@@ -175,10 +175,11 @@ def _public(former: str, present: str) -> list[str]:
 
 
 def _spec(name: str) -> ModuleSpec | None:
+    """Return the import spec of a module; None if there is no such module."""
     try:
         return find_spec(name)
     except ModuleNotFoundError:
-        # A name in a module that is no package.
+        # The parent is a plain module, not a package.
         return None
 
 
@@ -190,7 +191,7 @@ def _find(name: str) -> Any:
 
 
 def _method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
-    """Return a function without its argument that is named like the object's class."""
+    """Bind `instance` to the function's argument that is named after the instance's class."""
     if instance is None:
         return function
     given = type(instance).__name__.lower()
@@ -229,6 +230,6 @@ def _warn(former: str, present: str | None, advice: str = "", stacklevel: int = 
 
 
 def forward_former_names() -> None:
-    """Forward legacy names from now on."""
+    """Install the import finder that forwards legacy names."""
     if not any(isinstance(finder, Forwarding) for finder in sys.meta_path):
         sys.meta_path.insert(0, Forwarding())

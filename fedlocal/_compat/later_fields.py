@@ -45,7 +45,7 @@ class LaterFields:
     methods: Sequence[str]
 
     def read(self, instance: Any, name: str) -> Any:
-        """Return a later field as the base class means it."""
+        """Return a later field's value, or its default if the subclass repurposes the name."""
         is_taken = self.is_taken(type(instance), name) and not hasattr(instance, _IS_SHARED)
         return getattr(self.base if is_taken else instance, name)
 
@@ -89,7 +89,7 @@ def share_later_fields(instance: Any) -> Any:
 
 
 def list_restored_fields(root: Any) -> list[str]:
-    """Return the fields of nested objects whose values had no effect in 0.6, and have one now."""
+    """Return the non-default fields of nested objects that only release 0.6 ignored."""
     found = set[str]()
 
     def visit(part: Any) -> Any:
@@ -129,7 +129,7 @@ def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
 
 
 def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
-    """Return the later names that are defined by a class with an own computation, or for one."""
+    """Return the redeclared later fields that a class overriding `methods` defines or uses."""
     subclasses = _list_subclasses(later.base, kind)
     computing = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(

@@ -49,7 +49,7 @@ class Ours:
 
 
 def ours(component: T) -> T:
-    """Return the component as a run reads it: a user's clashing fields and helpers are hidden.
+    """Return a view of the component that hides a user's clashing fields and helpers.
 
     >>> from fedlocal.slots.mixing import WeightedMean
     >>> class Mine(WeightedMean):
@@ -164,10 +164,10 @@ def free_names(kind: type) -> None:
 
 @cache
 def _is_plain(kind: type) -> bool:
-    """Return whether no instance of a class can use one of the names for something else."""
+    """Return whether no instance of a class can clash with a later base-class member."""
     found = {name: getattr_static(kind, name) for name in later_members(kind)}
     own = any(_is_field(kind, name) or one is not meant(kind, name) for name, one in found.items())
-    # Another `__init__` than that of a dataclass may set any attribute.
+    # A custom `__init__` may set any attribute.
     return not own and signature(kind).parameters.keys() == {each.name for each in fields(kind)}
 
 
@@ -184,12 +184,15 @@ def _bases(kind: type) -> list[type]:
 
 
 def _first(kind: type) -> list[str]:
+    """Return the member names that a base class had in its first release."""
     return FIRST_MEMBERS[_path(kind)].split()
 
 
 def _former(kind: type) -> Mapping[str, str]:
+    """Return a mapping from a class's legacy member names to the current ones."""
     return MEMBERS.get(_path(kind), {})
 
 
 def _path(kind: type) -> str:
+    """Return the fully qualified name of a class."""
     return f"{kind.__module__}.{kind.__qualname__}"

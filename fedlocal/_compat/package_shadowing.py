@@ -42,6 +42,7 @@ class OwnPackages(MetaPathFinder):
         return own
 
     def _below_ours(self, name: str, first: str, inside: list[str]) -> ModuleSpec | None:
+        """Return the spec of a bundled module imported as `fedlocal.<package>`, or None."""
         if first != "fedlocal" or not inside or inside[0] not in PACKAGES:
             return None
         if users_own(inside[0]) is None:
@@ -65,12 +66,13 @@ class WithOurs(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
         super().exec_module(module)
-        # Without a path no module in it would be looked for.
+        # Python imports submodules only from a module that has `__path__`.
         space = {"__getattr__": partial(_of_ours, module.__name__), "__path__": []}
         vars(module).update(space | vars(module))
 
 
 def _of_ours(package: str, name: str) -> Any:
+    """Return an attribute of the bundled package that a user's module shadows."""
     ours = import_module(f"fedlocal.{package}")
     if name.startswith("__") or not hasattr(ours, name):
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name)
@@ -90,7 +92,7 @@ class SameModule(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
-        # The import has given it that of the second name.
+        # The import system has overwritten `__spec__` with the spec of the alias.
         module.__spec__ = self._spec
 
 
@@ -114,7 +116,7 @@ def users_own(name: str) -> ModuleSpec | None:
 
 
 def full_name(target: str) -> str:
-    """Return the name of a `_target_` below `fedlocal`, if it is ours and a user's module hides it.
+    """Prefix a built-in `_target_` with `fedlocal.` if a user's module shadows its package.
 
     >>> full_name("strategies.fedavg")
     'strategies.fedavg'
@@ -127,7 +129,7 @@ def full_name(target: str) -> str:
 
 
 def with_full_names(config: Any) -> Any:
-    """Return a plain configuration with the full name of each `_target_`."""
+    """Return a plain configuration with `full_name` applied to each `_target_`."""
     if isinstance(config, list):
         return [with_full_names(each) for each in config]
     if not isinstance(config, dict):

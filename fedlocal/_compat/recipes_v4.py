@@ -22,7 +22,7 @@ def as_legacy(override: str) -> str:
 
 
 def restore_selection(override: str, release: tuple[int, ...]) -> str:
-    """Return the override that selects today what a stored override selected in its release."""
+    """Translate a stored override so that it selects the same recipe as in its release."""
     repaired_in = (0, 6) if override.endswith("=stich_speedup") else (0, 5)
     return as_legacy(override) if release < repaired_in else override
 

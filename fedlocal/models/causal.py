@@ -99,7 +99,7 @@ def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
     check_number("model.lora.dropout", dropout, least=0)
     if dropout >= 1:
         raise ValueError(f"model.lora.dropout must be in [0, 1), got {dropout}")
-    # peft takes any other text for a pattern of whole names.
+    # peft treats any other string as a regular expression for full module names.
     targets = [targets] if isinstance(targets, str) and targets != "all-linear" else targets
     return {"r": r, "lora_alpha": alpha, "target_modules": targets, "lora_dropout": dropout}
 
@@ -117,7 +117,7 @@ def _quietly() -> Iterator[None]:
     own.disable_progress_bar()
     try:
         with warnings.catch_warnings():
-            # peft sets it by the kind of each layer.
+            # peft corrects `fan_in_fan_out` for each layer type itself.
             warnings.filterwarnings("ignore", "fan_in_fan_out")
             yield
     finally:
@@ -201,7 +201,7 @@ def _adapted(model: Any, settings: dict[str, Any]) -> nn.Module:
     layers = {n.rpartition(".")[2] for n, m in model.named_modules() if type(m).__name__ in kinds}
     targets, names = settings["target_modules"], [f".{n}" for n, _ in model.named_modules()]
     advice = f"give model.lora.targets=all-linear, or some of [{','.join(sorted(layers))}]"
-    # peft passes over a name that it does not find, if it finds another.
+    # peft silently skips an unknown target if another target matches.
     for target in () if targets in (None, "all-linear") else targets:
         if not any(name.endswith(f".{target}") for name in names):
             raise ValueError(

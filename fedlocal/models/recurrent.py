@@ -81,6 +81,7 @@ def _stacked(
     hidden: int,
     layers: int,
 ) -> nn.Module:
+    """Build an embedding, stacked recurrent layers and a linear head on the last state."""
     widths = [embedding] + [hidden] * (layers - 1)
     return nn.Sequential(
         nn.Embedding(num_tokens, embedding),

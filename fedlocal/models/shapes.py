@@ -8,7 +8,7 @@ from torch import nn
 def image_shape(
     input_shape: Sequence[int], model: str, at_least: int, instead: str = "model=cnn"
 ) -> tuple[int, int, int]:
-    """Return (channels, height, width); an example [H, W] is a gray image.
+    """Validate and return (channels, height, width); an example [H, W] is a grayscale image.
 
     Args:
         input_shape: Shape of one example.
@@ -40,7 +40,7 @@ def with_channel(input_shape: Sequence[int]) -> list[nn.Module]:
 
 
 def token_length(input_shape: Sequence[int], model: str, at_least: int = 1) -> int:
-    """Return the number of tokens in one example.
+    """Validate the input shape, and return the number of tokens in one example.
 
     Args:
         input_shape: Shape of one example.

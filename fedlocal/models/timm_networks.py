@@ -60,7 +60,7 @@ def timm(
             name, config["architecture"] if ":" in name else name.split(".")[0]
         )
     if pretrained and config.get("num_classes") == num_outputs:
-        # timm keeps a head of the same size, although its classes are others.
+        # timm keeps a head of the same size, although its classes differ.
         network.reset_classifier(num_outputs)
     _, height, width = config["input_size"]
     size = (height, width) if pretrained or config.get("fixed_input_size") else None

@@ -152,7 +152,7 @@ class CropFlip(Augment, MovesTargets):
     __repr__ = stable_repr
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Leave a subclass the names that it uses for members of its own."""
+        """Let a subclass reuse the names of the keyword-only fields for its own members."""
         super().__init_subclass__(**options)
         _LATER.adapt_subclass(cls)
 

@@ -227,6 +227,7 @@ def _fix(output: Tensor, target: Tensor) -> str:
 
 
 def _weights(given: Sequence[float] | str | None) -> Tensor | None:
+    """Validate `class_weights` and return them as a tensor; None for None or "balanced"."""
     if given is None or given == "balanced":
         return None
     if isinstance(given, str):

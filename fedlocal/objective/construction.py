@@ -94,7 +94,7 @@ log = get_logger(__name__)
 
 # Fewest copies of the trained parameters that a run holds; most runs hold 20 to 35.
 FEWEST_COPIES = 6
-# Parameters from which the dry runs on a CPU are announced.
+# From this parameter count on, a run warns that its dry runs on a CPU are slow.
 _SLOW_TO_CHECK = 200_000_000
 
 

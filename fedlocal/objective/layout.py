@@ -72,11 +72,11 @@ class ModelTensors:
             self.restore(before)
 
     def held(self) -> list[Tensor]:
-        """Return the tensors that the model has now, for `restore`."""
+        """Return the model's current tensors, for `restore`."""
         return [held[key] for _, held, key in self._places]
 
     def restore(self, before: list[Tensor]) -> None:
-        """Put the tensors of `held` back; a table that `forward` has resized keeps its new size."""
+        """Restore the result of `held`; a buffer that `forward` has resized keeps its new size."""
         for (_, held, key), tensor in zip(self._places, before, strict=True):
             if (now := held.get(key)) is None or now is tensor or not is_resized(tensor, now):
                 held[key] = tensor
@@ -88,12 +88,12 @@ class ModelTensors:
                 held[key] = named[name]
 
     def now(self) -> dict[str, Tensor]:
-        """Return the tensors that the model has now, by name: `forward` may assign buffers."""
+        """Return the model's current tensors by name; `forward` may have reassigned buffers."""
         return {name: held[key] for name, held, key in self._places}
 
 
 def is_resized(before: Tensor, after: Tensor) -> bool:
-    """Return whether a buffer has become a table of another size, as a cache of positions does."""
+    """Return whether a non-scalar buffer has changed its size, as a position cache does."""
     return before.numel() not in (1, after.numel())
 
 

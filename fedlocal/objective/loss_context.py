@@ -111,6 +111,7 @@ class OtherModel:
 
     @cached_property
     def _done(self) -> ForwardPass:
+        """The forward pass, computed on first access."""
         return self._run()
 
     @property
@@ -246,6 +247,7 @@ def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Lay
 
 
 def _names(layers: dict[str, Layer]) -> str:
+    """Format the layer names for an error message."""
     return ", ".join(filter(None, layers)) or "none"
 
 

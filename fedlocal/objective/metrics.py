@@ -46,7 +46,7 @@ class Evaluated(NamedTuple):
 
     @property
     def is_defined(self) -> bool:
-        """Whether the model predicts every element; otherwise all metrics are NaN."""
+        """True if the model predicts every element; otherwise all metrics are NaN."""
         return has_predictions(*self)
 
     def classes(self) -> tuple[np.ndarray, np.ndarray]:
@@ -110,6 +110,7 @@ class Evaluated(NamedTuple):
         return None
 
     def _rule(self) -> Rule:
+        """Return the prediction rule; raise if targets are not classes, or are all ignored."""
         if self.rule is None:
             raise ValueError(
                 "it compares classes, but the targets are not classes under this loss; for"

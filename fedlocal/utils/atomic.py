@@ -12,7 +12,7 @@ from typing import Any
 
 # Free bytes below which a disk is full.
 FULL = 1 << 16
-# Begin of the names of unfinished files.
+# Name prefix of unfinished files.
 DRAFT = ".draft-"
 
 
@@ -25,7 +25,7 @@ def remove_drafts(folder: Path) -> None:
 def write_atomically(
     path: Path, content: bytes | str | Callable[[Path], Any], mode: int | None = None
 ) -> None:
-    """Replace a file in one step: a crash leaves the old one or the new one, whole.
+    """Replace a file atomically: a crash leaves either the complete old or new content.
 
     Args:
         path: The file; its folder exists.
@@ -39,7 +39,7 @@ def write_atomically(
     >>> [(file.name, file.read_text()) for file in folder.iterdir()]
     [('a.txt', 'one')]
     """
-    # The folder is this user's alone, and in the same file system, where a rename is one step.
+    # The folder is private to this user and on the same file system, so the rename is atomic.
     with TemporaryDirectory(dir=path.parent, prefix=DRAFT) as folder:
         draft = Path(folder, "draft").with_suffix(path.suffix)
         if isinstance(content, bytes):
@@ -51,14 +51,14 @@ def write_atomically(
             apply_umask(Path(folder))
         if mode is not None:
             draft.chmod(mode)
-        # Otherwise a system that fails may have the new name and not yet the content.
+        # Without fsync, a system crash could persist the rename but not the content.
         with draft.open("rb+") as file:
             os.fsync(file.fileno())
         draft.replace(path)
 
 
 def sync_folder(folder: Path) -> None:
-    """Make a folder's new names survive a power failure, on systems that can sync a folder."""
+    """Fsync a folder, if the system can, so that its new entries survive a power failure."""
     with suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)
         try:

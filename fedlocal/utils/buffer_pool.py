@@ -24,7 +24,7 @@ from fedlocal.utils.memory import return_freed
 SMALLEST = 1 << 17
 # Free buffers of one size that are kept.
 SPARE = 16
-# Growth of the process at which the heap's holes are returned. Pages that come back take time.
+# Growth in resident bytes that triggers a heap trim. Faulting the pages back in takes time.
 SLACK = 64 << 20
 # Bytes of trained models after which the process is measured again.
 MEASURED_AFTER = 16 << 20
@@ -120,7 +120,7 @@ def without_zero_pages(tensor: Tensor) -> Tensor:
 
 
 def _pages(nbytes: int) -> mmap.mmap:
-    """Return zeros from the system, which a forked process does not share."""
+    """Map anonymous zero-filled memory, which a forked process does not share."""
     return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
 
 

@@ -91,7 +91,7 @@ def _class_of(given: Any, kind: type) -> type:
 
 
 def did_you_mean(name: str, names: Iterable[str]) -> str:
-    """Return the nearest known name in brackets; "" if none is near.
+    """Return a "did you mean" hint with the closest known name; "" if none is close.
 
     >>> did_you_mean("rign", ["ring", "star"])
     ' (did you mean ring?)'
@@ -100,5 +100,5 @@ def did_you_mean(name: str, names: Iterable[str]) -> str:
 
 
 def suggest(names: Sequence[str]) -> str:
-    """Return the names in brackets, as a question; "" for none."""
+    """Format names as " (did you mean a or b?)"; return "" if there are none."""
     return f" (did you mean {' or '.join(names)}?)" if names else ""

@@ -50,6 +50,7 @@ def pick_device(device: str) -> torch.device:
 
 
 def _automatic() -> str:
+    """Resolve `device=auto` to "cuda", "mps" or "cpu"."""
     if os.environ.get(AUTO_IS_CPU):
         return "cpu"
     # torch's own warning about the driver names no way to install another build.
@@ -74,7 +75,7 @@ def _why_gpu_is_unused() -> str:
 
 
 def _take_own_gpu(device: torch.device) -> torch.device:
-    """Give a device without an index that of this process's GPU, and take the share of its job."""
+    """Resolve an unindexed device to this process's GPU, and export its job's memory share."""
     rank, assigned = os.environ.get("LOCAL_RANK"), read_assigned_gpu()
     if (rank, assigned) == (None, None) or device.index is not None or not gpu_count(device):
         return device
@@ -110,7 +111,7 @@ def describe_device(device: torch.device) -> str:
 
 
 def device_memory(device: torch.device) -> int:
-    """Return the bytes of a GPU's memory that this process may plan with: its share of them."""
+    """Return this process's share of a GPU's total memory, in bytes."""
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
     else:
@@ -120,7 +121,7 @@ def device_memory(device: torch.device) -> int:
 
 @cache
 def has_float64(device: torch.device) -> bool:
-    """Return whether a device can hold numbers in float64, as Apple's GPUs (MPS) cannot."""
+    """Return whether a device supports float64; Apple's GPUs (MPS) do not."""
     try:
         torch.zeros((), dtype=torch.float64, device=device)
     except TypeError:
@@ -129,12 +130,12 @@ def has_float64(device: torch.device) -> bool:
 
 
 def in_float64(t: Tensor) -> Tensor:
-    """Return a small tensor in float64; on the CPU where its own device has none."""
+    """Convert a small tensor to float64, moving it to the CPU if its device lacks that dtype."""
     return (t if has_float64(t.device) else t.cpu()).double()
 
 
 def seconds_when_done(device: torch.device) -> float:
-    """Return the time in seconds at which the device has finished all of its work so far."""
+    """Wait for the device's pending work, and return `perf_counter()` in seconds."""
     if device.type != "cpu":
         torch.accelerator.synchronize(device)
     return perf_counter()

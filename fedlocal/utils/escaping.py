@@ -54,7 +54,7 @@ def encodable(text: str) -> str:
 
 
 def visible(text: str) -> str:
-    r"""Return the text in one line, with its control characters as they are written in Python.
+    r"""Escape control characters as Python does, so that the text stays on one line.
 
     >>> print(visible("red\x1b[31m"))
     red\x1b[31m
@@ -63,14 +63,14 @@ def visible(text: str) -> str:
 
 
 def terminal(text: str) -> "Text":
-    """Return the text for rich, which reads markup in plain strings."""
+    """Convert text to a rich `Text`, since rich parses markup in plain strings."""
     from rich.text import Text
 
     return Text(visible(text))
 
 
 def markdown(text: str) -> str:
-    r"""Return the text for a cell of a Markdown table.
+    r"""Escape text for a cell of a Markdown table.
 
     >>> print(markdown("[4,3] *a* b_c [x](y)"))
     [4,3] \*a\* b_c [x]\(y)
@@ -79,7 +79,7 @@ def markdown(text: str) -> str:
 
 
 def latex(text: str) -> str:
-    r"""Return the text for LaTeX.
+    r"""Escape text for LaTeX.
 
     >>> print(latex("5% of --x"))
     5\% of -{}-x
@@ -89,7 +89,7 @@ def latex(text: str) -> str:
 
 
 def figure(text: str) -> str:
-    r"""Return the text for matplotlib, which reads formulas between two dollar signs.
+    r"""Escape text for matplotlib: dollar signs, which delimit math, and missing glyphs.
 
     >>> print(figure("$HOME and $PATH"))
     \$HOME and \$PATH
@@ -106,7 +106,7 @@ def figure(text: str) -> str:
 
 
 def html(text: str) -> "Markup":
-    r"""Return the text for a page, and for a figure of plotly, which reads tags and entities, too.
+    r"""Escape text for HTML pages and for plotly figures, which also parse tags and entities.
 
     >>> print(html("<b>R&D</b>"))
     &lt;b&gt;R&amp;D&lt;/b&gt;
@@ -117,7 +117,7 @@ def html(text: str) -> "Markup":
 
 
 def csv_cell(text: str) -> str:
-    """Return the text for a cell of a CSV file; numbers stay numbers.
+    """Escape a CSV cell that a spreadsheet would run as a formula; leave numbers unchanged.
 
     >>> csv_cell("=1+1"), csv_cell("-0.5")
     ("'=1+1", '-0.5')

@@ -20,7 +20,7 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def chooses_gpu(key: str, value: Any) -> bool:
-    """Return whether a setting only says which GPU to use, which does not make another run.
+    """Return whether a setting only selects a GPU, which does not change a run's identity.
 
     >>> [chooses_gpu("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
     [True, True, True, False]

@@ -50,7 +50,7 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 def has_lock_of_other_version(folder: Path) -> bool:
-    """Return whether other code of fedlocal holds the lock, or was killed while it did."""
+    """Return whether another version of fedlocal holds the lock, or was killed holding it."""
     try:
         owner = (folder / LOCK).read_bytes()
     except FileNotFoundError:
@@ -85,7 +85,7 @@ def is_in_use(folder: Path) -> bool:
     except BlockingIOError:
         return True
     except OSError:
-        # No locks there.
+        # The file system does not support locks.
         return False
     finally:
         os.close(file)

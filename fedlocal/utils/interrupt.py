@@ -15,7 +15,7 @@ ANNOUNCED = [getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2") if hasattr
 
 
 class Interrupted(KeyboardInterrupt):
-    """Run that ended between two rounds because of a signal.
+    """Raised when a signal stops a run between two rounds.
 
     Attributes:
         folder: Folder of the run; None if it has none.

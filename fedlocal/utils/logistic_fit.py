@@ -8,8 +8,8 @@ from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import FloatArray
 
-# Steps end when they promise so little likelihood. A coefficient without a finite estimate then
-# still grows by about 1 in each, and the others have settled.
+# Iteration stops once the predicted likelihood gain is below `GAIN`. A coefficient without a finite
+# estimate then still grows by about 1 per step, while the others have converged.
 STEPS, GAIN, GROWING = 100, 1e-8, 1e-2
 
 
@@ -40,7 +40,7 @@ def residuals(logits: FloatArray, y: NDArray[np.integer]) -> FloatArray:
 
 
 def sums_of(x: FloatArray, y: NDArray[np.integer], coefficients: FloatArray) -> Sums:
-    """Return the sums over examples with inputs [n, d] and classes 0 or 1, [n]."""
+    """Return log-likelihood, gradient and information for inputs [n, d] and 0/1 labels [n]."""
     logits = x @ coefficients
     weights = probabilities(logits) * probabilities(-logits)
     likelihood = -float(np.logaddexp(0, np.where(y == 1, -logits, logits)).sum())

@@ -15,8 +15,8 @@ LARGEST_BLOCK = 31 << 20
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
 # Threads share one heap, and up to 2 GiB stay at its end.
 _ONE_HEAP = {_TRIM_THRESHOLD: 2**31 - 1, _ARENA_MAX: 1}
-# Control groups, by which containers and schedulers limit memory: the list of its own; their
-# folder; in both versions the names of the limit, the use and the cache in it.
+# Containers and schedulers limit memory with cgroups. These are the process's cgroup list, the
+# mount point, and the names of the limit, usage and cache entries in cgroup v2 and v1.
 _OWN_GROUPS = Path("/proc/self/cgroup")
 _GROUPS = Path("/sys/fs/cgroup")
 _FILES = {
@@ -61,7 +61,7 @@ def _configure_malloc(settings: dict[int, int]) -> None:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an allocation failed, on the CPU or on a GPU, also as the cause of an error."""
+    """Return whether an error, or one of its causes, is a failed CPU or GPU allocation."""
     # PyTorch raises a plain RuntimeError on the CPU.
     words = "out of memory", "can't allocate memory", "STATUS_ALLOC_FAILED"
     # A ValueError is a refusal, whose text may mention memory.
@@ -72,7 +72,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def return_freed() -> None:
-    """Return free memory to the system, which glibc keeps between blocks that are in use.
+    """Release to the system the free heap memory that glibc keeps between used blocks.
 
     Takes a few milliseconds. Other C libraries have no such function.
     """
@@ -118,7 +118,7 @@ def _within_groups() -> Iterator[int]:
         limit, usage, cache = _FILES[controller]
         top = _GROUPS / controller
         folder = top / name.lstrip("/")
-        # All groups above limit it as well. In a container the name may be that on its host.
+        # Limits of ancestor cgroups apply too. In a container, the path may be the host's.
         for group in (folder, *folder.parents):
             if group.is_relative_to(top) and (group / limit).exists():
                 most = (group / limit).read_text(encoding="utf-8").strip()

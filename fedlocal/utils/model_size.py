@@ -57,6 +57,7 @@ def _describe_size(nbytes: int) -> str:
 
 
 def _check(nbytes: int, copies: int, available: int) -> None:
+    """Raise MemoryError if `copies` copies of `nbytes` exceed the available bytes."""
     if copies * nbytes > available:
         more = f", a run needs memory for {copies} copies of them" if copies > 1 else ""
         raise MemoryError(f"{_describe_size(nbytes)}{more}, and {decimal(available)} are available")

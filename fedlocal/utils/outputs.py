@@ -13,7 +13,7 @@ from fedlocal.utils.escaping import visible
 
 
 class LastingFile(io.FileIO):
-    """File descriptor whose writes never fail; what cannot be written is lost."""
+    """File that ignores write errors and discards the unwritten data."""
 
     def write(self, data: Any) -> int:
         """See `io.FileIO.write`."""
@@ -40,7 +40,7 @@ class Notices:
 
     @contextmanager
     def once_each(self) -> Iterator[None]:
-        """Remember the texts inside the context."""
+        """Suppress duplicate messages inside the context."""
         with TemporaryFile("a+b", buffering=0) as self._file:
             yield
 
@@ -73,7 +73,7 @@ def keep_outputs() -> None:
             lasting = io.TextIOWrapper(
                 file if stream.write_through else io.BufferedWriter(file),
                 stream.encoding,
-                # Not every terminal takes every letter; Python does so for standard error alone.
+                # Escape what the terminal cannot encode; by default only stderr does so.
                 "backslashreplace",
                 line_buffering=stream.line_buffering,
                 write_through=stream.write_through,

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 # Values may take this many times the bytes of their file. Published datasets take up to 30 times;
-# what is made to fill a memory takes 1000 times.
+# a decompression bomb takes 1000 times.
 MAX_TIMES = 100
 # Limits of small files, in bytes: of text, and of an array.
 SMALL_TEXT = 1 << 26
@@ -93,7 +93,7 @@ def is_macos_metadata(path: Path) -> bool:
 
 @contextmanager
 def in_memory(path: Path, advice: str = "") -> Iterator[None]:
-    """Turn a failed allocation into one line about the file whose content is held in memory.
+    """Convert an out-of-memory error while loading a file to a one-line `FileRefused`.
 
     Args:
         path: The file.
@@ -105,7 +105,7 @@ def in_memory(path: Path, advice: str = "") -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        # A reader that knows more says it in a ValueError.
+        # A ValueError already carries the reader's more specific message.
         if isinstance(error, ValueError) or not is_out_of_memory(error):
             raise
         raise FileRefused(_too_large(path, advice)) from error
@@ -118,7 +118,7 @@ def _too_large(path: Path, advice: str = "") -> str:
 
 @contextmanager
 def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
-    """Turn whatever a library raises on a file's content into one line.
+    """Convert any exception raised while parsing a file to a one-line `FileRefused`.
 
     Libraries document few of the exceptions that damaged files cause in them.
 
@@ -152,7 +152,7 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
 def check_size(
     path: Path, size: int, advice: str, always: int = SMALL_ARRAY, times: int = MAX_TIMES
 ) -> None:
-    """Refuse what takes far more memory than its file has bytes.
+    """Reject a file whose content takes far more memory than its size on disk.
 
     Args:
         path: The file.
@@ -308,7 +308,7 @@ def read_npy(path: Path) -> "NDArray[Any]":
 
 
 def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
-    """Read these arrays of a .npz file; without names all that are in it.
+    """Read the named arrays of a .npz file, or all arrays if no names are given.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
@@ -320,7 +320,7 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
     arrays = f"with the plain arrays {' and '.join(names)}" if names else "of plain arrays"
     check_npz(path)
     with parsing(path, f"a .npz {arrays}", _SAVEZ), np.load(path, allow_pickle=False) as archive:
-        # A name may stand twice.
+        # An archive may contain duplicate names.
         return {name: _array(archive[name]) for name in names or dict.fromkeys(archive.files)}
 
 

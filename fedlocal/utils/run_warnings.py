@@ -85,6 +85,8 @@ class WarningLog:
 
 
 class _Block(NamedTuple):
+    """An active `collect_warnings` context: its log, the enclosing log and its thread."""
+
     log: WarningLog
     enclosing: WarningLog | None
     thread: Thread

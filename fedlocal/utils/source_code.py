@@ -74,7 +74,7 @@ def is_project(home: Path) -> bool:
 
 def run_git(home: Path, *arguments: str) -> str:
     """Return the output of a git command in the clone `home`; "" if it is no clone."""
-    # The repository is named, so that git takes none around the folder.
+    # `--git-dir` keeps git from using the repository of a parent folder.
     command = ["git", "--git-dir=.git", "--no-optional-locks", *arguments]
     try:
         return os.fsdecode(subprocess.run(command, cwd=home, capture_output=True).stdout)

@@ -10,7 +10,7 @@ _STORED_NAMES: dict[type, str] = {}
 
 
 def stable_repr(self: Any) -> str:
-    """A dataclass's `__repr__` that omits the keyword-only fields that have their defaults.
+    """Return a dataclass's repr without the keyword-only fields that have their defaults.
 
     The digest of a run is taken over reprs, and stored runs must keep their digests.
     """

@@ -80,6 +80,7 @@ def _layout(bits: int) -> _Layout:
 
 
 def _blocks(groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
+    """Yield (first, end) ranges of groups that hold up to `BLOCK` integers."""
     step = BLOCK // layout.integers
     return ((first, min(first + step, groups)) for first in range(0, groups, step))
 

@@ -67,7 +67,7 @@ def set_global_states(states: Mapping[str, Any]) -> None:
 
 
 def select_changed_states(earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the present state of each generator that is no longer in its `earlier` state."""
+    """Return the current state of each generator that differs from its `earlier` state."""
     now = get_global_states()
     return {name: now[name] for name in earlier if _encode(now[name]) != _encode(earlier[name])}
 

@@ -33,7 +33,7 @@ class LazyRows:
         return len(self.ids)
 
     def __getitem__(self, rows: Tensor | NDArray[np.int64] | slice | int) -> Tree:
-        """Make these rows."""
+        """Compute the selected rows."""
         if isinstance(rows, int):
             return take(self.make(self.ids[rows : rows + 1]), 0)
         return self.make(self.ids[rows if isinstance(rows, slice) else np.asarray(rows.tolist())])
@@ -49,7 +49,7 @@ def all_rows(rows: Tree) -> Tree:
 
 @dataclass(frozen=True)
 class LazyAttribute:
-    """An attribute that may be set to a stand-in, which `make` replaces when it is first read."""
+    """Descriptor that materializes a lazy value with `make` when it is first read."""
 
     name: str
     make: Callable[[Tree], Tree]

@@ -25,7 +25,7 @@ class Adapter(NamedTuple):
     merged: bool = False
 
     def change(self, a: Tensor, b: Tensor) -> Tensor:
-        """Return what factors of any rank add to W, in its shape."""
+        """Return the update scale * B A in the shape of W, for factors of any rank."""
         return self.scale * (a.T @ b.T if self.transposed else b @ a)
 
 
@@ -70,6 +70,7 @@ def _adapter(name: str, module: Any) -> Adapter:
 
 
 def _beyond_a_product(module: Any) -> str:
+    """Return why a layer's adapter is not a single plain product B A; "" if it is."""
     if len(module.lora_A) > 1:
         return "has several adapters"
     factors = [*module.lora_A.values(), *module.lora_B.values()]

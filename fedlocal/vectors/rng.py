@@ -44,7 +44,7 @@ class Purpose(IntEnum):
 def generator(
     seed: int, purpose: Purpose, client: int = 0, round_index: int = 0, skip: int = 0
 ) -> np.random.Generator:
-    """Return the generator of these four numbers, the same on every machine.
+    """Return the generator for (seed, purpose, client, round), the same on every machine.
 
     `skip` skips that many blocks of 32 bytes: 8 uniforms of float32, 4 of float64.
 
@@ -90,7 +90,7 @@ def client_keys(
 
 
 def unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
-    """Return numbers in [0, 1) that have the order of these keys."""
+    """Map 64-bit keys to floats in [0, 1), preserving their order."""
     return (keys >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 

@@ -26,7 +26,7 @@ def rows_per_block(size: int) -> int:
 
 
 def consecutive_blocks(count: int, size: int) -> list[NDArray[np.int64]]:
-    """Return the places of `count` rows of `size` numbers in blocks; in one unless they are large.
+    """Split the indices of `count` rows of `size` numbers into blocks; one unless `is_large`.
 
     >>> [block.tolist() for block in consecutive_blocks(3, LARGEST_STACK // 2)]
     [[0], [1], [2]]
@@ -82,7 +82,7 @@ class RunningSums:
         return len(self.lengths)
 
     def add(self, places: Tensor, rows: Tensor, lengths: Tensor) -> None:
-        """Add the rows [n, ...] that have these places in the stack, [n], and these norms, [n]."""
+        """Add rows [n, ...], given their indices in the stack, [n], and their norms, [n]."""
         # Sums of float16 would overflow.
         wide = torch.promote_types(rows.dtype, torch.float32)
         if not self._totals:

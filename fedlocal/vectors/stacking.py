@@ -29,7 +29,7 @@ class Stack:
         self.rows: Tree = None
 
     def put(self, places: Places, rows: Tree) -> None:
-        """Store the rows [n, ...] that have these places, [n]; all rows in order are not copied."""
+        """Store rows [n, ...] at the indices [n]; a complete, ordered stack is not copied."""
         if len(places) == self._count and places.tolist() == [*range(self._count)]:
             self.rows = rows
             return
@@ -41,7 +41,7 @@ class Stack:
 
 
 def gathered(parts: Iterable[tuple[Places, Tree]], count: int) -> Tree:
-    """Return the `count` rows of all parts as one tree; a part is its places [n] and its rows.
+    """Assemble (indices [n], rows) parts into one tree of `count` rows.
 
     >>> gathered([(np.array([1]), torch.tensor([5])), (np.array([0]), torch.tensor([7]))], 2)
     tensor([7, 5])
@@ -63,7 +63,7 @@ def summed(parts: Iterable[tuple[Places, Tensor]], weights: Tensor) -> RunningSu
 
 
 def add_rows(sums: RunningSums, places: Tensor, rows: Tensor) -> None:
-    """Add the rows [n, ...] that have these places, [n], with their norms."""
+    """Add rows [n, ...] with the indices [n] to running sums, and record their norms."""
     sums.add(places, rows, length(rows.reshape(len(rows), -1).to(sums.lengths.dtype)))
 
 
@@ -84,7 +84,7 @@ class Blocks:
         self._next = 0
 
     def completed_by(self, places: Places, rows: Tree) -> Iterator[tuple[Places, Tree]]:
-        """Receive the rows [n, ...] with these places; yield the blocks whose turn has come."""
+        """Add rows [n, ...] at these indices, and yield the next complete blocks in order."""
         ranks = self._rank[places]
         if self._width == 1 == len(places) and ranks[0] == self._next and not self._waiting:
             # The usual case of large models, whose clients arrive one by one and in order.
@@ -99,6 +99,7 @@ class Blocks:
                 yield complete
 
     def _pop(self) -> tuple[Places, Tree] | None:
+        """Remove and return the next block; None if it is incomplete."""
         places = self._order[self._next * self._width :][: self._width]
         parts = self._waiting.get(self._next, [])
         if not parts or sum(len(ranks) for ranks, _ in parts) < len(places):

@@ -58,7 +58,7 @@ class AccessLog(OperationMode):
 
 
 class ConversionLog(TorchFunctionMode):
-    """Finds out whether a user's code reads a tensor's values, and so may branch on them."""
+    """Detects whether a user's code reads a tensor's values, and so may branch on them."""
 
     found = False
 

@@ -80,6 +80,7 @@ def _smooths_zero_weight_targets(objective: Objective) -> bool:
 @comparable()
 @torch.no_grad()
 def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> bool:
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     model = copy_modules(objective.evaluated) if objective.random[0] else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
     at = x + PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
@@ -97,7 +98,7 @@ def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor)
 
     recording = replace(exact, loss=record_call, accumulate=1)
     is_near = differ_by_rounding(in_parts, whole, lambda: recording.gradient(at, own, Batch(rows)))
-    # The tolerance of a coarse model may hide a term of the loss that is no mean.
+    # The tolerance of a low-precision model may hide a loss term that is not a mean.
     return is_near and all(_is_mean(objective.loss, *call) for call in calls)
 
 

@@ -129,6 +129,7 @@ class DryRun:
         return output
 
     def _advice(self, reason: str) -> str:
+        """Return advice for a common error of a model; "" if there is none."""
         if "more than 1 value per channel" in reason:
             return (
                 "; batches need 2 examples or more: use a larger batch_size and clients with more"
@@ -239,7 +240,7 @@ def deep_copy(
 
     Args:
         model: The model.
-        kept: Tensors that the copy holds themselves.
+        kept: Tensors that the copy references instead of copying them.
         shared: Parameters whose memory the copy shares; None for the frozen parameters.
 
     Raises:

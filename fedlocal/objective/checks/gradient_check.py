@@ -59,7 +59,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
                 f" {', '.join(objective.layout.buffers.names)}; register it with its final shape"
             )
         model = _copy_with_values(objective, at, parts)
-        # This check has the peak memory of a site.
+        # Free memory early: a site's memory use peaks in this check.
         del at
         theirs = _compute_reference_gradients(objective, model, rows, key)
         del model
@@ -67,7 +67,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         if personal != ():
             found |= objective.layout.personal.named(ours.personal)
         grads = *theirs.values(), *found.values()
-        # A finite sum proves it without a temporary copy.
+        # A finite sum proves that all entries are finite, without a temporary copy.
         doubtful = (grad for grad in grads if not grad.sum().isfinite())
         if all(block.isfinite().all() for grad in doubtful for block in split_into_blocks(grad)):
             break

@@ -42,7 +42,7 @@ def refuse_accumulation(parts: int, reason: str) -> ValueError:
 
 
 def warn_of_other_draws(parts: int, is_checked: bool) -> None:
-    """Warn that micro-batches get other random numbers than their batch."""
+    """Warn that micro-batches draw different random numbers than the whole batch would."""
     unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
     log.warning(
         "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
@@ -91,6 +91,7 @@ class _Trial:
         return not are_identical(*(self.compute_loss(self.read()).detach() for _ in range(2)))
 
     def shows_mean(self) -> bool:
+        """Return whether `MeanTracker` finds a mean in the loss."""
         batch = self.read()
         with MeanTracker() as tracker:
             loss = self.compute_loss(batch)

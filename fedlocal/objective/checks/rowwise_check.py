@@ -126,7 +126,7 @@ def mixes_examples(
 def _find_epsilon(*calls: Callable[[], object]) -> float:
     """Return the epsilon of two calls' coarsest dtype; 0 if they round an example alike.
 
-    Kernels of equal shapes do, unless a quantized layer takes its scales from the batch.
+    Kernels of equal shapes round alike, unless a quantized layer takes its scales from the batch.
     """
     first, second = map(observe_precision, calls)
     return first.epsilon if first.is_quantized or first.shapes != second.shapes else 0.0
@@ -138,7 +138,7 @@ def get_separable(model: nn.Module) -> bool:
 
 
 def set_separable(model: nn.Module, separable: bool) -> None:
-    """Attach that result to a run's training model; the fields of `Objective` are fixed."""
+    """Store the result of `is_separable` on a model, since `Objective` cannot gain fields."""
     vars(model)[_ATTRIBUTE] = separable
 
 

@@ -49,11 +49,11 @@ class SetSample(NamedTuple):
 
 
 class ModelFailure(ValueError):
-    """A model gives no output and targets for a batch."""
+    """Raised if a model fails to produce an output and targets for a batch."""
 
 
 def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: int) -> SetSample:
-    """Return the sample of a set, in batches of `size` unless it has a loader.
+    """Run the model on a few batches of a dataset, of `size` examples unless it has a loader.
 
     A batch of more than `limit` examples is computed in parts.
 

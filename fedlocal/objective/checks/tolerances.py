@@ -90,7 +90,7 @@ def observe_precision(call: Callable[[], object]) -> PrecisionLog:
 
 
 def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
-    """Return whether two tensors share half of the digits of their dtype, or of a coarser one."""
+    """Return whether two tensors agree within sqrt(max(dtype eps, epsilon)) * max(abs(b))."""
     if a.shape != b.shape or a.dtype != b.dtype:
         return False
     scale = float(b.abs().max()) if b.numel() else 0.0

@@ -21,7 +21,7 @@ from fedlocal.utils.arrays import IntArray
 NUM_TRIAL_EXAMPLES = 8
 # Examples of a trial with `accumulate`: enough for two micro-batches of different sizes.
 _FEWEST_TRIAL_EXAMPLES = 3
-# Parameters from which trials follow a small batch size, since each takes as long as several steps.
+# From this parameter count on, the run's batch size caps a trial, which costs several steps.
 _LARGE_MODEL = 1 << 22
 # Clients among which a trial looks for the one with most labels.
 _COMPARED_CLIENTS = 32

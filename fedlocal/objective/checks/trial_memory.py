@@ -47,7 +47,7 @@ def retry_smaller(trial: Callable[[int], _Result], size: int, least: int = 1) ->
         try:
             return trial(attempt)
         except Exception as error:
-            # A verdict has no cause. Other errors of a retry may be due to its small batch.
+            # A check's own error has no `__cause__`. Others may be due to the retry's small batch.
             is_verdict = isinstance(error, ValueError) and error.__cause__ is None
             if is_out_of_memory(error):
                 shortage = str(error) or "out of memory"
@@ -79,14 +79,14 @@ def run_check(
 
 
 def raise_if_out_of_memory(error: Exception) -> None:
-    """Pass a lack of memory on to `retry_smaller`, since it says nothing about the model."""
+    """Re-raise an out-of-memory error for `retry_smaller`; it says nothing about the model."""
     if is_out_of_memory(error):
         raise error
 
 
 @contextmanager
 def suppress_failure() -> Iterator[None]:
-    """Suppress all errors of a user's code except a lack of memory."""
+    """Suppress all errors of a user's code except out-of-memory errors."""
     try:
         yield
     except Exception as error:

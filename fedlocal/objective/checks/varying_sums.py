@@ -56,7 +56,7 @@ def varies_by_rounding(
 
 
 def _find_tolerance(dtypes: Iterable[torch.dtype]) -> float:
-    """Return the relative difference that leaves half of the coarsest dtype's digits equal."""
+    """Return the relative tolerance: the square root of the coarsest dtype's epsilon."""
     return max(torch.finfo(one).eps for one in dtypes if one.is_floating_point) ** 0.5
 
 

@@ -23,13 +23,13 @@ from fedlocal.objective.network.writes import Writes, are_identical, strip_items
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.widening import call_widened
 
-# Further calls of a model that may write only in some calls, and their limit times its parameters.
+# Limits for a model that writes conditionally: extra calls, and extra calls times parameters.
 _LATER_CALLS = 128
 _LATER_WORK = 1 << 26
 
 
 def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
-    """Try a copy of a model in train mode; its first call changes the buffers `changed`."""
+    """Find a model's writes in train mode on a copy; its first call changes buffers `changed`."""
     names = [name for name, _ in dry_run.model.named_buffers()]
     if has_only_known_code(dry_run.model) and len(changed) == len(names):
         return Writes(buffers=tuple(names))
@@ -42,7 +42,7 @@ def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
 
 
 def assume_writes(changed: Collection[str]) -> Writes:
-    """Return the writes of a model without a trial, for which the run looks for writes instead."""
+    """Return conservative `Writes` for an untried model, so that the run watches for writes."""
     return Writes(buffers=tuple(changed), is_conditional=True, exempt={*changed})
 
 
@@ -98,8 +98,8 @@ class _WriteTrial:
 
     Attributes:
         written: Names of the parameters and buffers that were assigned or changed in place.
-        assigned: Those of them that got other memory.
-        in_backward: Those of them that a backward pass wrote to.
+        assigned: Subset of `written` whose storage was replaced.
+        in_backward: Subset of `written` that a backward pass wrote to.
         unused: Names of the trained parameters that got no gradient in some call.
     """
 
@@ -138,7 +138,7 @@ class _WriteTrial:
     def find_state(self) -> tuple[str, ...]:
         """Call the model, and return the attributes that carry state from one call to another.
 
-        A cache of constants is no state, nor is a tensor that the model never reads again.
+        A cache of constants is not state, nor is a tensor that the model never reads again.
         """
         initial = self._read_attributes()
         self.call()

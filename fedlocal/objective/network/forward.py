@@ -102,12 +102,12 @@ def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
 
 
 def read_batch(inputs: Tensor, targets: Tensor) -> Any:
-    """Return the batch that the inputs and targets of a built-in method stand for."""
+    """Return the model's batch for a strategy: the collated examples, or (inputs, targets)."""
     return inputs.collate() if isinstance(inputs, CollatedInputs) else (inputs, targets)
 
 
 def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-    """Return output and targets for a built-in method; without a task, batches are pairs."""
+    """Return output and targets for a strategy; without a task, batches are pairs."""
     if task is None:
         return model(batch[0]), batch[1]
     with follow_torch_seed():

@@ -41,7 +41,7 @@ class ForwardWrapper(ABC):
         return self.inner or MethodType(type(self.module).forward, self.module)
 
     def install(self, innermost: bool = False) -> None:
-        """Become the outermost wrapper of the module's `forward`, or else the innermost."""
+        """Wrap the module's `forward`, as the outermost wrapper unless `innermost` is set."""
         outer = [*_list_wrappers(self.module)] if innermost else []
         holder, key = (vars(outer[-1]), "inner") if outer else (vars(self.module), "forward")
         self.inner, holder[key] = holder.get(key), self

@@ -57,7 +57,7 @@ def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
 
 
 def can_copy(parameters: Collection[Tensor]) -> bool:
-    """Return whether a copy of parameters would leave as much memory again for their use."""
+    """Return whether the available memory is at least twice the size of these parameters."""
     nbytes, device = (
         sum(one.nbytes for one in parameters),
         next((p.device for p in parameters), None),
@@ -75,7 +75,7 @@ def _can_share(parameter: nn.Parameter) -> bool:
 
 
 def split_into_blocks(tensor: Tensor) -> tuple[Tensor, ...]:
-    """Return views of some rows each, which together are the tensor."""
+    """Split a tensor along its first axis into views of about `_BLOCK` elements."""
     if tensor.numel() <= _BLOCK:
         return (tensor,)
     return tensor.split(max(1, _BLOCK * len(tensor) // tensor.numel()))
@@ -93,7 +93,7 @@ def compute_checksums(model: nn.Module) -> dict[str, int]:
 
 
 def find_changed(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
-    """Return the name of a frozen parameter that no longer has its checksum; None if all do."""
+    """Return the name of a frozen parameter whose checksum has changed; None if there is none."""
     now = compute_checksums(model)
     return next((name for name in checksums if now.get(name) != checksums[name]), None)
 

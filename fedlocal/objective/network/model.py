@@ -169,7 +169,7 @@ def place_model(
 def separate_parameters(model: nn.Module) -> nn.Module:
     """Return a copy that shares only frozen parameters, and only if they are large or quantized.
 
-    A parameter that is stored in 16 bits but no longer frozen gets the dtype of the trained ones.
+    A parameter that is stored in 16 bits but was unfrozen gets the dtype of the trained ones.
     """
     is_large = count_frozen_bytes(model) > _COPIED_BYTES
     shared = [one for one in find_frozen(model).values() if is_large or is_quantized(one)]
@@ -216,7 +216,7 @@ def select_parameters(model: nn.Module, key: str, patterns: Sequence[str]) -> li
 
 
 def first_names(model: nn.Module) -> dict[str, str]:
-    """Return, for every name of a parameter, its first name; tied parameters have several."""
+    """Map each name of a parameter to its canonical (first) name; tied ones have several."""
     first = {id(parameter): name for name, parameter in model.named_parameters()}
     every = model.named_parameters(remove_duplicate=False)
     return {name: first[id(parameter)] for name, parameter in every}

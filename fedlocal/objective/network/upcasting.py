@@ -53,7 +53,7 @@ def parse_frozen_dtype(value: Any) -> torch.dtype | None:
 
 
 class UpcastingForward(ForwardWrapper):
-    """The `forward` of a module that contains stored parameters.
+    """Wrapper of `forward` that upcasts a module's parameters stored in `frozen_dtype`.
 
     Attributes:
         storage: The dtype of the stored parameters.
@@ -196,6 +196,7 @@ def _is_view(function: Any, args: Any) -> bool:
 
 
 def _only_selects(function: Any, kwargs: dict[str, Any]) -> bool:
+    """Return whether a function only accesses a tensor's attributes or some of its elements."""
     if function is F.embedding:
         return kwargs.get("max_norm") is None
     return getattr(function, "__name__", "") in _SELECTING

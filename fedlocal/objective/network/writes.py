@@ -26,14 +26,14 @@ _WATCHED_BYTES = 16 << 20
 
 @dataclass(frozen=True)
 class Writes:
-    """The outcome of `find_writes`.
+    """The buffers, parameters and attributes that a model writes to; see `find_writes`.
 
     Attributes:
         buffers: Buffers whose values can change.
-        late_buffers: Those of them that keep their values in the first call.
-        backward_buffers: Those of them that the backward pass writes to.
+        late_buffers: Subset of `buffers` that keep their values in the first call.
+        backward_buffers: Subset of `buffers` that the backward pass writes to.
         parameters: Parameters that are written to.
-        untraceable: Those of them that are frozen, or whose `.data` is assigned.
+        untraceable: Subset of `parameters` that are frozen, or whose `.data` is assigned.
         attributes: Python attributes that carry state from one call to another.
         unused: Trained parameters for which a backward pass writes no gradient.
         is_conditional: Whether the model may branch on state or values, and so write elsewhere.
@@ -52,7 +52,7 @@ class Writes:
 
     @property
     def reason(self) -> str:
-        """Why clients must train eagerly and one at a time; "" if they need not."""
+        """The reason for training clients eagerly and one at a time; "" if there is none."""
         names = self.attributes + self.untraceable + self.backward_buffers
         return f"the model writes to {names[0]}" if names else ""
 

@@ -13,7 +13,7 @@ KEY_BYTES = 32
 
 
 class SecretRandom:
-    """A cipher stream whose key is stored nowhere else."""
+    """Cryptographically secure random generator: a ChaCha20 stream whose key is never saved."""
 
     def __init__(self) -> None:
         from cryptography.hazmat.primitives.ciphers import Cipher, algorithms

@@ -76,7 +76,7 @@ def find_argument(evidence: Evidence, lowest: int) -> Argument:
 
 
 def is_even(probe: LossProbe, score: float, lowest: int = 0) -> bool:
-    """Return whether a score costs the same for both labels."""
+    """Return whether a score has the same loss for both labels."""
     scores = (score, score)
     negative = probe.compute_mixed(scores, (lowest, lowest))
     return are_equal(negative, probe.compute_mixed(scores, (1, 1)))

@@ -41,7 +41,7 @@ class Evidence:
 
     @cached_property
     def probe(self) -> LossProbe:
-        """Tries the loss on made-up batches of this form."""
+        """The probe that evaluates the loss on synthetic batches of this shape."""
         return LossProbe(self.loss, self.output, self.targets)
 
     @cached_property
@@ -70,6 +70,7 @@ class Evidence:
 
     @cached_property
     def _moved(self) -> list[Tensor]:
+        """The outputs at perturbed parameters."""
         return self.compute_moved()
 
     @cached_property
@@ -111,7 +112,7 @@ def is_in_unit_range(values: Tensor) -> bool:
 
 @torch.no_grad()
 def compute_moved_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> list[Tensor]:
-    """Return the outputs on one batch under several other parameters, except those with NaN.
+    """Return the outputs on one batch at several perturbed parameters, except those with NaN.
 
     By chance, the logits of an untrained model often lie in [0, 1], and two sigmoids sum to 1.
 

@@ -27,7 +27,7 @@ def interpret(
     """Return outputs and targets as the metrics take them.
 
     A method's hooks may score a model that the run could not try, or one of another form. These
-    tensors then decide.
+    tensors are then used to infer the scoring.
     """
     if decision.is_open or not _fits(decision, output, targets):
         stated = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
@@ -176,7 +176,7 @@ def _find_ignored(evidence: Evidence) -> list[int]:
 
 
 def _check_range(decision: Decision, stated: Scoring, evidence: Evidence) -> Decision:
-    """Add a conflict if stated probabilities are none; least squares may overshoot, though."""
+    """Add a conflict if declared probabilities leave [0, 1]; least squares may overshoot."""
     if stated.outputs != "probabilities" or evidence.is_bounded:
         return decision
     has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)

@@ -27,7 +27,7 @@ _LARGE = 1 << 18
 
 
 class LossProbe:
-    """A loss, and the form of its arguments.
+    """Evaluates a loss on synthetic outputs and targets that are shaped like a real batch.
 
     Attributes:
         output_shape: Shape of the outputs of a probe, with an even number of examples.

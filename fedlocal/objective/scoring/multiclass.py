@@ -108,7 +108,7 @@ def _list_classes(evidence: Evidence, axis: int) -> Tensor:
 
 
 def _try_right_outputs(evidence: Evidence, axis: int) -> float:
-    """Return the loss of predicting the labels; inf unless their neighbors cost more."""
+    """Return the loss of correct predictions; inf unless shifted ones have a higher loss."""
     probe = evidence.probe
     labels = probe.draw_labels(_list_classes(evidence, axis), axis)
     count = probe.output_shape[axis]
@@ -151,7 +151,7 @@ def _find_ignored(evidence: Evidence, axis: int) -> list[int]:
 def _choose_ignored(
     evidence: Evidence, axis: int, ignored: list[int], declared: int | None
 ) -> int | None:
-    """Prefer an ignored class, since metrics leave out all values that are no class."""
+    """Choose `ignore_index`; prefer a valid class, since metrics skip other values anyway."""
     values = ignored if declared is None else [declared, *ignored]
     classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
     return next(iter(classes + ignored + values), None)

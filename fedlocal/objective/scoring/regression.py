@@ -16,7 +16,7 @@ _SMALL = 1e-3
 
 
 def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Decision:
-    """Return the decision for targets with these distinct `values`, which are no labels."""
+    """Return the decision for targets with these distinct `values`, which are not labels."""
     regression = Decision(replace(stated, task="regression"))
     probe = evidence.probe
     count = prod(probe.target_shape)

@@ -23,7 +23,7 @@ class Mean(NamedTuple):
 
 
 class MeanTracker(TorchFunctionMode):
-    """Follows each mean through the differentiable scalars that are computed from it.
+    """Tracks the means in a loss, and their divisors, through later scalar operations.
 
     >>> import torch
     >>> logits = torch.zeros(3, 2, requires_grad=True)

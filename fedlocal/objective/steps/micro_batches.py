@@ -28,7 +28,7 @@ _PLAIN = str | bytes | int | float | None
 def backward_in_parts(
     compute_loss: Callable[[Any], Tensor], batch: Any, parts: int, trained: Iterable[Tensor]
 ) -> Tensor:
-    """Give tensors the gradients of a batch's loss, and return that loss, [].
+    """Accumulate a batch's gradients in `.grad` over micro-batches; return its loss, [].
 
     Args:
         compute_loss: Returns the mean loss of a micro-batch.

@@ -18,7 +18,7 @@ from fedlocal.utils.run_warnings import warn
 
 
 class Allowance:
-    """The steps that a site has charged to its budget and not yet taken."""
+    """Counter of the steps that a site has charged to its privacy budget and not yet taken."""
 
     def __init__(self) -> None:
         self._steps = 0

@@ -85,7 +85,7 @@ class Trimming:
 
 
 def with_length(batch: Batch, length: int) -> Batch:
-    """Return batches [..., B] whose `draws` are the positions to keep, [..., B, length].
+    """Encode the trimmed length in the shape of `draws`: the kept positions, [..., B, length].
 
     `draws` is unused because trimmed runs have no augmentation. Traces are looked up by shape, so
     each length gets its own trace.

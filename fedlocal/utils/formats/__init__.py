@@ -13,7 +13,7 @@ from fedlocal._compat.import_hooks import present_name
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import FileRefused
 
-# A change of anything stored gets the next number, and a step from this one.
+# Increment this for any change to stored data, and add a migration from the previous format.
 FORMAT = 7
 # Key of the loader version, for files that releases of fedlocal read differently; docs/upgrading.md
 # lists the differences.
@@ -31,7 +31,7 @@ FORMER_SETTINGS: Mapping[tuple[int, ...], Mapping[str, Mapping[str, Any]]] = {
     (0, 4): {
         # The warm-up of rate=warmup_cosine was multiplied into the cosine.
         "fedlocal.slots.inner.lr_schedules.CosineRate": {"after": 0},
-        # What is undefined counted in means.
+        # Undefined scores were included in the means.
         "fedlocal.objective.metrics.MacroF1": {"absent": 0.0},
         "fedlocal.objective.metrics.R2": {"constant": True},
         # A loss had its context in any argument of this name.
@@ -73,7 +73,7 @@ LATER_DEFAULTS: Mapping[str, Any] = {
     "stop_at_steps": False,
     "batch_order": "round",
 }
-# Beginnings of targets that are no parts of a user's own.
+# Prefixes of `_target_` values that are not user-defined components.
 KNOWN = ("fedlocal.", "strategies.", "partitions.", "torch.")
 # Key of `partition` that keeps the clients' test examples of a run that began before 0.8.
 FORMER_CLIENT_TESTS = "_former_client_tests_"
