@@ -55,6 +55,6 @@ def draw_dirichlet_shares(
     rng: np.random.Generator, concentrations: NDArray[np.float64], rows: int
 ) -> NDArray[np.float64]:
     """Draw `rows` Dirichlet vectors, [rows, len(concentrations)], for any positive parameters."""
-    # Outside this range numpy underflows or overflows to all-zero shares. Within it the law is
-    # already at its limits: one share of 1, or equal shares.
+    # Outside this range numpy underflows or overflows to all-zero shares. At its ends the
+    # distribution is already at its limits: one share of 1, or equal shares.
     return rng.dirichlet(np.clip(concentrations, 1e-100, 1e15), size=rows)

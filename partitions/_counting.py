@@ -13,7 +13,7 @@ BLOCK = 1 << 18
 
 
 def blocks(count: int) -> Iterator[slice]:
-    """Yield consecutive parts of 0..count-1."""
+    """Yield consecutive slices of `BLOCK` indices that cover 0..count-1."""
     return (slice(first, first + BLOCK) for first in range(0, count, BLOCK))
 
 

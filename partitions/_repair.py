@@ -50,6 +50,6 @@ def repair(
 def _surplus(
     owners: IntArray, sizes: IntArray, kept: IntArray, rng: np.random.Generator
 ) -> IntArray:
-    """Return random examples of each client, so that `kept` [K] of its `sizes` [K] remain."""
+    """Draw the examples to remove, so that clients shrink from `sizes` [K] to `kept` [K]."""
     order = shuffle_within_groups(owners, rng)
     return order[np.repeat(np.tile([False, True], len(sizes)), np.c_[kept, sizes - kept].ravel())]

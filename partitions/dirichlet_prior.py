@@ -66,6 +66,7 @@ def dirichlet_prior(
 def _draw(
     size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
 ) -> IntArray:
+    """Draw one client's class counts [C] from its prior, capped by the examples `left`."""
     # Draws beyond the rest of a class are redrawn from the other classes. The distribution is that
     # of drawing one example at a time, with at most one iteration per exhausted class.
     taken = np.zeros_like(left)
@@ -81,6 +82,7 @@ def _draw(
 def _draw_examples(
     size: int, prior: NDArray[np.float64], left: IntArray, rng: np.random.Generator
 ) -> IntArray:
+    """Draw one client's class counts [C], weighting each remaining example by the prior."""
     # The largest log-weights plus Gumbel noise are a weighted sample without replacement.
     classes = np.repeat(np.arange(len(left)), left)
     log_prior = np.log(np.maximum(prior, np.finfo(np.float64).tiny))

@@ -188,8 +188,8 @@ def _check_fits(split: Partition, num_clients: int, num_examples: int) -> None:
 def _unite(clients: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
     """Yield the sorted union of each client's groups, which are disjoint.
 
-    Small ones are sorted. For large ones that would take longer than the whole scheme: consecutive
-    clients share most arrays, so only the differences are marked and unmarked.
+    Small unions are sorted. Sorting large ones would take longer than the whole scheme. Consecutive
+    clients share most arrays, so a membership mask is updated with only the differences.
     """
     every = {id(group): group for groups in clients for group in groups}.values()
     marked = np.zeros(1 + max((group.max(initial=-1) for group in every), default=-1), dtype=bool)

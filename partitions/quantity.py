@@ -56,6 +56,7 @@ def quantity(
 def _shares(
     law: str, alpha: float, sigma: float, num_clients: int, rng: np.random.Generator
 ) -> NDArray[np.float64]:
+    """Draw the clients' relative sizes [K] from a Dirichlet or lognormal distribution."""
     check_alpha(alpha)
     if not (sigma >= 0 and math.isfinite(sigma)):
         raise ValueError(f"sigma must be finite and not negative, got {sigma}; 0 means equal sizes")

@@ -98,6 +98,7 @@ def _extra(own: Partition, mu: float, copies: int) -> int:
 
 
 def _take(own: Partition, client: int, extra: int, rng: np.random.Generator) -> list[IntArray]:
+    """Return a client's chunk and up to `extra` examples from the following clients' chunks."""
     held = [own[client]]
     for other in range(client + 1, client + len(own)):
         if extra == 0:
@@ -149,7 +150,7 @@ def _exchange(
     copies: int,
     rng: np.random.Generator,
 ) -> list[IntArray]:
-    """Return a client's groups after its exchange, whole chunks first; updates `counts`."""
+    """Swap surplus copies for missing ones; update `counts`; return groups, whole chunks first."""
     if not len(lacking):
         return groups
     held = np.zeros(len(counts), dtype=bool)

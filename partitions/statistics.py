@@ -166,6 +166,7 @@ def credit(partition: Partition) -> NDArray[np.float64]:
 
 
 def _extent(partition: Partition) -> int:
+    """Return the largest example index plus 1, or 0 if the partition is empty."""
     return 1 + int(max(map(itemgetter(-1), filter(len, partition)), default=-1))
 
 

@@ -20,7 +20,7 @@ from .statistics import (
     sizes,
 )
 
-# Format of the file, that of `fedlocal.utils.formats`.
+# File format version, the same as in `fedlocal.utils.formats`.
 FORMAT = 7
 # Number of clients above which a matrix of all pairs is large.
 _MANY = 1000
@@ -88,6 +88,7 @@ def load_npz(path: str | PathLike[str]) -> Partition:
 
 
 def _statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
+    """Compute the statistics that `save_npz` stores with a partition."""
     counts = label_histogram(partition, labels)
     statistics: dict[str, Any] = {
         "sizes": sizes(partition),

@@ -126,6 +126,6 @@ def apfl(
         weight_decay: Weight decay of the clients' optimizer.
     """
     shared = fedavg(lr, period, epochs, momentum, weight_decay, weights, nesterov)
-    # The decay is that of the mixture.
+    # `Mixture` applies the weight decay, at the interpolated model.
     inner = replace(shared.inner, lr=1.0, weight_decay=0.0)
     return replace(shared, companion=Mixture(alpha, learns, weight_decay, inner))

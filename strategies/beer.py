@@ -116,7 +116,7 @@ class CompressedTracking(EncodedOnGraph):
         return move, Tracked(of_models, of_trackers, correction)
 
     def _sent(self, copies: Copies, exact: Tensor, noise: Tensor) -> Copies:
-        """Return the copies after the compressed differences to the exact vectors [K, P]."""
+        """Update the public copies by their compressed differences from `exact` [K, P]."""
         link = self.compressor
         messages, links = map_rows(link.encode)(exact - copies.values, copies.links, noise)
         return Copies(copies.values + link.decode_rows(messages, noise, exact.shape[1]), links)
@@ -153,7 +153,7 @@ class _DifferencePair(Compressor):
 
 @dataclass(frozen=True)
 class TrackingOnClients(OnClients):
-    """The server replies with step (W - I) H and the correction, which the next step applies."""
+    """Client-side BEER: the server returns step (W - I) H and the correction for the next step."""
 
     rule: CompressedTracking
 

@@ -80,7 +80,7 @@ class MeanByTokens(PartialMean, ReadsSums):
         return weighted_mean(received, weights).unsqueeze(0), Unmerged(steps)
 
     def _by_tokens(self, state: Unmerged, clients: Tensor, info: Round) -> Tensor:
-        """Return the weights [S] of the round's fragment."""
+        """Return the clients' token-based aggregation weights [S] for the round's fragment."""
         unmerged = state.steps[info.round_index % self.mask.count, clients]
         shares = (unmerged + (info.steps - self.delay).clamp(min=0)) * info.batch_sizes**2
         return torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)
@@ -109,6 +109,7 @@ class LengthAndDirection(MeanByTokens):
         return self._merged(received, self._by_tokens(state, clients, info)).unsqueeze(0), after
 
     def _merged(self, received: Tensor, weights: Tensor) -> Tensor:
+        """Average the norms and directions of updates [S, P] separately, except embeddings."""
         assert self.spec is not None, "bind the mixing to the model's layers"
         layers = torch.tensor([name in self.spec.embeddings for name in self.spec.names])
         embedded = layers.repeat_interleave(torch.tensor(self.spec.sizes)).to(received.device)

@@ -60,7 +60,8 @@ class SignOfMean(Mixing, ReadsSums):
         return self._move(weighted_mean(received, info.weights), anchor, info), state
 
     def _move(self, mean: Tensor, anchor: Tensor, info: Round) -> Tensor:
-        # The sign of NaN is 0 in torch: the model would stand still, and look healthy.
+        """Return the global model's update: a sign step with decoupled weight decay."""
+        # The sign of NaN is 0 in torch: propagate NaN, or divergence would go unnoticed.
         sign = torch.where(mean.isfinite(), mean.sign(), torch.nan)
         return info.lr * (sign - self.weight_decay * anchor)
 

@@ -71,6 +71,6 @@ def des_loc(
     check_whole("first_every", first_every, 1, "; it counts rounds, and the paper uses 3")
     check_whole("second_every", second_every, 1, "; it counts rounds, and the paper uses 6")
     adam = decaying(AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed)
-    # The count of steps goes with the second moment, whose bias lasts longer.
+    # The step count is averaged with the second moment, whose bias lasts longer.
     inner = Desynced(adam, (first_every, second_every, second_every))
     return Strategy(inner=inner, period=period_of(period), mixing=WeightedMean(weights))

@@ -70,7 +70,7 @@ class MeanAhead(WeightedMean, ReadsSums):
     ) -> tuple[Tensor, ServerMomentum]:
         change = weighted_mean(received, info.weights)
         velocity = self.server_momentum * state.velocity + info.scale * change
-        # The server multiplies the move by `scale`, which is for the cohort's part alone.
+        # The server multiplies the update by `scale`, which must affect only the cohort's term.
         move = change + self.server_momentum / info.scale * velocity
         return move.unsqueeze(0), ServerMomentum(velocity)
 

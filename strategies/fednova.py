@@ -52,7 +52,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
     rate changes only between rounds.
 
     Attributes:
-        momentum, nesterov: Momentum of the local steps; buffers start every round at zero.
+        momentum, nesterov: Momentum of the local steps, whose state is reset every round.
         mu: Weight of the proximal term.
     """
 
@@ -63,7 +63,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Also require linear steps and fresh buffers, without which the length is unknown."""
+        """Also require linear steps and a reset optimizer state, which determine the length."""
         return super().requires | {Guarantee.LINEAR_STEPS, Guarantee.FRESH_BUFFERS}
 
     @property

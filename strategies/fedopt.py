@@ -90,6 +90,7 @@ class Adaptive(OuterOptimiser):
         return move, AdaptiveState(mean, square)
 
     def _accumulate(self, square: Tensor, latest: Tensor) -> Tensor:
+        """Return the second moment updated with the latest squared pseudo-gradient."""
         if self.rule == "adagrad":
             return square + latest
         if self.rule == "yogi":

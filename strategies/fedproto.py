@@ -85,7 +85,7 @@ class MeanOfClasses(Mixing):
         means = sums / torch.where(seen, counts, 1.0)
         shares = seen.to(counts.dtype)
         if self.weights == "examples":
-            # A client's mini-batches tell the classes of its examples, and not their number.
+            # A client's mini-batches give its class proportions, but not its dataset size.
             held = info.weights.view(-1, 1, 1) / counts.sum(1, keepdim=True)
             shares = counts if self.by_steps else counts * held
         total = shares.sum(0)

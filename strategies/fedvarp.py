@@ -75,7 +75,7 @@ class RememberedMean(Mixing):
         latest = torch.where(info.lr > 0, received / info.lr, last)
         news = latest - last
         mean = state.mean + news.sum(0) / count
-        # The server multiplies the move by `scale`, which is for the cohort's part alone.
+        # The server multiplies the update by `scale`, which must affect only the cohort's term.
         along = (state.mean if self.unbiased else mean) / info.scale
         if self.unbiased:
             along = along + weighted_mean(news, info.weights)

@@ -42,7 +42,7 @@ class BestFactors(MeanOfProducts):
         move, models = weighted_mean(received, info.weights), info.read + received
         weights = info.scale * info.weights
         if info.scale != 1:
-            # The server's factor is meant for the change of the product, not for that of factors.
+            # `info.scale` must scale the update of the product B A, not of its factors.
             models = torch.cat([models, anchor])
             weights = torch.cat([weights, weights.new_full((1,), 1 - info.scale)])
         moved, before, after = map(self.spec.named, (move, anchor[0], models))
@@ -63,7 +63,7 @@ def _best_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
     right, of_a = torch.linalg.qr(a.flatten(0, 1).T)
     core = of_b @ of_a.T
     if not core.isfinite().all():
-        # The run has diverged, which its guard says.
+        # Propagate NaN, so that the run's divergence check reports it.
         return a[0] * torch.nan, b[0] * torch.nan
     u, values, v = torch.linalg.svd(core, full_matrices=False)
     down, up = v[:rank] @ right.T, left @ u[:, :rank] * values[:rank]

@@ -113,7 +113,7 @@ class NewAdapters(Adapters):
         for row, client in zip(rows, clients.tolist(), strict=True):
             rng, named = generator(seed, Purpose.MODEL, client, round_index), self.spec.named(row)
             for a in (named[adapter.a] for adapter in self.spec.adapters):
-                # As peft draws it.
+                # Use peft's initialization of A.
                 drawn = rng.uniform(-1, 1, a.shape) / a.shape[1] ** 0.5
                 drawn[self._rank(client) :] = 0
                 a.copy_(torch.from_numpy(drawn))

@@ -105,7 +105,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
 
 
 def _by_region(state: Shares, clients: Tensor, info: Round) -> Tensor:
-    """Return the weight of each member in each region, [G, S]; 0 outside its own."""
+    """Return each sampled client's weight per region, [G, S]; 0 outside the client's region."""
     return (state.regions[clients] == state.regions[state.rows][:, None]) * info.weights
 
 

@@ -96,7 +96,7 @@ class ClusterMeans(WeightedMean, ReadsSums):
         rows = x.repeat(self.clusters, 1)
         if self.spread is None:
             return rows
-        # In proportion to each number, as layers differ in scale; a model of zeros has none.
+        # Scale the noise per parameter, as layers differ in scale; use 1 for an all-zero model.
         scale = self.spread * (x.abs() if x.any() else torch.ones_like(x))
         for j in range(1, self.clusters):
             noise = generator(self.seed, Purpose.MODEL, client=j).standard_normal(len(x))

@@ -127,7 +127,7 @@ class _LowBits(Compressor, SharesNoise):
 
 @dataclass(frozen=True)
 class ModuloOnClients(OnClients):
-    """The server reads each neighbor's message relative to the client's own message."""
+    """Client-side Moniqua: the server decodes each neighbor's message relative to the client's."""
 
     rule: ModuloGossip
 

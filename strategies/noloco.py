@@ -75,7 +75,7 @@ class GossipMomentum(OnGraph):
 
 @dataclass(frozen=True)
 class MomentumOnClients(OnClients):
-    """The server replies with the gossip term of delta, and tells a client if it has a partner."""
+    """Client-side NoLoCo: the server returns delta's gossip term and whether there is a partner."""
 
     rule: GossipMomentum
 

@@ -73,7 +73,7 @@ class FairMean(Mixing, ReadsSums):
 
     def _powers(self, losses: Tensor) -> Tensor:
         """Return F^q up to a common factor, [S]."""
-        # The largest loss cancels; without it a power may overflow.
+        # Divide by the largest loss to avoid overflow; this factor cancels in `mix`.
         return (losses / losses.max()) ** self.q
 
 

@@ -89,7 +89,7 @@ class RelaySum(OnGraph):
 
 @lru_cache(maxsize=4)
 def _ways(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_array"]:
-    """Return the sender of each of M messages, [M], and ones at their receivers, [K, M]."""
+    """Return the senders [M] of the M messages, and the receivers' incidence matrix [K, M]."""
     from scipy.sparse import csr_array
 
     one, other = links_of(graph, 0, num_clients).nonzero()

@@ -53,7 +53,7 @@ class SendsStartModel(ABC):  # noqa: B024 - most rules need no setting
     """
 
     def sends_start_model(self) -> bool:
-        """Return whether this holds with the rule's settings."""
+        """Return whether `transmitted_model` ignores the trained model under these settings."""
         return True
 
 
@@ -66,7 +66,7 @@ class EncodesMessages(ABC):
 
 
 class LocalRound(NamedTuple):
-    """A client's round, as a rule with `RunsOnClients` reads it.
+    """The inputs and results of a client's local steps, passed to a `RunsOnClients` rule.
 
     start: The model before the local steps, [P].
     trained: The model after them, [P].
@@ -83,7 +83,7 @@ class LocalRound(NamedTuple):
 
 
 class RunsOnClients(ABC):
-    """An aggregation rule whose clients upload messages of the rule's own, and no updates."""
+    """An aggregation rule whose clients upload rule-specific messages instead of model updates."""
 
     @abstractmethod
     def build_uplink(self) -> "Compressor":

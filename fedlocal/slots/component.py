@@ -26,7 +26,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
     switches: ClassVar[Switches] = Switches()
 
     def __init_subclass__(cls) -> None:
-        """Map overrides of legacy names to the current names, and allow fields of later names."""
+        """Map overrides of legacy names, and let subclass fields shadow members added later."""
         adopt_overrides(cls)
         free_names(cls)
 

@@ -21,7 +21,7 @@ def describe_guarantee(guarantee: Guarantee) -> str:
 
 
 def advise_on_defaults(broken: Guarantee, needing: Component, breaking: Component | None) -> str:
-    """Return how a user's class lifts a conflict that it has only inherited; "" if none does.
+    """Return advice for a user's class whose inherited default causes a conflict, or "".
 
     Args:
         broken: The guarantee.

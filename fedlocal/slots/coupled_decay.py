@@ -18,7 +18,7 @@ def sum_coupled_decay(strategy: Strategy) -> float:
 
 
 def _get_lars_decay(inner: InnerOptimiser) -> float:
-    """Return the decay of LARS; as its `decay_of_loss`, it would change the steps of SAM."""
+    """Return LARS's weight decay, or 0; exposing it as `decay_of_loss` would change SAM steps."""
     while isinstance(inner, OptimizerWrapper):
         inner = inner.inner
     return inner.weight_decay if isinstance(inner, LARS) else 0.0

@@ -67,7 +67,7 @@ def warn_of_unused_methods(slot: str, component: Component) -> None:
 
 
 def _describe_unused(kind: type) -> str:
-    """Return why a user's class has less effect than it seems to have; "" if it does not."""
+    """Return a warning if a user's class overrides no hook or misnames one; "" otherwise."""
     bases = [base for base in kind.__mro__ if is_builtin(base)]
     base = next(base for base in bases if issubclass(base, Component))
     inherited = {name for each in bases for name in vars(each) if not name.startswith("__")}

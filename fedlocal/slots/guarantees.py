@@ -37,9 +37,9 @@ class Guarantee(Enum):
             it.
         LINEAR_STEPS: Each local step is a known multiple of its direction, as in SGD. Adaptive
             optimizers such as Adam break it.
-        EQUAL_BUFFERS: The buffers of the client optimizer, such as momentum, are equal on all
+        EQUAL_BUFFERS: The state of the client optimizer, such as momentum, is equal on all
             clients when a round begins (`buffers=reset` or `average`).
-        FRESH_BUFFERS: The buffers of the client optimizer begin every round at zero
+        FRESH_BUFFERS: The state of the client optimizer begins every round at zero
             (`buffers=reset`).
         HONEST_REPORTS: What a single client reports, such as its loss, is true. Robust aggregation
             rules break it, because they assume Byzantine clients.
@@ -130,7 +130,7 @@ class Round(NamedTuple):
         step_sums: Distance that each client would move if its gradient were always 1, [S]. For SGD
             this is the sum of the learning rates; with momentum it is the sum of
             `InnerOptimiser.effective`.
-        lengths: Like `step_sums`, but including the method's proximal term, [S]. It is set only if
+        lengths: Like `step_sums`, but with the strategy's proximal term, [S]. It is set only if
             clients measured it in their own training loops.
         seed: Seed of the run, for the server's random numbers.
         scale: Factor of the aggregated update. It is 1 unless the sampling reports its selection

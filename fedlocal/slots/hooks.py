@@ -15,7 +15,7 @@ from fedlocal.slots.strategy import Strategy
 
 
 class Hooks:
-    """Each attribute is the member of that name in `Mixing`, `Sampling` or `Correction`.
+    """A strategy's optional hooks, named after members of `Mixing`, `Sampling` or `Correction`.
 
     `delay` is `KeepsLocalModel.delay`, or 0 for other aggregation rules.
 

@@ -35,7 +35,7 @@ LOSSY = {"uplink": Guarantee.LOSSLESS_UPLINK, "downlink": Guarantee.LOSSLESS_DOW
 
 @dataclass(frozen=True)
 class Strategy:
-    """A federated learning method, with one component per slot. The defaults give local SGD.
+    """A federated learning algorithm, with one component per slot. The defaults give local SGD.
 
     Attributes:
         inner: Client optimizer, which takes the local steps.
@@ -47,11 +47,11 @@ class Strategy:
         outer: Server optimizer, which updates the global model.
         sampling: Client selection rule.
         timing: Whether rounds are synchronous, overlapped or asynchronous.
-        rounds: Number of rounds after which the method ends by definition, as one-shot averaging
+        rounds: Number of rounds after which the strategy ends by definition, as one-shot averaging
             does; None lets the run decide.
         companion: Personalized model that each client trains in addition to the shared model; None
             means that there is none.
-        adapters: How the method treats the model's low-rank adapters (LoRA); None treats them like
+        adapters: Treatment of the model's low-rank adapters (LoRA); None treats them like
             any other parameters.
 
     Raises:
@@ -119,7 +119,7 @@ class Strategy:
 
     @property
     def suits_clients(self) -> bool:
-        """Whether the method is personalized, so that clients evaluate their models by default."""
+        """True if the strategy is personalized, so clients evaluate their models by default."""
         return self.companion is not None or ours(self.mixing).suits_clients
 
     @property
@@ -139,7 +139,7 @@ class Strategy:
         return self.companion is not None and self.companion.second_batch
 
     def check_participation(self, fraction: float) -> None:
-        """Raise ValueError if the method needs every client and only a fraction takes part."""
+        """Raise ValueError if the strategy needs every client but only a fraction takes part."""
         if fraction < 1 and self.timing is Timing.ASYNCHRONOUS:
             raise ValueError(
                 "an asynchronous strategy has no cohorts to sample; participation is"
@@ -168,7 +168,7 @@ class Strategy:
             companion: Personalized model to add; None keeps the current one, if any.
 
         Raises:
-            ValueError: The method defines its own component for that slot, or is incompatible with
+            ValueError: The strategy has its own component for that slot, or is incompatible with
                 the given component.
         """
         if mixing is not None and type(self.mixing) is not WeightedMean:
@@ -208,6 +208,7 @@ class Strategy:
 
     @staticmethod
     def _breaks(slot: str, component: Component) -> frozenset[Guarantee]:
+        """Return the guarantees that a component breaks, including by lossy compression."""
         lossy = isinstance(component, Compressor) and not component.lossless
         return component.breaks | {LOSSY[slot]} if lossy else component.breaks
 
@@ -277,6 +278,7 @@ def check_density(strategy: Strategy, x: Tensor) -> None:
 
 
 def _check(name: str, tensor: Tensor, field: Field, dtype: torch.dtype) -> None:
+    """Raise ValueError if a message tensor differs from its `Field` in length or float dtype."""
     if tensor.numel() != field.length:
         raise ValueError(
             f"{name} encodes {tensor.numel()} values where its layout declares {field.length};"

@@ -22,7 +22,7 @@ Optimiser = Literal["sgd", "adamw"]
 
 @dataclass(frozen=True)
 class Adapters(Component):
-    """How a method treats low-rank adapters (LoRA); by default it trains and shares both factors.
+    """A strategy's use of low-rank adapters (LoRA); by default it trains and shares both factors.
 
     `ParamSpec` names the factors.
     """
@@ -31,7 +31,7 @@ class Adapters(Component):
         """Select the trained parameters in the run's copy of the model, and return its adapters.
 
         Raises:
-            ValueError: The model has no adapters that suit the method.
+            ValueError: The model has no adapters that suit the strategy.
         """
         return adapters_of(model)
 

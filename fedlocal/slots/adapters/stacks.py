@@ -22,7 +22,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 
 class Factors(NamedTuple):
-    """A message of factors.
+    """A message of LoRA factors.
 
     parts: Optional fields, each with some rows of every A and the same columns of every B.
     rest: Change of the trained parameters that are not LoRA factors.
@@ -34,7 +34,7 @@ class Factors(NamedTuple):
 
 @dataclass(frozen=True)
 class FactorLink(Compressor):
-    """A link whose messages are `Factors`; `ranks` are those of all K clients."""
+    """A compressor whose messages are `Factors`; `ranks` holds the LoRA ranks of all K clients."""
 
     spec: ParamSpec = field(repr=False)
     ranks: tuple[int, ...] = field(repr=False)
@@ -46,6 +46,7 @@ class FactorLink(Compressor):
 
     @cached_property
     def _rest(self) -> IntArray:
+        """Flat indices of the parameters that are neither LoRA factors nor their base weights."""
         adapted = {name for one in self.spec.adapters for name in (one.a, one.b, one.base)}
         return _coordinates(self.spec, [name for name in self.spec.names if name not in adapted])
 
@@ -56,10 +57,11 @@ class FactorLink(Compressor):
 
 @dataclass(frozen=True)
 class OwnFactors(FactorLink):
-    """The uplink. Its parts are split at the clients' ranks; all-zero parts are not sent."""
+    """The uplink of a client's factors, split at the clients' ranks; zero parts are not sent."""
 
     @cached_property
     def _parts(self) -> list[IntArray]:
+        """Flat indices of the factors between each pair of consecutive client ranks."""
         return [_components(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))]
 
     @property
@@ -90,12 +92,13 @@ class Stacks(FactorLink, ForwardsUpdates):
 
     @cached_property
     def _parts(self) -> list[IntArray]:
+        """Flat indices of the factors that each client trains."""
         of_rank = {rank: _components(self.spec, 0, rank) for rank in set(self.ranks)}
         return [of_rank[rank] for rank in self.ranks]
 
     @property
     def is_short(self) -> bool:
-        """Whether the factors of all clients are fewer numbers than the whole vector."""
+        """True if all clients' factors together have fewer values than the full vector."""
         return sum(map(len, self._parts)) + len(self._rest) < self.spec.size
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Factors, Tree]:
@@ -160,7 +163,8 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
         return torch.cat([layer if held else next(new) for layer, held in layers]), state
 
     def _stepped(self, v: Tensor) -> Tensor:
-        # By slices: indices would have to be copied to a GPU in every step.
+        """Return the entries of v [P] that the client optimizer updates."""
+        # Use slices, because indices would have to be copied to a GPU in every step.
         return torch.cat([layer for layer, held in self._layers(v) if not held])
 
     def _layers(self, v: Tensor) -> list[tuple[Tensor, bool]]:
@@ -171,7 +175,7 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
 
 
 def _components(spec: ParamSpec, first: int, end: int) -> IntArray:
-    """Return the coordinates of the rows first to end - 1 of each A, and of these columns of B."""
+    """Return the flat indices of rows `first:end` of each A and the same columns of each B."""
     shapes, found = dict(zip(spec.names, spec.shapes, strict=True)), list[IntArray]()
     for one in spec.adapters:
         a, b = (_coordinates(spec, [name]).reshape(shapes[name]) for name in (one.a, one.b))

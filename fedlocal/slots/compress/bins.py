@@ -57,12 +57,12 @@ class BinMeans(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Binned, Tree]:
         bins = 2**self.bits
-        # Of unit size: float32 cannot hold the square of 1e20 or 1e-23.
+        # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
         largest = nonzero(v.abs().amax())
         unit = v / largest
         below = unit.mean() - unit
         width = self.sigmas / bins * length(below) / sqrt(max(1, v.shape[0] - 1))
-        # What is not finite shows in the mean of its bin.
+        # A non-finite value propagates to the mean of its bin.
         codes = (below / nonzero(width) + bins // 2).round().nan_to_num(0.0).clamp(0, bins - 1)
         means = torch.stack([_mean(unit, codes == code) for code in range(bins)])
         return Binned(largest * means, codes.to(torch.uint8)), state
@@ -75,5 +75,6 @@ class BinMeans(Compressor):
 
 
 def _mean(v: Tensor, chosen: Tensor) -> Tensor:
-    # Not by scatter_add, whose running sum loses the digits of long vectors.
+    """Return the mean of the entries of v in the mask `chosen`, or 0 if there are none."""
+    # Avoid scatter_add, whose running sum loses precision on long vectors.
     return torch.where(chosen, v, 0.0).sum() / chosen.sum().clamp(min=1)

@@ -35,7 +35,7 @@ def apply_in_blocks(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:
 
 
 class _InBlocks(torch.autograd.Function):
-    """Autograd function that handles `torch.vmap` itself: a batch of vectors is more blocks."""
+    """Blockwise evaluation with a custom `torch.vmap` rule, which splits every row into blocks."""
 
     @staticmethod
     def forward(each: Callable[..., Tensor], *tensors: Tensor) -> Tensor:  # type: ignore[override]
@@ -59,7 +59,7 @@ class _InBlocks(torch.autograd.Function):
 
 
 def _blocks(*tensors: Tensor) -> list[tuple[Tensor, ...]]:
-    """Return the blocks of vectors [P], each with the scalars [1]."""
+    """Split vectors [P] into aligned blocks, and repeat the scalars [1] for each block."""
     count = -(-tensors[0].shape[0] // BLOCK)
     parts = ([t] * count if t.shape[0] == 1 else t.split(BLOCK) for t in tensors)
     return list(zip(*parts, strict=True))

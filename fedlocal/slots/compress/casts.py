@@ -15,11 +15,11 @@ from fedlocal.vectors.trees import Tree
 
 
 class Format(NamedTuple):
-    """A floating-point format. Its magnitudes are numbered from 0, as their bits are.
+    """A floating-point format whose magnitudes are indexed from 0 by their bit patterns.
 
     bits, mantissa: Width of a number, and of its mantissa.
     lowest: Exponent of the smallest normal number.
-    last: Number of the largest finite magnitude. Infinity and NaN follow.
+    last: Index of the largest finite magnitude. Infinity and NaN follow.
     top: The largest finite magnitude, if blocks are scaled to it; else None.
     """
 
@@ -30,7 +30,7 @@ class Format(NamedTuple):
     top: float | None = None
 
     def codes(self, v: Tensor) -> Tensor:
-        """Return twice the number of the nearest magnitude, plus 1 for a negative sign, [P]."""
+        """Encode v [P] as twice the index of the nearest magnitude, plus 1 if negative."""
         magnitude = v.abs().nan_to_num(0.0)
         exponent = torch.frexp(magnitude.clamp(min=2.0**self.lowest))[1] - 1
         digits = torch.round(magnitude / torch.exp2(exponent.to(v.dtype)) * 2**self.mantissa)
@@ -93,7 +93,7 @@ class Cast(Compressor):
         if form.top is None:
             return Quantised(v.new_zeros(0), apply_in_blocks(form.codes, v)), state
         blocks = self._blocks(v)
-        # What is not finite shows in the scale.
+        # A non-finite value propagates to the scale of its block.
         scale = blocks.abs().amax(1, keepdim=True) / form.top
         scaled = (blocks / nonzero(scale)).clamp(-form.top, form.top).flatten()[:size]
         return Quantised(scale.flatten(), apply_in_blocks(form.codes, scaled)), state
@@ -112,5 +112,6 @@ class Cast(Compressor):
         return Quantised(Field(scales), codes)  # type: ignore[arg-type]
 
     def _blocks(self, v: Tensor) -> Tensor:
+        """Pad v [P] with zeros and reshape it to one row per block."""
         width = min(self.block, v.shape[0])
         return pad(v, (0, -v.shape[0] % width)).reshape(-1, width)

@@ -16,7 +16,7 @@ from fedlocal.vectors.trees import ParamSpec, Tree
 
 Shapes = tuple[tuple[int, ...], ...]
 
-# Units of the last place of a chunk's largest value that the two transforms may leave of a zero.
+# Rounding error of a zero after the DCT and its inverse, in ULPs of the chunk's largest value.
 ROUNDING = 32
 
 
@@ -39,7 +39,7 @@ class Tiling(NamedTuple):
 
 
 def tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
-    """Return the chunks of each layer: their sides are its largest divisors up to `chunk`.
+    """Tile each layer; a chunk's sides are the largest divisors of the layer's up to `chunk`.
 
     A layer is a matrix with its first dimension as rows; a vector is one column.
 
@@ -58,17 +58,19 @@ def tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
 
 
 def _parts(side: int, most: int) -> tuple[int, int]:
+    """Divide `side` into equal parts of at most `most`; return their count and length."""
     part = next(n for n in range(min(side, most), 0, -1) if side % n == 0)
     return side // part, part
 
 
 def _layers(v: Tensor, shapes: Shapes) -> tuple[Tensor, ...]:
+    """Split a flat vector into one flat tensor per layer."""
     return v.split([prod(shape) for shape in shapes])
 
 
 @dataclass(frozen=True, kw_only=True)
 class _TopKOfEach(TopK):
-    """The k largest of each chunk of one layer, with their positions in the chunk."""
+    """Top-k within each chunk of one layer; indices are relative to the chunk."""
 
     tiling: Tiling
     k: int
@@ -150,6 +152,7 @@ class ChunkedTopK(Compressor):
         return tuple(link.layout(n) for link, n in self._links(size))
 
     def _kept(self, area: int) -> int:
+        """Return the number of values kept in a chunk of `area` scalars."""
         return min(self.k or area, area) if self.ratio is None else TopK(self.ratio).kept(area)
 
     def _links(self, size: int) -> list[tuple[Compressor, int]]:
@@ -159,6 +162,7 @@ class ChunkedTopK(Compressor):
         return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in each]
 
     def _with_noise(self, noise: Tensor, size: int) -> list[tuple[Compressor, int, Tensor]]:
+        """Return each layer's compressor, number of scalars and slice of the noise."""
         links = self._links(size)
         parts = noise.split([link.noise_size(n) for link, n in links])
         return [(link, n, own) for (link, n), own in zip(links, parts, strict=True)]
@@ -208,13 +212,13 @@ class DCT(CompressorWrapper):
         return from_coefficients(self, self.compressor.decode(message, noise, size))
 
     def _cut(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
-        """Return the chunks of each layer, between the bases of their columns and of their rows."""
+        """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
         pairs = zip(tilings(self.shapes, self.chunk, len(v)), _layers(v, self.shapes), strict=True)
         return [(t, _basis(t.height, v), t.cut(part), _basis(t.width, v)) for t, part in pairs]
 
 
 def coefficients_of(dct: DCT, decoded: Tensor) -> Tensor:
-    """Return the coefficients [P] that a decoded message [P] had; those not sent are exactly 0."""
+    """Recover the DCT coefficients [P] of a decoded message [P]; unsent ones are exactly 0."""
     layers = []
     for tiling, left, chunks, right in dct._cut(decoded):
         waves = left.T @ chunks @ right
@@ -231,7 +235,7 @@ def from_coefficients(dct: DCT, coefficients: Tensor) -> Tensor:
 
 def _basis(points: int, like: Tensor) -> Tensor:
     """Return the orthonormal DCT basis vectors as columns, [points, points]."""
-    # Whole turns are taken off first: large angles would lose two digits.
+    # Reduce the angles modulo 2 pi first: large angles would lose two digits.
     steps = torch.outer(2 * torch.arange(points) + 1, torch.arange(points)) % (4 * points)
     waves = torch.cos(pi / (2 * points) * steps.double())
     return (waves / waves.norm(dim=0)).to(like.dtype).to(like.device)

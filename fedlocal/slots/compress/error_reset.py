@@ -109,4 +109,5 @@ class ErrorReset(Compressor):
         return ResetMessage(self.step.layout(size), reset)
 
     def _split(self, noise: Tensor, size: int) -> tuple[Tensor, ...]:
+        """Split the noise between the `step` and `reset` compressors."""
         return torch.split(noise, [self.step.noise_size(size), self.reset.noise_size(size)])

@@ -78,6 +78,7 @@ class PowerSGD(Compressor):
         return tuple(self._fields(shape) for shape in self._check_size(size))
 
     def _fields(self, shape: tuple[int, ...]) -> Tree:
+        """Return the message layout of one layer."""
         if len(shape) < 2:
             return Dense(Field(prod(shape)))  # type: ignore[arg-type]
         columns = self._columns(shape)
@@ -85,9 +86,11 @@ class PowerSGD(Compressor):
         return Factors(Field(columns * shape[0]), Field(right))  # type: ignore[arg-type]
 
     def _columns(self, shape: tuple[int, ...]) -> int:
+        """Return the rank used for a layer, or 0 if the layer is sent uncompressed."""
         return min(self.rank, shape[0], prod(shape[1:])) if len(shape) > 1 else 0
 
     def _layers(self, v: Tensor) -> list[tuple[Tensor, tuple[int, ...]]]:
+        """Split v [P] into flat layers, each paired with its shape."""
         shapes = self._check_size(v.shape[0])
         parts = torch.split(v, [prod(shape) for shape in shapes])
         return list(zip(parts, shapes, strict=True))
@@ -103,6 +106,7 @@ class PowerSGD(Compressor):
 
 
 def _factor(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
+    """Take one power iteration step from Q = `query`; return the factors and the next Q."""
     # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     largest = torch.maximum(matrix.amax(), -matrix.amin()).abs()
     scale = torch.where(largest > 0, largest, 1.0)
@@ -130,7 +134,7 @@ def _orthonormal(columns: Tensor) -> Tensor:
 
 
 def _cosines(rows: int, columns: int, like: Tensor) -> Tensor:
-    """Return the first `columns` orthogonal waves of the cosine transform of `rows` points."""
+    """Return the first `columns` DCT basis vectors of length `rows`, without normalization."""
     points = torch.arange(rows, dtype=like.dtype, device=like.device) + 0.5
     waves = torch.arange(columns, dtype=like.dtype, device=like.device)
     return torch.cos(pi / rows * points.unsqueeze(1) * waves)

@@ -16,7 +16,7 @@ from fedlocal.utils.checks import check_whole
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree
 
-# Whole numbers below it are exact in float32.
+# Integers below this bound are exact in float32.
 EXACT = 1 << 24
 
 
@@ -45,7 +45,7 @@ class Mask(ABC):
         """Return the coordinates [k] for an int64 key; the index `size` means "no coordinate"."""
 
     def of_noise(self, noise: Tensor, size: int) -> Tensor:
-        """Return the coordinates [k] of the key with which this noise begins."""
+        """Return the coordinates [k] selected by the key at the start of `noise`."""
         return self.indices(noise[: self.key_size(size)].long(), size)
 
     def covers(self, noise: Tensor, size: int) -> Tensor:
@@ -91,6 +91,7 @@ class Fragments(Mask):
         return (first + key * piece).clamp(max=size)
 
     def _piece(self, size: int) -> int:
+        """Return the length of one contiguous piece, rounded up."""
         return -(-size // (self.count * self.stripes))
 
 
@@ -139,7 +140,7 @@ class Masked(Compressor, SharesNoise):
     compressor: Compressor = Identity()
 
     def bind(self, spec: ParamSpec) -> Self:
-        """Raise ValueError for a stateful compressor: its state would fit other coordinates."""
+        """Bind the compressor; raise ValueError if it is stateful, since the mask varies."""
         kept = self.mask.kept(spec.size)
         compressor = self.compressor.bind(ParamSpec(("masked",), ((kept,),)))
         if compressor.init(torch.zeros(kept)) != ():

@@ -74,6 +74,7 @@ class QSGD(Compressor):
         return Quantised(Field(1), codes)  # type: ignore[arg-type]
 
     def _codes(self, v: Tensor, noise: Tensor, norm: Tensor) -> Tensor:
+        """Encode each value as twice its randomly rounded level, plus 1 if negative."""
         # At most s, also after rounding (see _norm); a larger level would not fit its bits.
         exact = self.levels * (v.abs() / nonzero(norm))
         level = torch.floor(exact)
@@ -81,11 +82,13 @@ class QSGD(Compressor):
         return (2 * code + (v < 0)).to(integer_dtype(1 + self.levels.bit_length()))
 
     def _values(self, codes: Tensor, scale: Tensor) -> Tensor:
+        """Decode levels and signs to floating-point values."""
         codes = codes.to(self._integer)
         return scale / self.levels * apply_signs((codes >> 1).to(scale.dtype), codes)
 
     @property
     def _integer(self) -> torch.dtype:
+        """The integer dtype for arithmetic on the codes."""
         # int32 is several times as fast; codes reach 2 levels + 1.
         return torch.int32 if self.levels < 2**30 else torch.int64
 
@@ -206,13 +209,13 @@ def _largest(v: Tensor) -> Tensor:
 
 def _norm(v: Tensor) -> Tensor:
     # |v|_2 without overflow or underflow: float32 cannot hold the square of 1e20 or 1e-23.
-    # Never below the largest |v_i|: the sum holds the square of 1.
+    # Never below the largest |v_i|: the scaled vector has an entry of magnitude 1.
     largest = _largest(v)
     return largest * length(v / nonzero(largest))
 
 
 def nonzero(scale: Tensor) -> Tensor:
-    """Return a scale to divide by: a zero vector is sent as zeros, not as 0 / 0."""
+    """Return a safe divisor: `scale` where positive, else 1, so zero vectors avoid 0 / 0."""
     return torch.where(scale > 0, scale, 1.0)
 
 

@@ -146,7 +146,7 @@ def held_layout(downlink: Compressor, size: int) -> Tree:
 
 
 def held_after(downlink: Compressor, held: Tree, message: Tree, noise: Tensor) -> Tree:
-    """Return what a receiver holds of one row after the message of its change."""
+    """Apply a downlink message to a receiver's copy of one global model; return the new copy."""
     size = len(model_of(held))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
@@ -170,7 +170,7 @@ def without_feedback(compressor: Compressor) -> Compressor:
 
 
 def unbiased(method: str, compressor: Compressor) -> Compressor:
-    """Return the compressor `without_feedback`; raise ValueError unless it is unbiased."""
+    """Strip plain error feedback from a compressor; raise ValueError if the result is biased."""
     inside = without_feedback(compressor)
     if not _is_unbiased(inside):
         raise ValueError(
@@ -188,7 +188,7 @@ def _is_unbiased(compressor: Compressor) -> bool:
             return False
         case TernGrad(clip):
             return clip is None
-    # A short vector may be sent whole.
+    # Probe with a large size: a short vector may be sent in full, with variance 0.
     return compressor.lossless or compressor.variance(1 << 30) > 0
 
 

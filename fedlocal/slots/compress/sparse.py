@@ -142,7 +142,7 @@ class RandomK(Sparsifier):
 
 def keep_largest(v: Tensor, ranked: Tensor, k: int) -> Sparse:
     """Return the entries of v [P] at the k largest magnitudes of `ranked` [P]."""
-    # For few of many, torch returns descending order; `largest` does too, and is much faster.
+    # For k << P, torch returns descending order; `largest` does too, and is much faster.
     # They differ only in the order of ties, which torch does not specify.
     few = is_long(v) and 64 * k <= v.shape[0]
     indices = largest(torch.abs, ranked, k) if few else ranked.abs().topk(k, sorted=False).indices
@@ -228,8 +228,9 @@ class _Largest(torch.autograd.Function):
 
 
 def _select(key: Key, row: Tensor, k: int) -> NDArray[np.int64]:
+    """Return the indices of the k largest of key(row), sorting only a set of candidates."""
     size = row.shape[0]
-    # Enough groups for k, and so small that few contain two of the largest.
+    # Use at least k groups, small enough that few contain two of the top k.
     group = max(1, min(16, size // (2 * k)))
     width = size // group
     maxima = _maxima(key, row[: group * width].view(group, width))

@@ -31,7 +31,7 @@ class Steered(Shifted):
 
 
 def steered(uplink: Compressor, control: Tree) -> Compressor:
-    """Return the uplink of a round in which the correction has broadcast this control.
+    """Return the uplink with the `Order` from the correction's broadcast, if it needs one.
 
     Raises:
         ValueError: The uplink needs an `Order`, and the control contains none.

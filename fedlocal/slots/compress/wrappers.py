@@ -270,12 +270,12 @@ def link(
 ) -> Compressor:
     """Return the compressor of a link as `conf/uplink` and `conf/downlink` describe it.
 
-    Methods that are defined with error feedback add it where `error_feedback` is None. Setting
+    Strategies that are defined with error feedback add it where `error_feedback` is None. Setting
     `decay` adds error feedback whose residual is multiplied by `decay` before each message.
 
     Args:
         compressor: The compressor of the messages.
-        error_feedback: Whether to add error feedback. None leaves the choice to the method.
+        error_feedback: Whether to add error feedback. None leaves the choice to the strategy.
         per_layer: Whether to compress each layer separately.
         decay: Decay of the error feedback's residual, in [0, 1]; None means no decay.
 

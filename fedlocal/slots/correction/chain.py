@@ -63,9 +63,11 @@ class Chain(Correction, Delegates):
 
     @property
     def _resolved(self) -> list[Correction]:
+        """The parts, with name clashes between user and base-class members resolved."""
         return [ours(part) for part in self.parts]
 
     def _check(self) -> None:
+        """Raise ValueError if the corrections cannot be combined in this order."""
         learning = [part for part in self.parts if ours(part).learns]
         if len(learning) > 1:
             raise ValueError(
@@ -92,22 +94,22 @@ class Chain(Correction, Delegates):
 
     @property
     def reads_all_data(self) -> bool:  # type: ignore[override]
-        """Whether this holds for any correction in the chain."""
+        """True if any correction needs the gradient over all of a client's examples."""
         return any(part.reads_all_data for part in self.parts)
 
     @property
     def needs_gradient_exchange(self) -> bool:  # type: ignore[override]
-        """Whether this holds for any correction in the chain."""
+        """True if any correction needs a gradient exchange at the start of a round."""
         return any(part.needs_gradient_exchange for part in self.parts)
 
     @property
     def updates_state(self) -> bool:  # type: ignore[override]
-        """Whether this holds for any correction in the chain."""
+        """True if any correction updates its state in each local step."""
         return any(each.updates_state for each in self._resolved)
 
     @property
     def learns(self) -> bool:
-        """Whether this holds for any correction in the chain."""
+        """True if any correction is estimated from earlier rounds."""
         return any(each.learns for each in self._resolved)
 
     @property
@@ -190,6 +192,7 @@ class Chain(Correction, Delegates):
 
 
 def _corrects_nothing(part: Correction) -> bool:
+    """Return whether the type is exactly `NoCorrection`; raise ValueError for a non-correction."""
     if not isinstance(part, Correction):
         raise ValueError(
             f"a chain is made of corrections, got {part!r}; write Chain(Proximal(0.1))"
@@ -222,5 +225,5 @@ def _corrected(
 
 
 def _gradient(part: Correction, state: Tree, view: View, point: Tensor) -> Tensor:
-    """Return the gradient at another point as a part corrects it, [P]."""
+    """Return the gradient at `point` after applying the correction `part`, [P]."""
     return _corrected(part, view.gradient(point), point, state, view)[0]

@@ -15,7 +15,7 @@ def weighs_examples(correction: Correction) -> bool:
 
 
 def check_example_weights(correction: Correction, mixing: Mixing, sampling: Sampling) -> None:
-    """Raise ValueError if the correction needs weights by examples, and the round has others."""
+    """Raise ValueError if the correction needs example weights but aggregation uses others."""
     if not weighs_examples(correction):
         return
     reweighs = meant(type(sampling), "chances") is not Sampling.chances

@@ -75,6 +75,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
         return perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
 
     def _scale(self, x: Tensor) -> Tensor:
+        """Return T, [P]: |w| + eta for weights, and 1 for all other parameters."""
         assert self.spec is not None  # a run binds its strategy
         layers = zip(self.spec.names, torch.split(x, list(self.spec.sizes)), strict=True)
         return torch.cat(

@@ -29,10 +29,10 @@ class DesyncedState(NamedTuple):
 
 @dataclass(frozen=True)
 class Desynced(OptimizerWrapper, ReadsSums):
-    """A wrapper that keeps an optimizer's buffers and averages each one every n rounds.
+    """A wrapper that keeps the optimizer state and averages each state tensor every n rounds.
 
-    In such a round the buffer is uploaded with the update, and its mean is sent with the next
-    broadcast. All other messages carry a flag instead of the buffer.
+    In such a round the tensor is uploaded with the update, and its mean is sent with the next
+    broadcast. All other messages carry a flag instead of the tensor.
 
     Attributes:
         every: The period n of each tensor in the wrapped optimizer's state, from left to right.
@@ -41,18 +41,19 @@ class Desynced(OptimizerWrapper, ReadsSums):
     every: tuple[int, ...]
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless each buffer has an integer period, and `buffers` is "keep"."""
+        """Raise ValueError unless each tensor has an integer period, and `buffers` is "keep"."""
         for rounds in self.every:
             check_whole("each of every", rounds, 1)
         if getattr(self.inner, "buffers", "keep") != "keep":
             raise ValueError(
                 f"{self.inner} resets or averages its buffers in every round; give buffers='keep'"
             )
-        # A user's optimizer is given the real model, in `init`.
+        # A user's optimizer is checked in `init` instead, with the real model.
         if not find_custom(self.inner):
             self._check_count(self.inner.init(torch.zeros(1)))
 
     def _check_count(self, buffers: Tree) -> None:
+        """Raise ValueError unless `every` has one period per tensor of the optimizer state."""
         if len(self.every) != (count := len([*leaves(buffers)])):
             raise ValueError(f"every needs {count} numbers for {self.inner}, got {self.every}")
 
@@ -103,6 +104,6 @@ def rounds_between(inner: InnerOptimiser) -> tuple[int, ...]:
 
 
 def _sent(due: Tensor, buffer: Tensor) -> OptionalField:
-    """Return the part of a message that holds a buffer if `due` []."""
-    # In the buffer's dtype: robust rules compute with every tensor of a report.
+    """Wrap a state tensor in an optional field that is sent only if `due` [] is true."""
+    # The flag has the state's dtype: robust rules compute with every tensor of a report.
     return OptionalField(due.to(buffer.dtype).unsqueeze(0), torch.where(due, buffer, 0.0))

@@ -64,6 +64,7 @@ class LARS(Buffered):
         return x - lr * velocity, MomentumState(velocity)
 
     def _scale(self, w: Tensor, g: Tensor) -> Tensor:
+        """Return a layer's gradient plus weight decay, scaled by the layer's trust ratio."""
         weight, grad = length(w), length(g)
         ratio = self.trust * weight / (grad + self.weight_decay * weight + self.eps)
         # A mask and not a branch, since under vmap there is one pair of norms per client.

@@ -159,7 +159,7 @@ def _measure_progress(
     step = 1 if rate.by_round else 1 / steps
     inside = _inside(steps, rate.by_round)
     passed = round_index + step * inside
-    # Rounds that the first steps take, at the mean period so far: exact when they end.
+    # Estimate the rounds of the first `after` steps from the mean period; exact when they end.
     before = rate.after * passed / np.maximum(first_step + inside, 1)
     # Stops before the end, where the learning rate may be zero.
     fallen = np.maximum(np.minimum(passed, rate.rounds - step) - before, 0)

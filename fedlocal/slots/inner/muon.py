@@ -102,7 +102,7 @@ class Muon(LayeredAdamW):
     def _of_matrix(
         self, shape: tuple[int, ...], grad: Tensor, mean: Tensor, square: Tensor, lr: Tensor
     ) -> tuple[Tensor, Tensor, Tensor]:
-        """Return the update that a matrix subtracts, and its moments; the second is unchanged."""
+        """Return a matrix's Muon update, its new momentum, and its unchanged second moment."""
         mean = self.momentum * mean + (1 - self.momentum) * grad
         ahead = self.momentum * mean + (1 - self.momentum) * grad if self.nesterov else mean
         rows, columns = shape[0], len(grad) // shape[0]
@@ -113,7 +113,7 @@ class Muon(LayeredAdamW):
 
 
 def _orthogonalised(matrix: Tensor) -> Tensor:
-    """Return a matrix of norm at most 1 with its singular values moved near 1."""
+    """Move the singular values of a matrix of norm <= 1 toward 1 by Newton-Schulz iteration."""
     if matrix.shape[0] > matrix.shape[1]:
         return _orthogonalised(matrix.T).T
     for _ in range(ITERATIONS):

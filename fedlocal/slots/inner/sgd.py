@@ -104,7 +104,7 @@ def sgd(
 
 
 def check_without(method: str, reason: str, **options: float) -> None:
-    """Raise ValueError, with the reason, if an option is set that the method does not take."""
+    """Raise ValueError, with the reason, if an option is set that the strategy does not take."""
     for name, value in options.items():
         if value:
             raise ValueError(f"{method} takes no {name}, got {value}: {reason}")
@@ -118,7 +118,7 @@ def check_momentum(name: str, value: float) -> None:
 
 
 def check_nesterov(name: str, momentum: float, nesterov: object) -> None:
-    """Raise ValueError unless nesterov is a bool; warn if it changes a momentum of 0."""
+    """Raise ValueError unless nesterov is a bool; warn if it is set with a momentum of 0."""
     if not isinstance(nesterov, bool):
         raise ValueError(f"nesterov must be True or False, got {nesterov!r}")
     if nesterov and momentum == 0:

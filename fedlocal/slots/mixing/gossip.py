@@ -134,6 +134,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
         return move - anchor, PublicCopies(public_copies)
 
     def _step(self, num_clients: int) -> float:
+        """Return the gossip step gamma, computing it from the graph for a `SafeStep`."""
         if isinstance(self.step, SafeStep):
             return self.step.gamma_on(self.graph, num_clients)
         return self.step

@@ -19,7 +19,7 @@ GossipStep = float | Literal["theory"]
 
 @dataclass(frozen=True)
 class SafeStep(ABC):
-    """A theorem's gossip step, from the graph and the compressor's delta.
+    """A gossip step that guarantees convergence, from the graph and the compressor's delta.
 
     The theorems hold for the worst case. In practice steps a thousand times as large are stable and
     mix far better, so the papers' experiments tune it.

@@ -42,7 +42,7 @@ class GradientStep(Mixing, ReadsSums):
     ) -> tuple[Tensor, Tree]:
         gradient = -weighted_mean(received, info.weights)
         if info.clip_norm is not None:
-            # A length that overflows shows as NaN, and not as a gradient of zero.
+            # Turn an overflowing norm into NaN; infinity would clip the gradient to zero.
             norm = length(gradient).nan_to_num(torch.nan, posinf=torch.nan)
             gradient = gradient * (info.clip_norm / norm).clamp(max=1.0)
         x, state = self.optimiser.step(anchor[0], gradient, state, info.lr)

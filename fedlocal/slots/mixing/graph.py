@@ -46,9 +46,9 @@ if TYPE_CHECKING:
 # Tolerance of sums that must be 1, and the share of a disagreement that counts as zero.
 ROUNDING = 1e-9
 
-# With more nodes no [K, K] numbers are made for a line of text or a count of bytes.
+# Above this number of nodes, logging and byte counting avoid dense [K, K] arrays.
 LARGE = 1000
-# With a smaller share of entries other than 0, a matrix is multiplied by these alone. A ring of up
+# Below this fraction of nonzero entries, matrix products use the sparse form. A ring of up
 # to 120 nodes is dense.
 DENSE = 1 / 40
 
@@ -200,10 +200,10 @@ def spread(graph: Graph, num_clients: int) -> float:
 
 
 def _eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | None:
-    """Return the eigenvalues of each matrix of a period, [T, K], the mean's first; or None.
+    """Return each cycle matrix's eigenvalues [T, K], the mean's first; None without a grid.
 
-    Matrices that a shift along a grid does not change share their eigenvectors, the waves on it. So
-    the eigenvalues are the Fourier transform of any row, and their sizes the singular values.
+    Matrices that are invariant to shifts along a grid have its Fourier modes as eigenvectors. So
+    the eigenvalues are the Fourier transform of any row, and their magnitudes the singular values.
     """
     grid = _grid_of(graph, num_clients)
     if grid is None:
@@ -267,7 +267,7 @@ def check_graph(
     least = min(matrix.min() for matrix in matrices)
     if nonnegative and least < 0:
         raise ValueError(f"graph={graph}: no weight may be negative, got {least:.4g}")
-    # The links of all rounds together; a weight of rounding errors is none.
+    # Take the union of all rounds' links, ignoring weights within rounding error of zero.
     union = reduce(add, (abs(matrix.T) > ROUNDING for matrix in matrices))
     if (pair := find_unreachable_pair(union)) is not None:
         raise ValueError(

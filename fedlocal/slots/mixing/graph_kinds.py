@@ -81,7 +81,7 @@ class Linked(Graph):
 
     @abstractmethod
     def weighed(self, turn: int, num_clients: int) -> "csr_array":
-        """Return the mixing matrix of a round of the period."""
+        """Build the sparse mixing matrix for round `turn` of the graph's cycle."""
 
     def matrix(self, round_index: int, num_clients: int) -> Matrix:
         return _weighed(self, round_index % self.rounds(num_clients), num_clients).toarray()
@@ -93,7 +93,7 @@ class Linked(Graph):
         return _weighed(self, round_index % self.rounds(num_clients), num_clients)
 
 
-# Every round needs them, and some take longer to make than to use.
+# Cached: every round needs a matrix, and some take longer to build than to apply.
 @lru_cache(maxsize=16)
 def _weighed(graph: Linked, turn: int, num_clients: int) -> "csr_array":
     return ours(graph).weighed(turn, num_clients)
@@ -101,7 +101,7 @@ def _weighed(graph: Linked, turn: int, num_clients: int) -> "csr_array":
 
 @dataclass(frozen=True)
 class Named(Linked):
-    """A graph of a known shape, the same in every round."""
+    """A static graph with a named topology, such as a ring or a torus."""
 
     name: str
     weights: Weighing = field(default="metropolis", kw_only=True)

@@ -25,7 +25,7 @@ def groups_by_direction(changes: Tensor, count: int) -> Tensor:
         return torch.zeros(len(changes), dtype=torch.int64, device=changes.device)
     units = nn.functional.normalize(changes.cpu().double()).numpy()
     found = fcluster(linkage(units, "ward"), count, "maxclust")
-    # Numbered by their first members, as SciPy's numbers depend on its tree.
+    # Renumber by first occurrence, because SciPy's labels depend on its linkage tree.
     return torch.from_numpy(_in_order(found)).to(changes.device)
 
 

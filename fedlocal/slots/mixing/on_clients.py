@@ -33,7 +33,7 @@ class NodeMemory(NamedTuple):
 
 @dataclass(frozen=True)
 class OnClients(OwnModels, RunsOnClients):
-    """The form of a rule that runs on the clients. A row of `anchor` is the reply to one client.
+    """The client-side form of a gossip rule. A row of `anchor` is the reply to one client.
 
     Attributes:
         rule: The form that runs on the server, which holds the settings.

@@ -24,7 +24,7 @@ from fedlocal.vectors.trees import Tree
 if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
 
-# The random stream of messages; random pairs have 0.
+# Id of the random stream for messages; `RandomPairs` uses stream 0.
 MESSAGES = 1
 
 

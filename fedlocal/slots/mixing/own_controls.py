@@ -41,7 +41,7 @@ def map_own(
 
 
 def for_all(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
-    """Return the server's first control; raise ValueError if all clients share one model."""
+    """Repeat `PerClient` parts for all clients; raise ValueError if they share one model."""
     if has_own(control) and len(anchor) != num_clients:
         raise ValueError(
             "the correction sends each client its own control variate, but all clients share one"

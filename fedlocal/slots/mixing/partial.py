@@ -119,7 +119,7 @@ class PartialStep(OuterOptimiser):
 
 
 def in_parts(strategy: Strategy, mixing: PartialMean) -> Strategy:
-    """Return a method whose links, server step and aggregation act on the mask of each round."""
+    """Restrict a strategy's links, server step and aggregation to each round's mask."""
     return replace(
         strategy,
         uplink=Masked(mixing.mask, strategy.uplink),

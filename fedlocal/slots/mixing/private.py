@@ -62,7 +62,7 @@ class PrivateMean(Screening, ReadsClippedSum):
         return self.released(changes, info, self.clip, self.noise), state
 
     def released(self, changes: Tensor, info: Round, clip: float, noise: float) -> Tensor:
-        """Return the sum of the clipped updates [S, P] plus noise, divided by the divisor, [P]."""
+        """Return the sum of the clipped updates [S, P] plus noise, divided by `expected`, [P]."""
         clipped = clipped_sum(changes, clip, 1 / self.expected)
         # Running sums have no shape.
         like = clipped.unsqueeze(0) if isinstance(changes, RunningSums) else changes
@@ -120,7 +120,7 @@ class AdaptivelyClippedMean(PrivateMean, ReadsClippedSum):
     @property
     def count_noise(self) -> float:
         """sigma_b, the standard deviation of the noise on the count of unclipped updates."""
-        # Above half of `noise`, or nothing would be left for the changes.
+        # Must exceed `noise` / 2, or no privacy budget would remain for the updates.
         return max(self.expected / 20, self.noise)
 
     @property
@@ -228,7 +228,7 @@ def nodes(rounds: int) -> frozenset[tuple[int, int]]:
 def clipped_sum(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
     """Return factor times the sum of rows [S, P], each scaled down to the norm `clip`, [P].
 
-    A row that is not finite counts as zero. Running sums are those of `clipped_rows`.
+    A row that is not finite counts as zero. `RunningSums` must come from `clipped_rows`.
 
     >>> clipped_sum(torch.tensor([[3.0, 4.0], [0.6, 0.8], [-1.0, 0.0]]), clip=2)
     tensor([0.8000, 2.4000])
@@ -251,7 +251,7 @@ def clipped_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
 
 
 def standard_normal(like: Tensor, seed: int, stream: int, round_index: int) -> Tensor:
-    """Return normal numbers for rows [S, P], [P]; the same on every machine."""
+    """Draw standard normal noise [P] for rows `like` [S, P], identically on every machine."""
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = generator(seed, Purpose.PRIVACY, stream, round_index)
     return torch.from_numpy(rng.standard_normal(like.shape[1], dtype=dtype)).to(like)

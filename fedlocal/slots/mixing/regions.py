@@ -29,7 +29,7 @@ class InRegions(Mixing):
     regions: int | tuple[int, ...] = 2
 
     def __post_init__(self) -> None:
-        """Raise ValueError unless the regions are a number, or numbered without a gap."""
+        """Raise ValueError unless `regions` is a count, or lists ids from 0 without gaps."""
         if not hasattr(self.regions, "__iter__") or isinstance(self.regions, str):
             check_whole("regions", self.regions, 1, "; or list the region of each client")
             return

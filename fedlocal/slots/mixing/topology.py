@@ -128,10 +128,10 @@ def hypercube(nodes: int) -> "csr_array":
 
 def random_links(nodes: int, p: float, seed: int, directed: bool) -> "csr_array":
     """Link each pair with probability p, independently; drawn again until connected."""
-    # A free stream: who takes part is drawn from keys, not from a generator.
+    # This stream is otherwise unused: client sampling draws from keys, not from a generator.
     rng = generator(seed, Purpose.SAMPLING)
     for _ in range(DRAWS):
-        # In rows, which need less memory than all draws at once.
+        # Draw row by row, which needs less memory than the full matrix.
         rows = [np.flatnonzero(rng.random(nodes) < p) for _ in range(nodes)]
         if not directed:
             rows = [row[row > node] for node, row in enumerate(rows)]

@@ -97,6 +97,7 @@ class AdaComm(Period):
         return state._replace(period=self._next(state, loss, lr), start=now, lr_at_choice=lr)
 
     def _first(self, state: Block, now: float, loss: float, lr: float) -> Block:
+        """Start the first block, and record the reference loss and learning rate."""
         if not loss > 0:
             raise ValueError(
                 f"AdaComm divides losses by the first, which must be positive, got {loss};"
@@ -105,6 +106,7 @@ class AdaComm(Period):
         return Block(state.period, now, loss, lr, lr)
 
     def _next(self, state: Block, loss: float, lr: float) -> int:
+        """Compute the period of the next block."""
         ratio = (state.lr / lr) ** self.exponent * max(loss, 0.0) / state.loss
         period = ceil(sqrt(ratio) * self.initial_period)
         same_lr = self.exponent == 0 or isclose(lr, state.lr_at_choice)

@@ -63,7 +63,7 @@ class Epochs(Period, DrawsEpochs):
     __repr__ = stable_repr
 
     def __init_subclass__(cls, **options: Any) -> None:
-        """Leave a subclass with its own `steps` the name `max_epochs`, if it reads that name."""
+        """Let a subclass that overrides `steps` and reads `max_epochs` keep that name."""
         super().__init_subclass__(**options)
         _LATER.adapt_subclass(cls)
 

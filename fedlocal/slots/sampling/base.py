@@ -51,7 +51,7 @@ class Candidates(NamedTuple):
 
 
 class Attendance(NamedTuple):
-    """What the server knows about the clients of a finished round.
+    """The clients of a finished round, with the statistics that the server has about them.
 
     Attributes:
         round_index: Index of the round.
@@ -187,7 +187,7 @@ class UniformSampling(Sampling):
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         chooses = meant(type(self), "choose") is not UniformSampling.choose
         if type(self).cohort is not UniformSampling.cohort and not chooses:
-            # The `choose` of this subclass is a helper of its cohort.
+            # This subclass's `choose` is a helper of its `cohort`, not an override of the hook.
             return super().choose(state, candidates)
         return _drawn(
             candidates.clients, candidates.wanted, candidates.seed, candidates.round_index

@@ -79,6 +79,6 @@ def best_chances(lengths: FloatArray, size: int) -> FloatArray:
         return np.full(len(lengths), size / len(lengths))
     ascending = np.sort(lengths)
     sums, left = ascending.cumsum(), size - np.arange(len(lengths))[::-1]
-    # The clients with the largest updates are certain; the others share what is left.
+    # The clients with the largest updates get probability 1; the others share the remainder.
     last = np.flatnonzero((left > 0) & (left * ascending <= sums))[-1]
     return np.minimum(left[last] * lengths / sums[last], 1.0)

@@ -11,12 +11,12 @@ from fedlocal.utils.checks import check_number
 
 # Quantile at which utilities are clipped.
 CLIP = 0.98
-# Rounds whose utilities are compared; where they stay within a tenth, slower clients are preferred.
+# If utility changes by at most 10% between windows of WINDOW rounds, `percentile` rises by SLOWER.
 WINDOW, SLOWER = 20, 5.0
 
 
 class Known(NamedTuple):
-    """What the server knows after some rounds.
+    """State of `Oort`: the client statistics from earlier rounds.
 
     utility: Each client's utility in its last round, [K]; NaN if it has not taken part.
     seconds: Duration of that round, [K]. last: Number of that round, counted from 1, [K].
@@ -118,7 +118,7 @@ def statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
 
 
 def speed_factor(seconds: FloatArray, preferred: float, penalty: float) -> FloatArray:
-    """Return the factor of the utility of clients that take this long, [S]; 1 for quick ones.
+    """Return the utility factors [S] that penalize slow clients; 1 up to `preferred` seconds.
 
     >>> speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])

@@ -6,7 +6,7 @@ from torch import Tensor
 
 from fedlocal.utils.device import has_float64, in_float64
 
-# Smallest share of the weight that counts; sums of shares such as 1/7 miss by less.
+# Tolerance of normalized weights; sums of fractions such as 1/7 have a smaller rounding error.
 ROUNDING = 1e-6
 
 
@@ -39,17 +39,17 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     values, own = _sorted(rows, weights)
     above = own.cumsum(0)
     kept = above.clamp(max=1 - cut) - (above - own).clamp(min=cut)
-    # Not a product with zero: what is cut off may be infinite.
+    # Mask instead of multiplying by zero, because trimmed values may be infinite.
     kept = torch.where(kept > ROUNDING, kept, 0.0)
     parts = torch.where(kept > 0, values, 0.0) * (kept / kept.sum(0)).to(rows.dtype)
     return parts.sum(0).to(rows.device)
 
 
 def _sorted(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
-    """Return each column of rows [S, ...] in order, and the share of the weight of each value.
+    """Sort each column of rows [S, ...]; return the values and their normalized weights.
 
-    Equal shares are [S, 1, ...]. Both are on the CPU if the rows' device has no float64: in float32
-    the sums of many shares miss by more than `ROUNDING`, and an outlier would keep some weight.
+    Equal weights are [S, 1, ...]. Both are on the CPU if the rows' device lacks float64: in float32
+    the error of a sum of many weights exceeds `ROUNDING`, and an outlier would keep some weight.
     """
     rows = rows if has_float64(rows.device) else rows.cpu()
     shares = _shares(weights).to(rows.device)
@@ -63,5 +63,6 @@ def _sorted(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _shares(weights: Tensor) -> Tensor:
+    """Normalize the weights to sum to 1, in float64."""
     shares = in_float64(weights)
     return shares / shares.sum()

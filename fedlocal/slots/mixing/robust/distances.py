@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedlocal.utils.device import in_float64
 
-# Columns of a block; those of some dozen rows fit into a cache.
+# Columns per block, chosen so that a block of a few dozen rows fits in the cache.
 COLUMNS = 1 << 13
 
 
@@ -26,7 +26,7 @@ def squared_distances(rows: Tensor) -> Tensor:
     above = sum((torch.pdist(part).square() for part in parts), torch.zeros(()))
     apart = above.new_zeros(len(rows), len(rows))
     apart[*torch.triu_indices(*apart.shape, offset=1)] = above
-    # A row that is not finite is far from all.
+    # A non-finite row is infinitely far from all other rows.
     return (apart + apart.T).nan_to_num(nan=torch.inf)
 
 

@@ -60,7 +60,7 @@ class FLTrust(RobustRule):
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         own, lengths = info.own, length(changes)
-        # Nothing is divided by the length of a change, or of the server's own, that is 0.
+        # Avoid division by zero if a client's or the server's update has norm 0.
         whole = torch.where(lengths > 0, lengths, 1.0)
         cosines = changes @ own / whole / length(own).clamp(min=torch.finfo(own.dtype).tiny)
         trust = cosines.clamp(min=0)

@@ -23,13 +23,13 @@ from fedlocal.vectors.trees import Tree, weighted_mean
 
 # Smallest distance in Weiszfeld's steps, which divide by it.
 SMALLEST = 1e-5
-# A step that is shorter than this share of the mean distance is the last.
+# Stop iterating when a step is shorter than this fraction of the mean distance.
 TOLERANCE = 1e-5
-# A point is at a row that is nearer than this share.
+# A point coincides with a row if it is within this fraction of the mean distance.
 NEAR = 1e-4
-# Distances below this share of the usual one are smooth, so that their sum has a gradient at a row.
+# Smooth distances below this fraction of the median, so that their sum is differentiable at a row.
 SMOOTH = 1e-9
-# Smallest curvature, as a share of the largest: along a line through all rows there is none.
+# Minimum curvature relative to the largest; collinear rows give zero curvature along their line.
 FLAT = 1e-10
 STEPS = 200
 
@@ -126,7 +126,7 @@ def nearest_to_all(start: Tensor, rows: Tensor, weights: Tensor, smoothing: floa
 
 @dataclass(frozen=True)
 class _Total:
-    """The sum of weighted distances from a point to some places.
+    """The objective of the geometric median: the weighted sum of distances to the `places`.
 
     places: [S, D]. apart: Their distances from the origin, [S]. weights: [S]. least: Length below
     which a distance grows with its square.
@@ -138,7 +138,7 @@ class _Total:
     least: float
 
     def nearest(self) -> Tensor:
-        """Return the point with the smallest sum, [D]; the origin if none has a smaller one."""
+        """Return the minimizer of the objective, [D]; the origin if no step improves on it."""
         point = torch.zeros_like(self.places[0])
         smallest = self.excess(point)
         for _ in range(STEPS):
@@ -156,7 +156,7 @@ class _Total:
         return float(self.weights @ (longer + (self.least - now).relu().square() / 2 / self.least))
 
     def shares(self, point: Tensor) -> Tensor:
-        """Return the weights of the places in the minimizer, given the minimizer, [S]."""
+        """Return the weights [S] that express the minimizer `point` as a mean of `places`."""
         pulls = self.weights / (self.places - point).norm(dim=1).clamp(min=self.least)
         return pulls / pulls.sum()
 
@@ -174,9 +174,9 @@ class _Total:
 
 
 def _places(start: Tensor, rows: Tensor) -> Tensor:
-    """Return places [S, D] that are as far from each other, and from the origin, as rows and start.
+    """Embed the rows as points [S, D], preserving distances, with `start` at the origin.
 
-    Those of rows that are not finite are NaN.
+    Non-finite rows map to NaN.
     """
     if rows.shape[1] <= len(rows):
         return (in_float64(rows) - in_float64(start)).cpu()
@@ -186,7 +186,7 @@ def _places(start: Tensor, rows: Tensor) -> Tensor:
     lengths = products.diagonal().sqrt()
     known = lengths.isfinite()
     units = lengths[known].clamp(min=torch.finfo(lengths.dtype).tiny)
-    # Of the angles alone, since a long row would take all digits of the short ones.
+    # Decompose the cosine matrix, so that a long row does not cost the short ones their precision.
     squares, axes = torch.linalg.eigh(products[known][:, known] / units / units[:, None])
     places = torch.full((len(rows), len(units)), torch.nan, dtype=lengths.dtype)
     places[known] = units[:, None] * axes * squares.relu().sqrt()

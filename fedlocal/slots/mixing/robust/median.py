@@ -15,7 +15,7 @@ from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_medi
 from fedlocal.utils.device import in_float64
 from fedlocal.vectors.trees import Tree
 
-# Largest share of the weight that either side loses; what is left is the median.
+# Maximum fraction of the weight trimmed from each end, which leaves only the median.
 MOST = 0.5 - 1e-5
 
 
@@ -68,6 +68,7 @@ class TrimmedMean(RobustRule):
         return self._trimmed(reports, info.weights)
 
     def _trimmed(self, rows: Tensor, weights: Tensor) -> Tensor:
+        """Return the mean after trimming the weight of the f heaviest rows from each end."""
         shares = in_float64(weights)
         heaviest = shares.topk(self.dishonest(len(rows))).values.sum() / shares.sum()
         return trimmed_mean(rows, weights, min(float(heaviest), MOST))
