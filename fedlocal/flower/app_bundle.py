@@ -23,7 +23,7 @@ CLIENT_APP = "fedlocal.flower.client_app:app"
 # Environment variable; if set, the end of the ServerApp is printed after its value.
 MARK = "FEDLOCAL_RUN"
 
-# Both import late: Ray starts meanwhile, and its actors receive the class by reference.
+# Both import lazily: Ray starts meanwhile, and its actors receive the class by reference.
 SERVER = """\
 from flwr.serverapp import ServerApp
 
@@ -151,6 +151,7 @@ def _plain(key: str, value: Value) -> Value:
 
 
 def _text(value: str) -> str:
+    """Return the value as a plain `str`; raise ValueError if it is not valid Unicode."""
     try:
         return value.encode().decode()
     except UnicodeEncodeError as error:

@@ -27,12 +27,12 @@ TAIL = 40
 # Attempts to find a free port.
 PORTS = 3
 
-# Words of a SuperLink whose port is taken. Seconds that its start may take, and between two checks.
+# Error text of a SuperLink whose port is taken; its start timeout and poll interval in seconds.
 PORT_TAKEN = "address already in use"
 PATIENCE = 120.0
 LOOK = 0.05
 
-# Words of Ray when its start takes more than 30 seconds, which no setting changes.
+# Error text of Ray when its start takes more than 30 seconds, which no setting changes.
 RAY_LATE = "The current node timed out during startup"
 
 COLOUR = re.compile(r"\x1b\[[0-9;]*m")

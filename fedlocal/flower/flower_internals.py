@@ -20,7 +20,7 @@ _IDENTITY = ("run_id", "task_id", "node_id")
 
 @contextmanager
 def server_identity(run_id: int) -> Iterator[None]:
-    """Construct messages as in the ServerApp of this run; may be nested.
+    """Set Flower's task identity to that of this run's ServerApp in a block; may be nested.
 
     Replies take their identity from the message they answer, so a ClientApp needs none.
     """

@@ -19,7 +19,7 @@ CONTEXT_BYTES = 1 << 30
 
 
 class GpuNeeds(NamedTuple):
-    """Bytes of GPU memory.
+    """Estimated GPU memory of a run's processes, in bytes.
 
     Attributes:
         worker: Peak of a worker that trains one client at a time.

@@ -79,7 +79,7 @@ def assign_gpus(
 
 
 def _count_fitting(total: int, needs: GpuNeeds) -> int:
-    """Return the number of actors that fit into the bytes of a GPU; one is always tried."""
+    """Return the number of actors that fit on a GPU of `total` bytes; at least one."""
     return max(1, (total - needs.others) // needs.worker)
 
 

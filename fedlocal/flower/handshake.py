@@ -40,7 +40,7 @@ class Greeting(NamedTuple):
 
 
 class Objection(NamedTuple):
-    """Why a node cannot take part.
+    """The reason why a node cannot take part in a run.
 
     site: Name of its site; "" if it is unknown. version: Its version of fedlocal; "" if unknown.
     is_lasting: Whether asking again is useless until somebody changes the node or the run.

@@ -14,7 +14,7 @@ LARGEST_INLINE = 1 << 20
 
 
 def bytes_array(data: bytes) -> Array:
-    """Return bytes as an array with a name, without a copy."""
+    """Wrap bytes in a Flower array of the type `STYPE`, without a copy."""
     return Array(dtype="uint8", shape=(len(data),), stype=STYPE, data=data)
 
 

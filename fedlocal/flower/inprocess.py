@@ -38,7 +38,7 @@ _run_ids = count(1)
 
 
 class Run(NamedTuple):
-    """Part of Flower's description of a run that exists in one process."""
+    """The subset of Flower's run description that an in-process run has."""
 
     run_id: int
 
@@ -190,5 +190,6 @@ class InProcessGrid(Grid):
         return message.metadata.message_id
 
     def _arriving(self, message: Message) -> list[Message]:
+        """Pass a message through the simulated network; return the messages that arrive."""
         # Copied when sent, since it may arrive later, and when received, since it may arrive twice.
         return [copied_message(arrived) for arrived in self._carry(copied_message(message))]

@@ -57,7 +57,7 @@ def private_environment(home: Path) -> dict[str, str]:
             "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",
             # "local" keeps Ray from joining a cluster on this machine.
             "RAY_ADDRESS": "local",
-            # Despite its name on every system: Ray's servers listen on loopback only.
+            # Despite its name, this makes Ray's servers listen only on loopback on every system.
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
             "RAY_TMPDIR": str(home),
             "RAY_USAGE_STATS_ENABLED": "0",

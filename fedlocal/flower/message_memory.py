@@ -21,7 +21,7 @@ _REUSE_SECONDS = 60.0
 
 
 def keep_freeing_messages(reuse: bool = False) -> None:
-    """Collect garbage whenever this process has grown or worked, for as long as it lives.
+    """Start a thread that collects garbage whenever this process has grown or used CPU time.
 
     Call this after the imports: collections leave out the objects that exist by then.
 
@@ -38,7 +38,7 @@ def _collect_garbage(reuse_seconds: float) -> None:
     while True:
         sleep(0.5)
         size = process.memory_info().rss
-        # Garbage that fills reused memory shows only as work.
+        # Garbage in reused memory does not grow the process, so CPU time is a trigger too.
         if size > lowest + GROWTH_BYTES or process_time() > due:
             began = thread_time()
             gc.collect()

@@ -21,7 +21,7 @@ from fedlocal.methods.simulation import SetScores, Update
 from fedlocal.rounds.evaluations.scoring import ClientScore
 
 _WORD = struct.Struct("<I")
-# What reading a payload of another program may raise.
+# Exceptions that reading a malformed payload may raise.
 _BROKEN = (
     SafetensorError, struct.error, AttributeError, IndexError, KeyError, OverflowError,
     RuntimeError, TypeError,

@@ -63,7 +63,7 @@ def write_global_model(
 def keep_models(
     node: Node, state: NodeState, request: TrainRequest, content: RecordDict, site: str, home: Path
 ) -> None:
-    """Write the global model of the closing message, or the members' own models, into `home`.
+    """Write the closing message's global model, or the members' personal models, into `home`.
 
     Raises:
         KeyError, ValueError: The message is broken.
@@ -174,7 +174,7 @@ def _compute_own_models(
 
 
 def _folder(models: Path, name: str, run: str) -> Path:
-    """Return the folder of a run's model; that of another run with the same name is kept."""
+    """Return the folder for a run's model, with a suffix if another run has taken the name."""
     folder = models / (re.sub(r"[^\w.-]", "_", name).lstrip(".-")[:LONGEST_NAME] or run)
     stored = (read_site_model(place) for place in (folder, *folder.glob("*/")))
     is_own = next((one.run == run for one in stored if one is not None), True)

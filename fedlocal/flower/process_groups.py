@@ -60,7 +60,7 @@ def _stop(guard: Popen[bytes]) -> None:
     with suppress(BrokenPipeError), guard.stdin as line:
         line.write(b".")
     guard.stdout.read()
-    # For a guard that somebody has killed: its id stays taken until it is waited for. On a Mac a
+    # In case the guard was killed: its id stays reserved until it is waited for. On a Mac a
     # group of dead processes is an error.
     with suppress(OSError):
         os.killpg(guard.pid, signal.SIGKILL)
@@ -72,7 +72,7 @@ def _guard(folder: str) -> None:
     group = os.getpgrp()
     if os.fork():
         signal.pause()
-    # The leader dies with its group; its child leaves the group, to see to the rest.
+    # The leader dies with its group; its child leaves the group to finish the cleanup.
     os.setsid()
     os.killpg(group, signal.SIGKILL)
     deadline = time.monotonic() + GRACE
@@ -82,7 +82,7 @@ def _guard(folder: str) -> None:
 
 
 def _alive(group: int) -> bool:
-    """Whether a process of the group still runs; a zombie does not count."""
+    """Return whether a process of the group still runs; a zombie does not count."""
     for process in psutil.process_iter(["status"]):
         with suppress(OSError):
             if process.info["status"] != psutil.STATUS_ZOMBIE and os.getpgid(process.pid) == group:

@@ -230,7 +230,7 @@ def _joined(payloads: Sequence[bytes]) -> ArrayRecord:
 
 
 def _split(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
-    """Return payloads joined by `_joined`, given their lengths.
+    """Split the array of `_joined` into payloads of the given lengths.
 
     Raises:
         ValueError: There is no such array.
@@ -244,7 +244,7 @@ def _split(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
 
 
 def array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:
-    """Return the bytes of such an array, `size` of them, or `shortest` to `size`.
+    """Return a payload array's bytes, whose length must be `size`, or `shortest` to `size`.
 
     Raises:
         ValueError: Another kind, dtype, shape or length. Nothing of its declared size is allocated.

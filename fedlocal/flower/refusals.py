@@ -85,7 +85,7 @@ def cause_of(content: RecordDict) -> str:
 
 
 def kept_at_site(error: Exception) -> str:
-    """Print an error, whose text may quote a label or a loss; return a reason without that text."""
+    """Print an error locally; return a reason without its text, which may quote the site's data."""
     print_exception(error)
     return f"it failed with {type(error).__name__}; the site's own log gives the reason"
 

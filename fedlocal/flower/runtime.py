@@ -114,7 +114,7 @@ class FlowerEngine(Engine, PlansDevices):
             # Next to the server's state: both ends need it to resume after the engine was killed.
             "nodes": str(folder.absolute() / CHECKPOINT / NODE_STATES),
         }
-        # The first line of a single run has named these.
+        # The first output line of a single run has already listed these devices.
         named = describe_devices(job.simulation, self) if sweep is None else ""
         is_private = job.simulation.account is not None
         with (

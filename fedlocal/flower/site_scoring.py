@@ -23,7 +23,7 @@ def describe_decision(sim: AnySimulation) -> dict[str, Any]:
 
 
 def read_decision(outline: str) -> Decision | None:
-    """Return a site's decision; None if its outline has none.
+    """Return the scoring that a site has inferred; None if its outline has none.
 
     Raises:
         ValueError: The entry is invalid.
@@ -37,7 +37,7 @@ def read_decision(outline: str) -> Decision | None:
 
 
 def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]) -> None:
-    """Warn if machines decide differently; `outlines` are by the sites' names.
+    """Warn if machines infer different scoring; `outlines` are keyed by site name.
 
     Raises:
         ConfigError: They do, and the run would average the sites' scores.
@@ -61,7 +61,7 @@ def check_site_scoring(sim: AnySimulation, stated: Scoring, outlines: Mapping[st
 def adopt_site_scoring(
     sim: AnySimulation, stated: Scoring, outlines: Mapping[str, str]
 ) -> AnySimulation:
-    """Return the run with the sites' decision, unless the server has examples of its own."""
+    """Return the run with the sites' scoring, unless the server has examples of its own."""
     decisions = _list_decisions(sim, outlines).values()
     agreeing = [one for one in decisions if _follows(one.scoring, stated)]
     if _has_examples(sim) or not agreeing:

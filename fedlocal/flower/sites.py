@@ -83,7 +83,7 @@ class PayloadCount:
 
 
 def named(sites: Iterable[Site], most: int = 10) -> str:
-    """Return the names of sites for a message.
+    """Format the names of sites for a log or error message.
 
     >>> named([Site("north")]), named([Site("0"), Site("1"), Site("2")], most=2)
     ('site north', 'sites 0, 1 and 1 more')

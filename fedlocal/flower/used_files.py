@@ -67,7 +67,7 @@ _TRACKED = WeakKeyDictionary[AnySimulation, UsedFiles]()
 
 
 def track_files(sim: AnySimulation) -> UsedFiles | None:
-    """Return the observer of a run's files, from the first call on; None for loaded data."""
+    """Return a run's file tracker, which the first call starts; None for in-memory data."""
     tests = () if sim.client_test is None else (sim.client_test.x, sim.client_test.y)
     tensors = sim.clients.x, sim.clients.y, *tests
     if sim not in _TRACKED and any(isinstance(one, StreamedInputs) for one in tensors):

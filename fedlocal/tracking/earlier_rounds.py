@@ -11,9 +11,9 @@ from fedlocal.report.runs import read_rows
 from fedlocal.tracking.wandb_history import LOGGED_ROUND
 from fedlocal.utils.run_layout import METRICS_CSV
 
-# Lengths in the log of W&B, which has the format of LevelDB: header, block, head of a part.
+# Sizes in W&B's log, which has the LevelDB format: file header, block, fragment header.
 HEADER, BLOCK, HEAD = 7, 1 << 15, 7
-# Kinds of parts that end a record: a whole one, and its last part.
+# Fragment types that end a record: FULL and LAST.
 ENDS = (1, 4)
 
 
@@ -53,7 +53,7 @@ def offline_rounds(folder: Path, run_id: str) -> set[int]:
 
 
 def _records(log: bytes) -> Iterator[bytes]:
-    """Yield the records of a log, up to where it was cut."""
+    """Yield the complete records of a W&B log, which may be truncated."""
     at, parts = HEADER, b""
     while at + HEAD <= len(log):
         if (left := BLOCK - at % BLOCK) < HEAD:

@@ -96,16 +96,16 @@ class MlflowTracker:
             return
         defined = {key: float(value) for key, value in row.items() if value is not None}
         if step == self._sent + 1:
-            # A crash may have cut it.
+            # A crash may have left this round partly logged.
             defined = {key: x for key, x in defined.items() if not self._has(key, step)}
-        # The number of the round comes last, and so says that all of it is there.
+        # The round number is logged last, and so marks the round as complete.
         defined["round"] = defined.pop("round")
         now = int(time.time() * 1000)
         metrics = [Metric(key, value, now, step) for key, value in defined.items()]
         self._client.log_batch(self._id, metrics=metrics)
 
     def _has(self, key: str, step: int) -> bool:
-        """Return whether a metric of this round is there already."""
+        """Return whether MLflow already has this metric at this step."""
         return any(one.step == step for one in self._client.get_metric_history(self._id, key))
 
     def finish(self, summary: dict[str, Any] | None) -> None:
@@ -156,7 +156,7 @@ def _experiment(client: Any, name: str) -> str:
 
 
 def _portions(values: dict[str, Any], longest: int) -> Iterator[list[tuple[str, str]]]:
-    """Yield the values as text within MLflow's limits."""
+    """Yield batches of (key, truncated text) pairs within MLflow's limits."""
     texts = [(key, str(value)[:longest]) for key, value in values.items()]
     for at in range(0, len(texts), AT_ONCE):
         yield texts[at : at + AT_ONCE]
@@ -170,7 +170,7 @@ def _client(uri: str | None) -> Any:
         from mlflow import MlflowClient
     except ImportError as error:
         raise RuntimeError("not installed; uv pip install 'fedlocal[mlflow]'") from error
-    # By number: in a container a user may have no name. On Windows the folder is the user's own.
+    # Use the user id, since a container's user may have no name. On Windows the folder is per user.
     user = os.getuid() if hasattr(os, "getuid") else ""
     # A new store is created in steps, which two jobs of a sweep must not take at once.
     with FileLock(Path(gettempdir()) / f"fedlocal-mlflow-{user}.lock", timeout=120):

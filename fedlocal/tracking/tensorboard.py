@@ -34,7 +34,7 @@ class TensorBoardTracker:
             from torch.utils.tensorboard import SummaryWriter
         except ImportError as error:
             raise RuntimeError("not installed; uv pip install 'fedlocal[tensorboard]'") from error
-        # A crash may have cut the last round in them.
+        # A crash may have truncated the last round in the earlier event files.
         first = min(last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
         self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=first)
         if first == 0:
@@ -66,7 +66,7 @@ def _as_code(config: dict[str, Any]) -> str:
 
 
 def _plain(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
-    """Return the configuration in the types of the table of hyperparameters."""
+    """Flatten the configuration to the types that TensorBoard's hyperparameter table accepts."""
     return {
         key: value if isinstance(value, bool | int | float | str) else str(value)
         for key, value in flatten(config).items()

@@ -49,6 +49,7 @@ class TrackerGroup(Tracker):
         self._each(lambda one: close_run(one, summary) if _is_shared(one) else None)
 
     def _each(self, action: Callable[[Service], None]) -> None:
+        """Apply an action to each service; disable a service that raises, with a warning."""
         for service in list(self._services):
             try:
                 action(service)
@@ -59,7 +60,8 @@ class TrackerGroup(Tracker):
 
 
 def _is_shared(service: Service) -> TypeGuard[WandbTracker]:
-    # A subclass's own `finish` must be called whole.
+    """Return whether the service's W&B run can stay open for the user's code."""
+    # An overridden `finish` cannot be split into sending and closing.
     return isinstance(service, WandbTracker) and type(service).finish is WandbTracker.finish
 
 

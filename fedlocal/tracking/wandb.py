@@ -174,7 +174,7 @@ def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
 
 
 def _accepted(tags: list[str]) -> list[str]:
-    """Return the tags that W&B takes; for any other it would refuse the whole run."""
+    """Return the valid tags and warn of the others, for which W&B would refuse the whole run."""
     refused = [tag for tag in tags if not 0 < len(str(tag)) <= LONGEST_TAG]
     for tag in refused:
         warn(
@@ -186,9 +186,9 @@ def _accepted(tags: list[str]) -> list[str]:
 
 
 def _has_key(wandb: Any) -> bool:
-    """Tell whether W&B has a key, without asking for one on the terminal."""
+    """Return whether W&B has an API key, without prompting for one."""
     if wandb.run is not None:
-        # Of a job whose tracker failed. `login` says no while a run is open.
+        # Left open by a job whose tracker failed. `login` returns False while a run is open.
         return True
     if "prompt" in signature(wandb.login).parameters:
         return wandb.login(prompt=False, verify=False)

@@ -35,7 +35,7 @@ class SharedHistory:
         self._round_step = -1
 
     def attach(self, is_alone: bool) -> None:
-        """Receive the user's calls from now on; `is_alone` says that all other runs have ended."""
+        """Intercept the user's `wandb.log` calls; `is_alone` means all other runs have ended."""
         if is_alone:
             _open.clear()
         _open.append(self)
@@ -94,6 +94,6 @@ def has_open_runs() -> bool:
 def _log_to_current(
     data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
 ) -> None:
-    # A thread of the user's has no context.
+    # A thread that the user's code started does not inherit the context variable.
     history = _current.get() or _open[-1]
     history.log_user_row(data, step, commit)

@@ -146,13 +146,13 @@ def answer_as(
 
 
 def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
-    """Log why the site refuses a run; another version explains all other differences."""
+    """Log why the site refuses a run; a version mismatch takes precedence over `reason`."""
     reason = explain_server_version(node_request.content) or reason
     _log(site, f"this site refuses the run: {reason}")
 
 
 def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
-    """Mark a lack of memory or an outage of the storage as transient, and else a data fault."""
+    """Mark a refusal as transient (out of memory, storage outage), or else as a data fault."""
     for cause in list_causes(error):
         if isinstance(cause, _TRANSIENT) or getattr(cause, "errno", None) == ESTALE:
             mark_transient(refusal)
@@ -161,11 +161,11 @@ def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
 
 
 def _failure(node: Node | MethodNode, error: Exception) -> str:
-    """Return what the server learns of an error; raise it again for Flower to report it."""
+    """Return the error text that the server may see; re-raise errors that Flower should report."""
     if node.is_masked or node.data_digest:
         return kept_at_site(error)
     if is_read_error(error):
-        # All machines have these data.
+        # All machines have these data, so the error text reveals nothing.
         print_exception(error)
         return f"{type(error).__name__}: {error}"
     if not isinstance(error, KeyError | ValueError):
@@ -180,7 +180,7 @@ def _reply(
     limits: Limits,
     split: SiteSplit | None,
 ) -> RecordDict:
-    """Do what a message asks for; `node_request.kept` is updated in place."""
+    """Handle a message and return the reply; `node_request.kept` is updated in place."""
     content, kept = node_request.content, node_request.kept
     masker = masker_of(node, node_request, site)
     history, rows, version = None, 0, 0
@@ -191,7 +191,7 @@ def _reply(
         if split is not None and node_request.kind == "query":
             status = split.greet(node_request, node.data_digest, not history.is_empty, report)
             outline = add_split_status(outline, status)
-        # A history that began now would later pass for proof that the data are unchanged.
+        # A history started here would later be mistaken for proof that the data are unchanged.
         if split is None or split.status == RECORDED or not history.is_empty:
             version = history.find_version(node.data_digest, rows, report)
     if node_request.kind == "query":

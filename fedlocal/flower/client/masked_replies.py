@@ -79,7 +79,7 @@ def new_offer(masker: Masker, kept: RecordDict) -> bytes:
 
 @dataclass(frozen=True)
 class AgreedSum:
-    """A sum whose terms a site has checked, and for which it has used up its secret."""
+    """A masked sum whose terms the site has checked, and for which it has consumed its secret."""
 
     masker: Masker
     terms: Terms
@@ -108,7 +108,7 @@ class AgreedSum:
 
 
 def agree(masker: Masker, node: Node, message: NodeRequest, request: TrainRequest) -> AgreedSum:
-    """Check a request for numbers that derive from the site's data.
+    """Validate a request for a masked sum, and derive the site's pairwise mask keys.
 
     Raises:
         Refused: The request is not for a sum over all pinned sites and their clients.

@@ -89,7 +89,7 @@ class MethodNode(Responder):
         return Response(write_answer(payloads), kept, losses)
 
     def _score(self, request: TrainRequest, records: RecordDict) -> Response:
-        """Evaluate the model in the request on the members, or else their own models."""
+        """Evaluate the request's model on each member, or else the member's personal model."""
         number, payloads, own = request.delivery.plan.round_index, [], []
         for client, _, model, stored in self._open(request, _read_states(records, request.run)):
             with self._report_errors():
@@ -109,7 +109,7 @@ class MethodNode(Responder):
         write_models(parts, self.sim.keeps_models, self, request, content, site, home)
 
     def _load_model(self, client: int, model: Packed, stored: Packed | None) -> nn.Module:
-        """Return the global model, or the client's own if the message has none."""
+        """Return the global model, or the client's personal model if the message has none."""
         with self._report_errors():
             if model == NOTHING:
                 return self._runner.load(client, stored)[0]
@@ -148,7 +148,7 @@ class MethodNode(Responder):
 
 
 def _split_place(error: Exception) -> tuple[str, str]:
-    """Return the place that `HookRunner.locate` has added to an error, or "", and the rest."""
+    """Split an error into the location from `HookRunner.locate` ("" if none) and its message."""
     if not getattr(error, "is_located", False):
         return "", str(error)
     if isinstance(error, MethodError):
@@ -158,7 +158,7 @@ def _split_place(error: Exception) -> tuple[str, str]:
 
 
 def _read_states(records: RecordDict, run: str) -> dict[int, dict[int, Array]]:
-    """Return the stored states of a run by client, and by the round after which each holds."""
+    """Return a run's stored states, by client and then by the round that produced them."""
     states: dict[int, dict[int, Array]] = {}
     if records.config_records.get(RUN, {}).get(RUN) == run:
         for key, array in records.array_records[STATES].items():

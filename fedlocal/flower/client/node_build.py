@@ -56,7 +56,7 @@ from fedlocal.utils.escaping import visible
 
 
 class BuiltNode(NamedTuple):
-    """A node, the digest and `deterministic` of its run, and the split of its own scored data."""
+    """A node with its run's digest and `deterministic` flag, and its train/test split, if any."""
 
     node: Node | MethodNode
     digest: str
@@ -65,14 +65,14 @@ class BuiltNode(NamedTuple):
 
 
 def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
-    """Return the node of a message's run.
+    """Build the node for a message's run, or return the cached one.
 
     Raises:
         Refused: The run cannot be built here.
     """
     own = request.data, request.classes, limits.preparation or request.columns, limits
     if reads_data := request.kind == "query" and request.data:
-        # A run begins with the data as they are, whatever an earlier one has read.
+        # A run starts from the current data, not from data that an earlier run has cached.
         forget_nodes()
     try:
         overrides = read_run_spec(request.content).overrides
@@ -97,7 +97,7 @@ def node_of(request: NodeRequest, limits: Limits = NO_LIMITS) -> BuiltNode:
 
 
 def forget_nodes() -> None:
-    """Make the next message build its node again."""
+    """Clear the caches, so that the next message rebuilds its node."""
     for cached in (_job, _node, restarted):
         cached.cache_clear()
 
@@ -112,7 +112,7 @@ def _job(
     limits: Limits,
     record: Path | None,
 ) -> tuple[Job, Dataset | None, SiteSplit | None]:
-    """Return the job, the site's table if a budget puts the job on placeholders, and the split."""
+    """Build the job; return it, the site's table (only under a privacy budget) and the split."""
     composed = compose(overrides)
     cfg = composed.cfg
     if ("own" in cfg.dataset) != bool(data):
@@ -141,7 +141,7 @@ def _job(
 
 
 def _check_function_run(cfg: DictConfig, limits: Limits) -> None:
-    """Refuse a preprocessing of tables, which a site's function would not apply."""
+    """Refuse table preprocessing, which a site's data function would not apply."""
     if limits.preparation:
         raise Refused(NO_FUNCTION)
     if cfg.dataset.get("columns") or cfg.dataset.get("preparation"):
@@ -163,7 +163,7 @@ def _build_on_placeholders(cfg: DictConfig, partition: int, table: Dataset, limi
 
 
 def _build_at_site(cfg: DictConfig, **dataset: object) -> Job:
-    """Build a job with these dataset settings, and without what only the server has."""
+    """Build a job with these dataset settings, and without the server-only settings."""
     with open_dict(cfg.dataset):
         cfg.dataset.update(dataset | {"test": None})
     with open_dict(cfg.goal):
@@ -189,6 +189,7 @@ def _node(
     limits: Limits,
     record: Path | None,
 ) -> BuiltNode:
+    """Build and cache a partition's node, and check its run against the site's limits."""
     # Nodes in one process share the dataset, except data of their own.
     owner = partition if data else 0
     job, table, split = _job(overrides, owner, data, classes, columns, limits, record)
@@ -218,7 +219,7 @@ def _node(
     if limits.least_rows and not limits.epsilon:
         check_scoring(sim, build_scoring(compose(overrides).cfg), limits.least_rows)
     if isinstance(node, Node):
-        # The trial behind the formats takes several models; the handshake itself holds none.
+        # Deriving the message formats needs memory for several models; a handshake holds none.
         _ = node.sim.messages
     return BuiltNode(node, digest_shared_run(sim), job.deterministic, split)
 

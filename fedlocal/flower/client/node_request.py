@@ -33,7 +33,7 @@ class NodeRequest(NamedTuple):
 
 
 class OwnSite(NamedTuple):
-    """The site of a node.
+    """The site-level settings of a node.
 
     name: Its name; "" for the partition id. folder: Folder for its trained models; "" for none.
     keys: Folder with its private key and its pinned roster; "" for none.
@@ -48,7 +48,7 @@ class OwnSite(NamedTuple):
 
 
 def own_site(context: Context) -> OwnSite:
-    """Return the site of this node."""
+    """Read the site's name, folders and rules from the node's configuration."""
     own = context.node_config
     name, folder = (str(own.get(key, "")) for key in ("site-name", "site-folder"))
     if not (folder or "data" in own) and (keys := _simulated_folder(context, "keys")):
@@ -74,7 +74,7 @@ def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
 
 
 def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
-    """Return the first sites and the lost partitions of a run; both are empty if none is lost."""
+    """Return a run's original sites and lost partitions; both are empty if no site is lost."""
     record: Any = content.config_records.get(CONTINUED, {})
     return [*record.get("sites", ())], [*record.get("lost", ())]
 

@@ -128,7 +128,7 @@ def adds_noise(node: Node) -> bool:
 
 
 def check_private_request(node: Node, request: TrainRequest, content: RecordDict) -> None:
-    """Raise Declined if a request to a node with its own noise does not fit the account."""
+    """Raise Declined if a request to a DP-SGD node conflicts with the privacy accounting."""
     if (private := get_site_gradients(node)) is None:
         return
     plan, expected = request.delivery.plan, read_expected_noise(content)

@@ -43,5 +43,5 @@ class Responder(Protocol):
         ...
 
     def keep_models(self, task: SiteTask) -> None:
-        """Write the model of the closing message, or the members' own models, at the site."""
+        """Save the closing message's model, or the members' personal models, at the site."""
         ...

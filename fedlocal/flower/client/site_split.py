@@ -38,7 +38,7 @@ from fedlocal.utils.reading import FileRefused, parsing
 
 @dataclass(eq=False)
 class SiteSplit:
-    """The split with which a node was built.
+    """The split into training and held-out rows with which a node was built.
 
     Attributes:
         file: The run's record at this site.
@@ -55,7 +55,7 @@ class SiteSplit:
 
     @property
     def has_failed(self) -> bool:
-        """True if the rows cannot keep their recorded sides."""
+        """True if the recorded split cannot be applied to the current rows."""
         return self.status not in (RECORDED, UNRECORDED)
 
     def greet(
@@ -104,6 +104,7 @@ class SiteSplit:
 
     @property
     def _confirmation(self) -> Path:
+        """Path of the file by which the operator confirms that the data are unchanged."""
         return self.file.with_suffix(".unchanged")
 
 
@@ -116,7 +117,7 @@ def locate_record(request: NodeRequest) -> Path:
 def build_with_split(
     build: Callable[[], Job], client: int, file: Path, least_rows: int
 ) -> tuple[Job, SiteSplit | None]:
-    """Build a site's job so that its rows have their recorded sides; None if none is scored."""
+    """Build a site's job with its recorded split; the split is None if no rows are scored."""
     with keep_own_examples() as examples:
         job = build()
         clients = job.simulation.clients
@@ -152,7 +153,7 @@ def build_with_split(
 
 
 def _has_test_set(job: Job) -> bool:
-    """Return whether a job has held out none of the training examples that it was given."""
+    """Return whether the job has a separate test set, and so holds out no training examples."""
     clients = job.simulation.clients
     return clients.sizes.sum() == len(clients.x)
 

@@ -100,7 +100,7 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
 
 
 def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
-    """Read a node's state; version 0.4 also stored optimizer buffers that every round resets."""
+    """Read a node's state; version 0.4 also stored optimizer state that every round resets."""
     like, sim = node.init(), node.sim
     stored = len(records.array_records.get("kept", ()))
     if stored <= len([*leaves((like.states, like.anchor))]) or not are_reset(sim.strategy):
@@ -111,6 +111,7 @@ def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
 
 
 def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
+    """Return the reply that contains each member's packed upload."""
     plan, dtype = train_request.delivery.plan, node.sim.start.dtype
     payloads = []
     for row, (client, steps) in enumerate(zip(plan.members, plan.steps, strict=True)):

@@ -32,7 +32,7 @@ GONE = (FileNotFoundError, ConnectionError, EOFError)
 PROC = Path("/proc")
 # Programs that a worker belongs to, the first one found in this order.
 PROGRAMS = ("flower-supernode", "flower-superexec")
-# Version of what follows the ticket on a connection.
+# Version of the protocol that follows the ticket on a connection.
 _PROTOCOL = 2
 
 
@@ -44,13 +44,13 @@ class Process(NamedTuple):
 
 
 def process(pid: int) -> Process | None:
-    """Return the process of this id, None if there is none or only its exit status is left."""
+    """Return the process with this id; None if it does not exist or is a zombie."""
     fields = _stat(pid)
     return Process(pid, int(fields[19])) if fields and fields[0] not in "ZX" else None
 
 
 def alive(one: Process) -> bool:
-    """Return whether this very process still runs."""
+    """Return whether the process with this id and start time is still running."""
     return process(one.pid) == one
 
 
@@ -160,7 +160,7 @@ def call(
 
 
 def pickle_in_parts(value: object) -> list[bytes]:
-    """Return the consecutive parts of a value's pickle; large `bytes` are parts, without a copy."""
+    """Pickle a value into consecutive chunks; large `bytes` become chunks without a copy."""
     parts: list[bytes] = []
     sink: Any = SimpleNamespace(write=parts.append)
     pickle.dump(value, sink, protocol=4)
@@ -189,7 +189,7 @@ def receive_pickle(connection: Connection) -> Any:
 
 @contextmanager
 def log_shown(folder: Path | None) -> Iterator[None]:
-    """Print here what the worker of this folder writes inside the context."""
+    """Print the output that the folder's worker logs during the block, once the block ends."""
     log = None if folder is None else folder / LOG
     before = log.stat().st_size if log is not None and log.is_file() else 0
     yield
@@ -200,6 +200,7 @@ def log_shown(folder: Path | None) -> Iterator[None]:
 
 
 def _private(folder: Path) -> Path:
+    """Create and return the worker's folder, after checking its path length and permissions."""
     if len(os.fsencode(folder / SOCKET)) > LONGEST:
         raise ValueError(
             f"the path of the worker's folder may have at most {LONGEST - len(SOCKET) - 1} bytes,"
@@ -281,6 +282,7 @@ def _launch(folder: Path, worker: Worker) -> None:
 
 
 def _answer(connection: Connection, request: list[bytes], folder: Path) -> tuple[bool, Any]:
+    """Send a request to the worker; return (True, value) or (False, exception)."""
     try:
         send_pickle(connection, request)
         return receive_pickle(connection)

@@ -69,13 +69,13 @@ def _collect_cycles() -> Iterator[None]:
     try:
         yield
     finally:
-        # A full collection takes 0.15 s, and is needed only if objects became old in the block.
+        # A full collection takes 0.15 s; only objects promoted to an older generation need it.
         gc.collect(1 if gc.get_stats()[1:] == before else 2)
         return_freed()
 
 
 def _run_request(connection: Connection) -> list[bytes]:
-    """Return (True, value) or (False, exception), pickled."""
+    """Run the requested function; return (True, value) or (False, exception), pickled."""
     try:
         entry, args = receive_pickle(connection)
         return pickle_in_parts((True, resolve_name(entry)(*args)))
@@ -85,7 +85,7 @@ def _run_request(connection: Connection) -> list[bytes]:
 
 
 def _portable(error: Exception, note: str) -> Exception:
-    """Return the exception itself, or its text where it cannot be pickled."""
+    """Add a note to an exception; return it, or a RuntimeError if it cannot be pickled."""
     error.add_note(note)
     try:
         pickle.loads(pickle.dumps(error))
@@ -111,7 +111,7 @@ def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
 
 
 def _nobody_calls(folder: Path) -> bool:
-    """Return whether the callers' lock is free; if so, hold it until the process ends."""
+    """Try to take the callers' lock until the process ends; return whether it was free."""
     # Windows has no fcntl, and imports this module to collect its doctests.
     from fcntl import LOCK_EX, LOCK_NB, flock
 

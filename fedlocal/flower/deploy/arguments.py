@@ -29,6 +29,7 @@ class _Command(argparse.ArgumentParser):
 
 
 def _setting(text: str) -> tuple[str, Value]:
+    """Parse KEY=VALUE, with the value as a bool, int, float or string."""
     key, equals, value = text.partition("=")
     if not equals:
         raise argparse.ArgumentTypeError(f"{text!r} is not KEY=VALUE")

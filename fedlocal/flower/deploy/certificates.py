@@ -32,7 +32,7 @@ class Signed(NamedTuple):
 
 
 def new_authority() -> Signed:
-    """Return an authority that can sign certificates, but no further authorities."""
+    """Create a certificate authority that can sign certificates, but no intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name("fedlocal deployment")
     usage = _usage(key_cert_sign=True, crl_sign=True)

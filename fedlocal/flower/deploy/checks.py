@@ -55,7 +55,7 @@ def server(folder: Path) -> str:
 
 
 def public_keys(folder: Path) -> str:
-    """Check that the SuperLink knows its nodes, by different keys."""
+    """Check that the SuperLink has public keys of nodes, all valid and distinct."""
     files = folders.public_keys(folder)
     if not files:
         raise ValueError(
@@ -152,6 +152,7 @@ def state(config: Mapping[str, Value]) -> str:
 
 
 def _valid_until(certificate: certificates.x509.Certificate, path: Path, way_out: str) -> str:
+    """Return a certificate's expiry date; raise ValueError unless it is currently valid."""
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if not begin <= datetime.now(UTC) <= end:
         raise ValueError(

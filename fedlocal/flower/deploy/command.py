@@ -31,7 +31,7 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.systems import is_windows
 
-# A SuperLink that ends within so many seconds has failed to start, and is not started again.
+# A SuperLink that exits within this time has failed to start, and is not restarted.
 _STARTING_SECONDS = 30.0
 _NEED_LINUX = ("demo", "superlink", "supernode", "run")
 _ENDED = (
@@ -176,6 +176,7 @@ def _supernode(options: argparse.Namespace) -> int:
 
 
 def _operate(options: argparse.Namespace) -> int:
+    """Run the `status`, `stop` or `run` command."""
     # Flower's client takes a second to import, which the other commands need not wait for.
     from fedlocal.flower.deploy import run_commands
 
@@ -197,6 +198,7 @@ def _doctor(options: argparse.Namespace) -> int:
 
 
 def _run(folder: Path, program: Program, beside: Program | None, dry_run: bool) -> int:
+    """Print the commands of a program and its helper, and run them unless `dry_run`."""
     for one in (program, beside):
         if one is not None:
             print(programs.shown(one), flush=True)

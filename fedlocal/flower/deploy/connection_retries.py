@@ -15,7 +15,7 @@ from fedlocal.flower.deploy.network_checks import CLOSED_CONNECTION, find_os_err
 
 
 def retry_during_outages() -> None:
-    """Change the retries of the SuperNode that this process is about to run."""
+    """Patch the SuperNode that this process will run, so that it retries during outages."""
     fleet_http_connection.make_simple_http_retry_invoker = _create_invoker  # pyright: ignore[reportPrivateImportUsage]
 
 

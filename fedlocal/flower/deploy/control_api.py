@@ -36,7 +36,7 @@ class ControlApi:
     """The Control API of a SuperLink. Its methods raise ConnectionError if it does not answer."""
 
     def __init__(self, superlink: Path) -> None:
-        """Address the SuperLink that was last started with this folder."""
+        """Create a client of the SuperLink that was last started with this folder."""
         self._superlink = superlink
 
     def online_keys(self) -> list[bytes]:
@@ -86,7 +86,7 @@ class ControlApi:
             client.StopRun(control_pb2.StopRunRequest(run_id=run_id))
 
     def log(self, run_id: int, after: float) -> Iterator[tuple[str, float]]:
-        """Yield parts of a run's log after a time, each with its own time, until the run ends."""
+        """Yield (text, timestamp) chunks of a run's log after `after`, until the run ends."""
         with self._client() as client:
             request = control_pb2.StreamLogsRequest(run_id=run_id, after_timestamp=after)
             for part in client.StreamLogs(request):

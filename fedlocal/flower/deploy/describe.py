@@ -15,7 +15,7 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.reading import read_toml
 
-# Options that count where descriptions are joined, and those that count for a table alone.
+# Options that also apply when descriptions are merged, and those only for a single table.
 OF_ALL = ("drop", "positive", "indicators")
 OF_ONE = ("target", "keep", "task", "least", "group", "missing", "units")
 

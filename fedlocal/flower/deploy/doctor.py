@@ -75,6 +75,7 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
 
 
 def _superlink(folder: Path, insecure: bool) -> list[Check]:
+    """Run the checks of a SuperLink's folder."""
     ca = None if insecure else folder / folders.CA
     found = [_check("programs", _installed), *_check_constraints(folder)]
     found += _check_service(find_superlink(folder))
@@ -93,6 +94,7 @@ def _superlink_files(folder: Path) -> list[Check]:
 
 
 def _node(folder: Path, insecure: bool) -> list[Check]:
+    """Run the checks of a SuperNode's folder."""
     try:
         settings, rules = load_node(folder), load_rules(folder)
     except ValueError as error:
@@ -238,6 +240,7 @@ def _covered(superlink: Path, node: Path) -> Callable[[], str]:
 
 
 def _installed() -> str:
+    """Check that Flower's programs and the required packages are installed."""
     for name in ("flower-superlink", "flower-supernode", "flwr"):
         programs.flower(name)
     missing = [name for name, version in software().items() if version == "not installed"]

@@ -16,7 +16,7 @@ Value = str | int | float | bool
 # Keys of a node's configuration that hold paths.
 PATHS = ("data", "state", "classes", "columns", "worker", "site-folder")
 KEYS = ("partition-id", "num-partitions", "site-name", "server-assigns", *PATHS)
-# Part that a worker adds to its folder, and bytes of a socket's address that every system accepts.
+# File name of a worker's socket, and the longest portable socket path in bytes.
 _SOCKET, _LONGEST = "socket", 103
 
 

@@ -36,11 +36,11 @@ from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import STOP, SUMMARY
 from fedlocal.utils.secret_files import SECRET
 
-# Seconds between two looks at the submissions, and for `flwr run`.
+# Polling interval for the submissions, and timeout of `flwr run`, in seconds.
 PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
 # Seconds for an attempt's ServerApp to start. Flower launches it again every 30 s, without end.
 LAUNCH_SECONDS = 70.0
-# A run fails after so many attempts without a completed round.
+# A run fails after this many attempts without a completed round.
 MOST_STARTS = 5
 # Beginning of Flower's details on a ServerApp that raised an exception.
 RAISED = "ServerApp failed with exception: "
@@ -62,7 +62,7 @@ def managed(superlink: Path) -> Iterator[None]:
 
 
 class Manager:
-    """Keeps the submitted runs going during one life of a SuperLink."""
+    """Starts and resumes the submitted runs during the lifetime of one SuperLink process."""
 
     def __init__(self, superlink: Path, api: ControlApi) -> None:
         """Manage the submissions in the SuperLink's folder."""
@@ -72,7 +72,7 @@ class Manager:
         self._deadlines: dict[int, float] = {}
 
     def run(self, ended: Event) -> None:
-        """Look at the submissions until the event is set."""
+        """Poll the submissions until the event is set."""
         while not ended.is_set():
             try:
                 (self._superlink / SUBMITTED).mkdir(mode=0o700, exist_ok=True)
@@ -83,7 +83,7 @@ class Manager:
                         with suppress(ConnectionError):
                             self.look()
             except Exception as error:
-                # For example a full disk; runs must go on once that is repaired.
+                # For example a full disk; runs must resume once that is repaired.
                 warn_once(f"submitted runs cannot be managed: {error}")
                 ended.wait(PAUSE_SECONDS)
 
@@ -122,17 +122,19 @@ class Manager:
             self._set(submission, "queued", reason)
 
     def _recover(self) -> None:
-        """Queue the runs that the last life of the SuperLink has left unfinished."""
+        """Queue the runs that the previous SuperLink process left unfinished."""
         for submission in load_submissions(self._superlink):
             is_cut = submission.state == "running" and not self._run_of(submission).end
             if is_cut or (submission.state == "failed" and submission.resumes):
                 self._set(submission, "queued", "the SuperLink was restarted")
 
     def _run_of(self, submission: Submission) -> FlowerRun:
+        """Return Flower's record of the latest attempt; an unknown one counts as failed."""
         unknown = FlowerRun(submission.run_id, "", "failed", "the SuperLink has lost the run")
         return next(iter(self._api.runs(submission.run_id)), unknown)
 
     def _end(self, submission: Submission, run: FlowerRun) -> None:
+        """Set a submission's state from the outcome of its attempt."""
         summary, stop = (Path(submission.folder, name) for name in (SUMMARY, STOP))
         reason = run.details.removeprefix(RAISED)
         if run.end == "completed" and summary.exists() and not stop.exists():
@@ -201,6 +203,7 @@ class Manager:
     def _set(
         self, submission: Submission, state: State, message: str = "", resumes: bool = False
     ) -> None:
+        """Save and log a submission's new state."""
         submission.state, submission.message, submission.resumes = state, message, resumes
         save_submission(self._superlink, submission)
         if not submission.is_active:

@@ -142,7 +142,7 @@ def _keys(superlink: Path) -> dict[str, str]:
 
 
 def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:
-    """Make these the sites; an interrupted change can be repeated."""
+    """Replace the deployment's sites with `keys`; safe to repeat after an interruption."""
     before = _keys(superlink)
     if keys != before and (runs := [one for one in load_submissions(superlink) if one.is_active]):
         raise ValueError(

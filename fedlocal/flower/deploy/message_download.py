@@ -21,7 +21,7 @@ _Received = tuple[Message, Any] | None
 
 
 def download_messages_first() -> None:
-    """Change the main loop of the SuperNode that this process is about to run."""
+    """Patch this process's SuperNode to download each message before creating its task."""
     store = start_client_internal._pull_and_store_message
     start_client_internal._pull_and_store_message = partial(_download_and_store, store)
 

@@ -131,7 +131,7 @@ def supervise(program: Program, beside: Program | None = None) -> int:
 
 @contextmanager
 def _passed_on(running: list[Running]) -> Iterator[list[int]]:
-    """Pass signals on to the running programs, and record them."""
+    """Forward SIGTERM and SIGINT to the running programs; yield the list of received signals."""
     received: list[int] = []
 
     def pass_on(number: int, _frame: object) -> None:
@@ -148,7 +148,7 @@ def _passed_on(running: list[Running]) -> Iterator[list[int]]:
 
 
 def _helped(running: Running, beside: Program) -> bool:
-    """Return whether the helper succeeded, once either has ended; if not, end the program."""
+    """Run the helper until either process ends; if it fails, stop the program and return False."""
     helper = start(beside, new_mark(running.mark))
     try:
         while helper.process.poll() is None and running.process.poll() is None:

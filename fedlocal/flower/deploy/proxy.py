@@ -25,11 +25,11 @@ Receive = Callable[[], Awaitable[Scope]]
 Send = Callable[[Scope], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-# As it was sent: no %, no dot and no second slash, which a server behind might read otherwise.
+# Matches the raw path: no %, dot or extra slash, which the upstream server might reinterpret.
 FOR_NODES = re.compile(rb"/v1/fleet/[a-z-]+")
 ABOUT = "/about"
 _COMPARED = ("fedlocal", "flwr", "torch")
-# Flower's command shows it.
+# Flower's command line displays this text.
 _REFUSAL = {
     "detail": "Only the SuperLink's own machine may do this. Run it there, or connect through"
     " ssh -L (docs/deployment.md)."
@@ -37,7 +37,7 @@ _REFUSAL = {
 
 
 def software() -> dict[str, str]:
-    """Versions that should be equal on all machines."""
+    """Return the software versions that should be equal on all machines."""
     return {"python": platform.python_version()} | {name: _version(name) for name in _COMPARED}
 
 
@@ -62,7 +62,7 @@ def proxy(app: App, is_open: bool) -> App:
 
 
 def _is_from_here(scope: Scope) -> bool:
-    """Whether the connection never left the machine."""
+    """Return whether the connection came from this machine over loopback."""
     client, server = scope.get("client"), scope.get("server")
     if not client or not server or client[0] != server[0]:
         return False

@@ -41,11 +41,11 @@ STARTING_SECONDS = 75.0
 _ACTIVATE, _REFUSED = b"/v1/fleet/activate-node", 412
 # A request for activation has a key of some 200 bytes. A longer one is not read into memory.
 _ACTIVATION_BYTES = 4096
-# A node also ends at an internal error of the SuperLink, such as a locked database. So many of them
-# in a row, for one kind of request, are answered with "unavailable".
+# A node also exits at an internal error of the SuperLink, such as a locked database. Up to this
+# many consecutive errors of one kind of request are answered with "unavailable".
 MOST_ERRORS = 50
 
-# Headers of one connection, and claims about the caller, which Flower's server believes when they
+# Hop-by-hop headers, and claims about the caller, which Flower's server trusts when they
 # come from loopback.
 _DROPPED = (
     b"connection",
@@ -125,7 +125,7 @@ def client(server: str, ca: str | None) -> httpx.AsyncClient:
 
 
 def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
-    """Return an app that answers HTTP requests as the server does, and refuses anything else."""
+    """Return an ASGI app that forwards HTTP requests to the server, and refuses anything else."""
     started, errors = time.monotonic(), Counter[bytes]()
     reconnections = Reconnections(superlink_folder)
 
@@ -196,6 +196,7 @@ def _request(server: httpx.AsyncClient, scope: Scope, receive: Receive) -> httpx
 
 
 def _kept(headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Return the headers that the proxy may forward."""
     return [(name, value) for name, value in headers if name.lower() not in _DROPPED]
 
 
@@ -208,6 +209,7 @@ async def _body(receive: Receive) -> AsyncIterator[bytes]:
 
 
 async def _answer(response: httpx.Response, send: Send) -> None:
+    """Stream the upstream response to the caller."""
     headers = _kept(response.headers.raw)
     await send({"type": "http.response.start", "status": response.status_code, "headers": headers})
     # TLS delivers 16 kB at a time. Only a stream, such as a run's log, must pass without delay.
@@ -217,7 +219,7 @@ async def _answer(response: httpx.Response, send: Send) -> None:
 
 
 async def _disconnected(receive: Receive) -> None:
-    """Return when the caller has disconnected; its log would be sent for ever otherwise."""
+    """Wait until the caller disconnects; a streamed log would otherwise be sent forever."""
     while (await receive())["type"] != "http.disconnect":
         pass
 

@@ -13,7 +13,7 @@ import time
 from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
-# Seconds until the SuperLink listens; many on a busy small machine.
+# Time limit for the SuperLink to listen; its start is slow on a small, busy machine.
 PATIENCE_SECONDS = 120.0
 
 

@@ -28,7 +28,7 @@ from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.run_layout import STOP
 
-# Seconds between two looks at a submission, and for a SuperLink that has just been started.
+# Polling interval for a submission, and time limit for a starting SuperLink, in seconds.
 PAUSE_SECONDS, STARTING_SECONDS = 0.5, 5.0
 INTERRUPTED = 130
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")

@@ -18,7 +18,7 @@ class SiteRevoked(ValueError):
 
 
 def sites_of(superlink: Path, folder: Path) -> list[str]:
-    """Assign a run's partitions; a run that has begun keeps its sites."""
+    """Return a run's site names by partition; a run that has begun keeps its original sites."""
     has_begun = last_row(folder) or (folder / "checkpoint").exists()
     # The run itself reports a damaged file.
     with suppress(FileRefused):
@@ -36,7 +36,7 @@ def list_run_sites(superlink: Path, submission: Submission) -> list[str]:
 
 
 def roster_advice(superlink: Path, submission: Submission) -> str:
-    """Say which roster a secure run needs after a change of the sites; "" without a change.
+    """Return advice on the roster that a secure run needs; "" if the sites are unchanged.
 
     The nodes enforce their rosters. This function only tells the operator in advance.
 

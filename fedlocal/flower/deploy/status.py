@@ -21,7 +21,7 @@ SHOWN = ("_loss", "_accuracy", "_accuracy_mean", "_auroc", "_auroc_mean", "_r2",
 
 
 def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
-    """Return the active runs, or else the latest one, and the sites; JSON can hold the result."""
+    """Return the active runs, or else the latest, and the sites, as JSON-serializable values."""
     submissions = load_submissions(superlink)
     shown = [one for one in submissions if one.is_active] or submissions[-1:]
     try:
@@ -90,6 +90,7 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
 
 
 def _run(submission: Submission) -> dict[str, Any]:
+    """Return the status entry of one submitted run."""
     folder = Path(submission.folder)
     metrics, origin = last_row(folder), folder / ORIGIN
     sites = load_sites(folder) if submission.is_active else []

@@ -61,12 +61,12 @@ class Submission:
 
 
 def place_of(superlink: Path, folder: str) -> Path:
-    """Return the folder of the submission of a run folder."""
+    """Return the folder that stores the submission of the run in `folder`."""
     return superlink / SUBMITTED / sha256(fsencode(folder)).hexdigest()[:16]
 
 
 def save_submission(superlink: Path, submission: Submission) -> None:
-    """Store a submission, whose overrides may have a secret seed; its place exists."""
+    """Save a submission in its existing folder, privately: it may contain a secret seed."""
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
     write_atomically(place_of(superlink, submission.folder) / FILE, text, SECRET)
 
@@ -97,5 +97,5 @@ def _read(path: Path) -> Submission | None:
 
 @cache
 def warn_once(text: str) -> None:
-    """Print a warning that the manager would otherwise repeat at every look."""
+    """Print a warning once; the manager would otherwise repeat it at every poll."""
     print(f"fedlocal-deploy: {visible(text)}", file=sys.stderr, flush=True)

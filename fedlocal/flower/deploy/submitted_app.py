@@ -67,6 +67,7 @@ def _checked_files(source: Path) -> list[Path]:
 
 
 def _files(source: Path) -> Iterator[Path]:
+    """Yield the app's files, skipping hidden folders, environments, SuperLinks and runs."""
     for folder, subfolders, names in os.walk(source):
         subfolders[:] = [
             name

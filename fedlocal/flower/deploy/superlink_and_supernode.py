@@ -160,7 +160,7 @@ def flower(name: str) -> str:
 
 
 def shown(program: Program) -> str:
-    """Format the command as a shell takes it."""
+    """Format a program as a shell command line."""
     # Flower's programs find each other on the PATH.
     words = [f'PATH={shlex.quote(str(_SCRIPTS))}:"$PATH"']
     for name, value in program.environment.items():
@@ -189,12 +189,14 @@ def _script(name: str, *arguments: str) -> list[str]:
 
 
 def _key(key: str) -> str:
+    """Validate and return a key for Flower's command line."""
     if not key.replace("-", "").replace("_", "").isalnum():
         raise ValueError(f"{key!r} is not a key; a key may contain letters, digits, - and _ only")
     return key
 
 
 def _value(value: Value) -> str:
+    """Format and quote a value for Flower's command line."""
     if isinstance(value, bool):
         return str(value).lower()
     if not isinstance(value, str):

@@ -99,7 +99,7 @@ def describe_budget(limits: Limits) -> str:
 
 
 def choose_order(epsilon: float, delta: float) -> int:
-    """Return the order that is best for a Gaussian mechanism which spends this budget.
+    """Return the best Rényi order for a Gaussian mechanism that spends this budget.
 
     >>> choose_order(1, 1e-5), choose_order(8, 1e-5)
     (17, 4)

@@ -29,7 +29,7 @@ def check_loss_weights(loss: DictConfig, least: int) -> None:
 
 
 def check_scoring(sim: AnySimulation, stated: Scoring, least: int) -> None:
-    """Refuse scores that leave a class or a number out; see `check_loss_weights`."""
+    """Refuse scores that ignore a class or a target value; see `check_loss_weights`."""
     if stated.ignore_index is None:
         return
     if stated.ignore_index >= 0 or not get_decision(sim).has_classes:

@@ -24,7 +24,7 @@ def list_remaining_clients(num_clients: int, num_sites: int, lost: Collection[in
 
 
 def reads_all_rows(sim: Simulation, clients: IntArray) -> bool:
-    """Return whether a client computes on all its rows, and so repeats itself in another round."""
+    """Return whether any client uses all its rows at once, and so repeats its batch each round."""
     strategy = sim.strategy
     is_full = bool((sim.widths[clients] >= sim.clients.sizes[clients]).any())
     correction = strategy.correction

@@ -84,7 +84,7 @@ def _obstacles(sim: Simulation) -> Iterator[str]:
 
 
 def _try_server_step(sim: Simulation) -> None:
-    """Take a server step on sums of zeros, which raise ConfigError if it reads more than them."""
+    """Run a server step on zero sums; raise ConfigError if the step needs more than the sums."""
     state, strategy, start = initial_state(sim), sim.strategy, sim.start
     plan = plan_round(sim, state)
     weights, server = round_weights(sim, state, plan), state.server

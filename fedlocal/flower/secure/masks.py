@@ -34,7 +34,7 @@ _ECDSA = ec.ECDSA(hashes.SHA384())
 
 @dataclass(frozen=True)
 class Masker:
-    """One site's part in the sums of a run.
+    """One site's key exchange and masking for the secure aggregation of a run.
 
     Attributes:
         roster: The sites that it has pinned.
@@ -88,6 +88,7 @@ class Masker:
                     apply(block, mask.reshape(block.shape))
 
     def _verified(self, partition: int, name: str, offer: bytes) -> X25519PublicKey:
+        """Verify an offer's signature with its site's pinned key; return the offered key."""
         public, r, s = offer[:KEY_BYTES], offer[KEY_BYTES:-NUMBER_BYTES], offer[-NUMBER_BYTES:]
         signature = utils.encode_dss_signature(int.from_bytes(r), int.from_bytes(s))
         try:
@@ -101,5 +102,6 @@ class Masker:
         return X25519PublicKey.from_public_bytes(public)
 
     def _statement(self, partition: int, public: bytes) -> bytes:
+        """Return the bytes to sign, which bind a mask key to the roster, run and partition."""
         about = f"fedlocal mask key {self.roster.fingerprint} {self.run} {partition} "
         return about.encode() + public

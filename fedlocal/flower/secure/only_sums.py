@@ -55,7 +55,7 @@ class OnlySum(RunningSums):
 
 
 def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
-    """Return multiples of `Terms.weights`, [2, K].
+    """Return the round's aggregation weights, [2, K]: `Terms.weights` before normalization.
 
     Raises:
         ConfigError: The round leaves a client out, or needs two sums of the same vectors.

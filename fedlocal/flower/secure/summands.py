@@ -34,7 +34,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True)
 class Summands:
-    """The format of a sum.
+    """The fixed-point layout of a masked sum.
 
     The tensors are followed by their total weight in each weighting, and by a zero, whose sum
     shows whether the masks have cancelled.
@@ -87,7 +87,7 @@ class Summands:
         return like(self.sample, (mean.to(start.dtype).to(start.device) for mean in means))
 
     def filled(self, value: float, start: Tensor) -> Tree:
-        """Return means that all have one value."""
+        """Return a tree like that of `means`, filled with one value."""
         return tree_map(lambda one: start.new_full((), value).expand(one.shape), self.sample)
 
 
@@ -124,6 +124,7 @@ def _sums_squares(sim: Simulation) -> bool:
 
 
 def _of(*fields: tuple[Tree, int, int]) -> Summands:
+    """Build the format from (tree, words per number, row of `Terms.weights`) triples."""
     parts = [Part(one.shape, words, row) for tree, words, row in fields for one in leaves(tree)]
     return Summands(tuple(tree for tree, _, _ in fields), parts)
 

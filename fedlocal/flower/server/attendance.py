@@ -24,7 +24,7 @@ SHOWN = 8
 def round_ranges(
     records: Sequence[RoundRecord], num_clients: int, num_sites: int
 ) -> list[list[list[int]]]:
-    """Return for each site the first and last round of every stretch that it took part in."""
+    """Return for each site the [first, last] ranges of the rounds in which it took part."""
     site_of = partitions_of(num_clients, num_sites)
     rounds: list[list[int]] = [[] for _ in range(num_sites)]
     for number, record in enumerate(records, start=1):
@@ -87,7 +87,7 @@ def report_attendance(
 
 
 def _stretches(numbers: Sequence[int]) -> Iterator[list[int]]:
-    """Yield the first and last of consecutive numbers.
+    """Yield [first, last] for each run of consecutive numbers.
 
     >>> [*_stretches([1, 2, 3, 7])]
     [[1, 3], [7, 7]]

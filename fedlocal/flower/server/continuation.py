@@ -14,7 +14,7 @@ log = get_logger(__name__)
 
 
 def mark_lost_sites(registry: SiteRegistry, state: RunState | None) -> None:
-    """Leave out the sites that the deployment lacks now, or that the run has lost before."""
+    """Mark as lost the sites that have left the deployment, or that the run lost earlier."""
     registry.lost = {*(() if state is None else read_lost_sites(state))}
     # Nodes without names have their partition ids in place of the deployment's names.
     if {*registry.names} & {site.name for site in registry.sites}:

@@ -26,14 +26,14 @@ from fedlocal.vectors.trees import expand, stack, take, tree_map
 
 
 def are_summed(sim: Simulation, count: int) -> bool:
-    """Return whether so many uploads go into running sums instead of a stack."""
+    """Return whether `count` uploads are aggregated as running sums instead of being stacked."""
     return (
         is_large(count, len(sim.start)) and has_cohorts(sim) and not sim.once(single_update_readers)
     )
 
 
 def spill_uploads(sim: Simulation, read: Read, folder: Path | None) -> Read:
-    """Return a reader that moves a large model's uploads to files in the folder, if any."""
+    """Return a reader that offloads a large model's uploads to files in the folder, if any."""
     if folder is None or rows_per_block(len(sim.start)) > 1:
         return read
 
@@ -46,7 +46,7 @@ def spill_uploads(sim: Simulation, read: Read, folder: Path | None) -> Read:
         try:
             return take(spill_rows(iter([expand(upload, 1)]), 1, folder), 0)
         except OSError:
-            # On a full disk, it waits in memory.
+            # If the disk is full, the upload stays in memory.
             return upload
 
     return read_and_spill

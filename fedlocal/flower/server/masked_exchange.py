@@ -84,7 +84,7 @@ class MaskedExchange:
     def _attempt(
         self, requests: dict[int, Request], write: Write, weights: FloatArray, shapes: Shapes
     ) -> list[Words]:
-        """Use up the offers; the sum is valid if every site has a new offer afterwards."""
+        """Attempt one sum, consuming the offers; it is valid if every site sends a new offer."""
         terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
         contents = {p: with_terms(content, terms) for p, content in write(requests).items()}
         replies = ask(self.registry, "train", requests, contents)

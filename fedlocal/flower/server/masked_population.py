@@ -73,7 +73,7 @@ class MaskedNodes(FlowerNodes):
     def _means(
         self, sim: Simulation, state: RunState, plan: RoundPlan, summands: Summands, weights: Tensor
     ) -> tuple[Tree, NDArray[np.bool_]]:
-        """Return the means, and which members are at a site that has made them NaN, [S]."""
+        """Return the means, and a mask [S] of the members whose site made the means NaN."""
         self.registry.check_stop()
         requests = round_requests(sim, state.clients, plan)
         write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()

@@ -76,6 +76,7 @@ class MaskedRounds(Guarded):
         return state._replace(server=server, extensions=extensions)
 
     def _divergence(self, sim: Simulation, now: Outcome) -> str:
+        """Return the reason why the round has diverged; "" if it has not."""
         if now.answers.uploads is None:
             return ""
         failed = ~finite_reports(now.answers.uploads).numpy()

@@ -114,7 +114,7 @@ def _write_without_broadcast(
 def _prepare_method_requests(
     sim: MethodSimulation, state: MethodState, ids: list[int]
 ) -> tuple[dict[int, Request], Write]:
-    """Return the requests that carry the global model, or nothing if clients keep their own."""
+    """Return the requests and their writer; no global model is sent if models are personal."""
     nodes, model = sim.population, NOTHING
     assert isinstance(nodes, MethodNodes)
     if not sim.keeps_models:
@@ -126,7 +126,7 @@ def _prepare_method_requests(
 
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:
-    """Return whether each client is meant to use a model of its own."""
+    """Return whether each client is meant to use a personalized model."""
     is_separate = have_own_rows(sim, state) and sim.hooks.suits_clients
     return sim.has_personal or sim.strategy.companion is not None or is_separate
 

@@ -59,7 +59,7 @@ def objection_to(
 
 
 def sort_by_agreement(greetings: Sequence[Greeting]) -> list[Greeting]:
-    """Put first the sites that agree with most others, so that a site that differs is left out."""
+    """Sort sites by how many others they agree with, so that an outlier is the one left out."""
     counts = Counter(one.machine.outline for one in greetings)
     votes = {
         outline: sum(count for other, count in counts.items() if _are_alike(outline, other))

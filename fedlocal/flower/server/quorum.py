@@ -38,7 +38,7 @@ from fedlocal.vectors.running_sums import LARGEST_STACK
 
 log = get_logger(__name__)
 
-# After so many unusable answers a site is asked less often, with pauses of up to so many seconds.
+# Unusable answers after which retries back off further, and their longest pause in seconds.
 ATTEMPTS, LONGEST_RETRY = 3, 30.0
 
 # Returns the contents of the messages that carry requests, both by partition.
@@ -104,7 +104,7 @@ def gather(
         for partition in asked.keys() - settled.again.keys():
             answered.add(partition)
             registry.sites[partition].note_answer()
-        # These have said what they need, so they are asked again even if enough others answered.
+        # These sites gave a fixable cause, so they are retried even if enough others answered.
         mended = {
             p for p, again in settled.again.items() if _is_mended(asked[p], again, replies.get(p))
         }
@@ -129,7 +129,7 @@ def _count_replies_at_once(sim: AnySimulation) -> int | None:
 
 
 class Wait:
-    """The wait of one exchange for missing sites; the patience begins with the first pause."""
+    """Backoff while an exchange waits for missing sites; the timeout starts at the first pause."""
 
     def __init__(self, registry: SiteRegistry, needed: int) -> None:
         self._registry, self._needed = registry, needed
@@ -138,7 +138,7 @@ class Wait:
         self._awaited = set[int]()
 
     def pause(self, missing: set[int], longest: float) -> None:
-        """Say whom the run waits for, and pause; raise NodesMissing after the patience."""
+        """Log the missing sites and sleep; raise NodesMissing after `patience_seconds`."""
         registry = self._registry
         sites = [registry.sites[p] for p in sorted(missing)]
         self._since = monotonic() if self._since is None else self._since
@@ -162,7 +162,7 @@ def ask(
     reader: _ReplyReader | None = None,
     tracing: TraceStatus | None = None,
 ) -> dict[int, RecordDict]:
-    """Return the replies that arrived, by partition; with a `reader`, only the refusals.
+    """Send the requests; return the replies by partition, or with a `reader` only the refusals.
 
     Raises:
         BudgetSpent: The privacy budget of the run or of a site does not cover the requests.
@@ -224,7 +224,7 @@ def ask(
 
 
 def prepare_content(registry: SiteRegistry, partition: int, content: RecordDict) -> RecordDict:
-    """Give a request the form in which it travels to its site; return the content."""
+    """Inline a request's small payloads if possible, and add any lost sites; return the content."""
     # Sites with an earlier version read only arrays.
     if MARK in os.environ and registry.sites[partition].version == __version__:
         inline_payloads(content)

@@ -184,7 +184,7 @@ class FlowerNodes(RemoteSites):
         """See `Population.models`. The ledger does not count these transfers."""
         everyone = np.arange(len(sim.clients))
         if not has_own_models(sim):
-            # Clients without a state of their own start from the broadcast.
+            # Clients without personal state start from the broadcast.
             ids = torch.from_numpy(everyone).to(sim.start.device)
             return broadcast_rows(state.server.anchor, ids)
         plan = evaluation_plan(state, everyone)
@@ -271,11 +271,11 @@ def count_uploads(
     uploads: dict[int, Upload],
     reached: IntArray,
 ) -> tuple[RemoteClients, Answers]:
-    """Record the members whose uploads arrived."""
+    """Mark the round as counted for the members whose uploads arrived, and stack the uploads."""
     members = plan.members[np.isin(plan.members, list(uploads))]
     rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
     stacked = stack(rows) if rows else None
-    # The machines drew the same.
+    # The nodes drew the same noise from the seed.
     noise = link_noise(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )

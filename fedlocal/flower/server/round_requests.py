@@ -222,6 +222,7 @@ def _outcome(
     site: str,
     may_reset: bool,
 ) -> Outcome:
+    """Read one site's reply or refusal, and decide whether and how to retry."""
     if content is None:
         return Outcome({}, False, request)
     again = request._replace(attempts=request.attempts + 1)
@@ -264,13 +265,13 @@ def read_values(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> 
 
 
 def _round(plan: RoundPlan) -> str:
-    """Name the round of a plan as the progress lines do; a plan without steps follows its round."""
+    """Name a plan's round as the progress lines do; an evaluation belongs to the previous round."""
     is_evaluation = len(plan.steps) and not plan.steps.any()
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
 def _afresh(sim: AnySimulation, request: Request, text: str, site: str) -> Request:
-    """Return the request to start from initial states, where the method allows it.
+    """Return a request that resets the clients' states, if the strategy allows it.
 
     A lost residual or momentum buffer costs some progress; a drift, a control variate or a model
     that the client keeps must match state on the server, and cannot be reset.

@@ -68,7 +68,7 @@ def _check_slots(sim: Simulation, has_masks: bool) -> None:
 
 
 def check_same_arrivals(job: Job, folder: Path) -> None:
-    """Raise ConfigError for real arrivals in a run that has begun without them or their key."""
+    """Raise ConfigError if `runtime.arrivals=real` would resume a run that began without it."""
     if is_live(job.simulation.clock):
         if load_origin(folder).config["runtime"].get("arrivals") != "real":
             raise ConfigError(

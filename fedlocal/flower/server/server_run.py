@@ -115,7 +115,7 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
         NodesMissing: Too few sites answer.
     """
     composed, folder = compose(line), place.folder
-    # Nodes have no folder of the run, so their line gives the settings that it keeps.
+    # Nodes lack the run's folder, so the overrides must include the settings stored there.
     kept = keep_settings(composed.cfg, composed.overrides, folder)
     kept += keep_split(composed.cfg, folder)
     line = " ".join([resolve_aliases(line), *(shlex.quote(f"++{one}") for one in kept)])
@@ -132,7 +132,7 @@ def serve(grid: Grid, line: str, place: RunLocation) -> bool:
     try:
         run.train()
     except Stopped:
-        # The request stays until the run manager has recorded it, so that no restart trains on.
+        # The stop file stays until the run manager has recorded it, so no restart resumes training.
         run.stop()
         return False
     except NodesMissing:
@@ -296,7 +296,7 @@ class _ServerRun:
         return origin_of(described["overrides"], described["config"]), unread
 
     def _count_requests(self, sim: Simulation, cfg: DictConfig) -> Simulation:
-        """Return the run whose account counts the requests that the registry's sites get."""
+        """Return the run with privacy accounting that counts every request to the sites."""
         folder, saved = self.place.folder, self._checkpoint()
         was_attempted = (folder / ORIGIN).exists() and not other_settings(
             load_origin(folder), *self._create_origin(cfg)
@@ -318,7 +318,7 @@ class _ServerRun:
         return described
 
     def _with_sites(self) -> tuple[Job, DictConfig]:
-        """Return the job on the sites as they are now, and its configuration."""
+        """Return the job and its configuration, rebuilt for the sites' current state."""
         job, cfg = build_with_counts(self.job, self.composed.cfg, self.registry.sites)
         sim = adopt_site_scoring(job.simulation, build_scoring(cfg), self._list_outlines())
         least = self.min_nodes or 1
@@ -354,7 +354,7 @@ class _ServerRun:
         return Dispatcher(self.registry, self.min_nodes or 1, self.place.folder)
 
     def _follow_data(self) -> tuple[Job, DictConfig]:
-        """Build the job with the sites' present data, and make the checkpoint one of that job."""
+        """Rebuild the job with the sites' current data, and update the checkpoint to match."""
         saved = self._checkpoint()
         done = 0 if saved is None else len(saved.progress.history)
         check_changes(self.job, self.registry, done)

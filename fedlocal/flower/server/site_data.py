@@ -45,7 +45,7 @@ def unadopted(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
 
 
 def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
-    """Raise ConfigError if a site's data have changed in a run that cannot follow.
+    """Raise ConfigError if a site's data have changed and the run cannot continue with them.
 
     `done` is the number of completed rounds.
     """
@@ -82,7 +82,7 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
 
 
 def adopt_data(registry: SiteRegistry, done: int) -> None:
-    """Make the data that the sites have now those of the run, after `done` rounds."""
+    """Switch the run to the sites' current data, after `done` rounds."""
     for site, greeting in unadopted(registry):
         rows = greeting.machine.examples
         change = {"after_round": done, "rows_before": site.examples, "rows_after": rows}
@@ -176,7 +176,7 @@ def _with_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
         cfg.dataset.learnt = [*dict.fromkeys(learnt)]
         tested = [outline.get("tested") for outline in outlines]
         if any(count is not None for count in tested):
-            # Without groups a machine sets aside its share, and keeps one example.
+            # Without groups, a site holds out this fraction, but trains on at least one example.
             share = cfg.evaluate.client_fraction
             cfg.dataset.tested = [
                 min(ceil(share * n) if count is None else max(count, 0), n - 1)

@@ -10,7 +10,7 @@ from fedlocal.flower.server.left_out import LeftOut
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.escaping import visible
 
-# An error other than a data fault is lasting once it has occurred in so many consecutive rounds.
+# An error other than a data fault counts as lasting after this many consecutive rounds.
 MOST_FAILED_ROUNDS = 3
 
 

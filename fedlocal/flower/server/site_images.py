@@ -47,6 +47,7 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
 
 
 def _rescales_folders(job: Job) -> bool:
+    """Return whether the model expects an input scaling other than ImageNet's."""
     sim = job.simulation
     model = sim.model if isinstance(sim, MethodSimulation) else sim.objective.model
     return getattr(getattr(model, "image_input", None), "expected", None) not in (None, IMAGENET)

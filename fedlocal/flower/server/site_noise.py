@@ -78,7 +78,7 @@ def check_site_budgets(
 
 
 def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, float]:
-    """Return the noise of each site at which a new run needs more than the calibrated noise.
+    """Return larger noise multipliers for the sites whose budgets would not cover a new run.
 
     Raises:
         ConfigError: The noise would differ too much from what `privacy.epsilon` asks for.

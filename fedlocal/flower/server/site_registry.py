@@ -181,7 +181,7 @@ class SiteRegistry:
             self._check_faults(range(len(self.sites)), {}, spare=count)
 
     def present(self) -> set[int]:
-        """Return the partitions whose sites can be asked now; warn when a site has gone."""
+        """Return the partitions of the connected sites; warn when a site leaves or returns."""
         present = self._connect()
         absent = {*range(len(self.sites))} - present - self.lost
         for partitions, news in (
@@ -215,7 +215,7 @@ class SiteRegistry:
         self.greetings.pop(partition, None)
 
     def greet_in_background(self) -> None:
-        """Stop waiting for handshakes; a site then joins at the first look after its answer."""
+        """Make handshakes non-blocking; a site then joins at the first poll after its answer."""
         if self._handshakes is None:
             self._handshakes = OpenHandshakes(self.grid, self.timeout_seconds, self.exchanged)
             self.faults.counts_refusals_once = True

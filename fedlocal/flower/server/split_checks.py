@@ -35,7 +35,7 @@ def has_other_data(site: Site, greeting: Greeting) -> bool:
 
 
 def explain_unknown_split(site: Site, greeting: Greeting) -> str:
-    """Return why a site's rows may have changed sides, and the remedy; "" if the run continues."""
+    """Return why a site's train/test split may have changed, with the remedy; "" if it is valid."""
     status = read_split_status(greeting.machine.outline)
     if not site.examples or status in ("", RECORDED):
         return ""

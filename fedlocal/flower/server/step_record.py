@@ -79,7 +79,7 @@ class StepRecord:
             self.noises = {int(k): float(one) for k, one in content.get("noises", {}).items()}
 
     def fix_noises(self, sites: Sequence[Site]) -> None:
-        """Account for `noises`, which follow the sites' budgets only until the first request."""
+        """Apply `noises` to the account; fit them to the budgets only before the first request."""
         if not self._requested.steps.any():
             self.noises = fit_noise_to_budgets(self.sim, sites)
             for client, noise in self.noises.items():
@@ -147,6 +147,7 @@ class StepRecord:
         self.save()
 
     def _exceeds(self, steps: IntArray) -> bool:
+        """Return whether these steps per site would exceed the run's epsilon limit."""
         return self._limit < inf and max(self._account.compute_epsilons(steps)) > self._limit
 
     def _count(self, plans: Mapping[int, RoundPlan]) -> IntArray:

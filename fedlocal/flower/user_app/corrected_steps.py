@@ -42,7 +42,7 @@ class StepLog:
         self.reaches: list[float] = []
         self.length = 0.0
         self._mu = mu
-        # The optimizers themselves, since the id of a deleted one is used again.
+        # Holds references to the optimizers, since Python reuses the id of a deleted object.
         self._velocities: dict[int, tuple[Optimizer, list[float]]] = {}
 
     def knows(self, optimiser: Optimizer) -> bool:
@@ -95,7 +95,7 @@ class CorrectedSteps:
         self._method, self._model, self._spec = method, model, spec
         self._start, self._control = start, control
         self._linear = requires(method, Guarantee.LINEAR_STEPS)
-        # Trained tensor whose optimizer counts the steps, where several have a part of the model.
+        # If several optimizers share the model, the one with this parameter counts the steps.
         self._counted = ""
         # Parameters and the user's gradients, while a step takes the corrected ones.
         self._own: list[tuple[Tensor, Tensor | None]] = []
@@ -108,7 +108,7 @@ class CorrectedSteps:
         self._last: dict[int, RemovableHandle] = {}
 
     def remove_hooks(self) -> None:
-        """End the round for all optimizers."""
+        """Remove this round's hooks from all optimizers."""
         for hook in (*self._hooks, *self._last.values()):
             hook.remove()
 
@@ -224,7 +224,7 @@ class CorrectedSteps:
                 self._own.append((named[name], named[name].grad))
                 named[name].grad = new.to(named[name].dtype)
             elif bool(new.any()):
-                # The loop leaves it as it is, and the correction alone would move it.
+                # The loop does not update this parameter, so only the correction would move it.
                 raise ValueError(
                     f"{name} has no gradient in this step or is frozen, and"
                     f" {self._method.correction} corrects it. Freeze it before local_round; if only"

@@ -140,7 +140,7 @@ def tree_record(tree: Tree) -> ArrayRecord:
 
 
 def keep_state(context: Context, task: Task, before: ClientState, after: ClientState) -> None:
-    """Keep the states before and after a round, as the reply may be lost.
+    """Store the client's states before and after a round, since the reply may be lost.
 
     Each run of a strategy has its own, since a ServerApp may use several in turn.
     """
@@ -175,7 +175,7 @@ def kept_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
 
 
 def common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
-    """Return the metrics that most clients report, of the clients that report all of these.
+    """Select the metrics that most clients report, from the clients that report all of them.
 
     A mean over clients some of which do not report a metric would be wrong.
     """

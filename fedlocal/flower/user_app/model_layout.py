@@ -45,7 +45,7 @@ class ModelLayout:
         return cls(trained, buffers, tied)
 
     def fits(self, arrays: ArrayRecord) -> bool:
-        """Return whether these are the arrays of such a model."""
+        """Return whether the arrays have all names and shapes of this layout."""
         return all(
             name in arrays and tuple(arrays[name].shape) == shape
             for spec in (self.trained, self.buffers)
@@ -68,7 +68,7 @@ class ModelLayout:
         return self.trained.flat(tensors, like), buffers
 
     def named(self, x: Tensor, buffers: Tree, before: ArrayRecord) -> ArrayRecord:
-        """Return all arrays of the model, those that are neither trained nor buffers as before."""
+        """Return the arrays of `before`, with new trained parameters `x` and new buffers."""
         new = self.trained.named(x)
         if self.buffers.names:
             new |= self.buffers.named(buffers)
@@ -90,7 +90,7 @@ def _tensor(name: str, array: Array) -> Tensor:
 
 
 def _like(array: Array, values: np.ndarray) -> Array:
-    """Return new values in the dtype of an array; whole numbers that are as before stay exact."""
+    """Cast new values to an array's dtype; unchanged integers stay exact."""
     before = array.numpy()
     if not np.issubdtype(before.dtype, np.integer):
         return Array(values.astype(before.dtype))

@@ -28,7 +28,7 @@ PLAIN = SGD(1.0, "reset")
 
 
 def check_method(method: Strategy) -> None:
-    """Raise ValueError if a method cannot run around a training loop of the user's own."""
+    """Raise ValueError if a strategy does not support a user's training loop."""
     if not isinstance(method, Strategy):
         raise ValueError(
             f"the method must be what a function of `strategies` returns, got {method!r}; write"
@@ -123,7 +123,7 @@ def check_method(method: Strategy) -> None:
 
 
 def check_states(method: Strategy, x: Tensor) -> None:
-    """Raise ValueError if a user's app cannot hold the method's states for the model x [P]."""
+    """Raise ValueError if a user's app cannot hold the strategy's states for the model x [P]."""
     correction = method.correction
     if has_own(correction.control(x)):
         raise ValueError(
@@ -141,13 +141,13 @@ def check_states(method: Strategy, x: Tensor) -> None:
 
 
 def digest_of(method: Strategy) -> str:
-    """Return the digest of what server and clients must agree on: all but steps and optimizer."""
+    """Digest a strategy without its period and optimizer; server and clients must agree on it."""
     agreed = replace(method, inner=PLAIN, period=ConstantPeriod(1))
     return sha256(repr(agreed).encode()).hexdigest()
 
 
 def sends_models(method: Strategy, x: Tensor) -> bool:
-    """Whether clients may send their model by name, as Flower's mods expect it.
+    """Return whether clients may send their state dict, as Flower's mods expect.
 
     Clients may do so if the model is sent without compression, and only the server needs the
     reference from which the update is computed.
@@ -156,12 +156,12 @@ def sends_models(method: Strategy, x: Tensor) -> bool:
 
 
 def requires(method: Strategy, guarantee: Guarantee) -> bool:
-    """Whether a component of the method requires this guarantee."""
+    """Return whether a component of the strategy requires this guarantee."""
     return any(guarantee in part.requires for _, part in method.components())
 
 
 def check_optimiser(method: Strategy, optimiser: Optimizer, is_new: bool) -> None:
-    """Raise ValueError if the method cannot use the optimizer's next step.
+    """Raise ValueError if the strategy cannot use the optimizer's next step.
 
     Args:
         method: The method.

@@ -14,6 +14,7 @@ _LISTS = read_toml(Path(__file__).with_name("accepted.toml"))
 
 
 def _keys(table: str) -> frozenset[str]:
+    """Return the dotted keys that a table of `accepted.toml` lists."""
     groups = _LISTS[table].items()
     return frozenset(f"{group}.{key}".lstrip(".") for group, keys in groups for key in keys.split())
 
@@ -22,7 +23,7 @@ OPTIONS: dict[str, list[str]] = {group: text.split() for group, text in _LISTS["
 PLAIN, MAPPINGS, OFF, REPLACED = map(_keys, ("plain", "mappings", "off", "replaced"))
 PATTERNS: dict[str, str] = _LISTS["patterns"]
 BOUNDED: dict[str, int] = _LISTS["bounded"]
-# Places of components that have no option in conf/.
+# Config groups of components that have no option in conf/.
 _NAMED_PARTS = ("callbacks", "extensions")
 # Keys with an alias that a rule may have to name; the others are accepted without a rule.
 _ALIASED_KEY = re.compile(
@@ -61,7 +62,7 @@ def check_overrides(
 
 
 def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
-    """Return a rule with the key that the server sends, unless a user's component may have it."""
+    """Resolve an alias in a rule's key, unless the key may belong to a user's component."""
     if not (found := _ALIASED_KEY.match(rule)):
         return rule
     owner = found["owner"]
@@ -75,7 +76,7 @@ def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
 
 
 def _names_forward(setting: Setting) -> bool:
-    """Return whether a setting names a function; a model's own argument may have this key."""
+    """Return whether a setting is `model.forward` naming a function, not a model's argument."""
     return (
         setting.key == "model.forward" and isinstance(setting.value, str) and "." in setting.value
     )

@@ -98,7 +98,7 @@ def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 
 
 def _may_be_of_app(stray: str, table: Mapping[str, Any]) -> bool:
-    """Return whether a setting has the name of a limit, which apps of version 0.5 could use."""
+    """Return whether a setting named like a limit may belong to an app of version 0.5."""
     is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
     return stray.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 

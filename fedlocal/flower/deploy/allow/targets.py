@@ -32,7 +32,7 @@ def is_defined(target: str, files: Mapping[str, bytes]) -> bool:
 
 
 def _is_hidden(module: str, files: Mapping[str, bytes]) -> bool:
-    """Return whether importing a top-level module would give another one than the app's."""
+    """Return whether another top-level module shadows the app's module of this name."""
     if module in sys.stdlib_module_names or module in sys.modules:
         return True
     # An installed package takes precedence over a folder without __init__.py.

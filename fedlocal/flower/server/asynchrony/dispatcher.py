@@ -34,7 +34,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Seconds between two looks for nodes that have come or gone.
+# Seconds between two polls for nodes that have connected or disconnected.
 _LOOK_SECONDS = 2.0
 # Each `PendingReply` limits its own polls of the SuperLink.
 _PAUSE_SECONDS = 0.05
@@ -135,7 +135,7 @@ class Dispatcher:
         self._last_look = monotonic()
 
     def _act(self, sim: Simulation, state: RunState, write: WriteRequests) -> bool:
-        """Store the most urgent event; return False if there is none."""
+        """Abandon, dispatch or settle one request, by that priority; return False if idle."""
         for site in list_busy_clients(state):
             if site not in self._pending:
                 # The reply to an earlier server process cannot be downloaded.

@@ -12,7 +12,7 @@ class EventFile:
     """The stored events of a run, which may reach beyond its checkpoint."""
 
     def __init__(self, path: Path, applied: int) -> None:
-        """Open the file of a run whose checkpoint has applied so many events; 0 begins a new one.
+        """Open a run's file; `applied` counts its checkpoint's events, and 0 starts a new file.
 
         Raises:
             FileRefused: The file is damaged, or lacks events of the checkpoint.

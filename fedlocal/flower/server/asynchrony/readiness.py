@@ -12,12 +12,12 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# After so many failed requests in a row, only an update shows that a site answers again.
+# After this many consecutive failed requests, only an update shows that a site has recovered.
 _MOST_FAILURES = 2
 
 
 class Readiness:
-    """The sites that answer: they are connected, and have not let a request time out since.
+    """Tracks the responsive sites: those that are connected and have not timed out since.
 
     Attributes:
         spare: Number of sites that the run can do without.
@@ -64,7 +64,7 @@ class Readiness:
             raise registry.missing_error(sites, self._min_nodes)
 
     def list_ready(self) -> list[int]:
-        """Return the sites that may get work; in a pause, only those that must prove themselves."""
+        """Return the sites that may get work; during a pause, only failing sites are retried."""
         return [
             site
             for site in sorted(self._registry.greetings)
@@ -78,7 +78,7 @@ class Readiness:
         self._registry.sites[site].note_answer()
 
     def record_failure(self, site: int) -> None:
-        """Note that a request to a site has failed; the next ones follow ever less often."""
+        """Record a failed request to a site, and back off before the next one."""
         self._retry_times[site] = monotonic() + min(self._failures[site] ** 2, LONGEST_RETRY)
         self._failures[site] += 1
 
