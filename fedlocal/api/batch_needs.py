@@ -19,7 +19,7 @@ from fedlocal.slots.strategy import Strategy
 def check_batch_needs(
     problem: Problem, method: Algorithm, environment: Environment, data: RunData
 ) -> None:
-    """Raise ValueError, with the setting's name, if a setting needs other examples or draws."""
+    """Raise ValueError, naming the setting, if it cannot use the user's loaders or batches."""
     is_built_in = isinstance(method.strategy, Strategy)
     if is_built_in and isinstance(data.batch_sizes, tuple):
         _check_unequal_sizes(method)
@@ -50,6 +50,7 @@ def check_context(task: Task, loss: Loss) -> None:
 
 
 def _list_needs(method: Algorithm, data: RunData) -> dict[str, bool]:
+    """Map each setting that needs plain pairs (x, y) to whether the run uses it."""
     hooks, mixing = Hooks(method.complete), type(method.complete.mixing).__name__
     return {
         "augment (transform the examples in their Dataset)": (

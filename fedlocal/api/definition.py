@@ -44,11 +44,11 @@ class Problem:
     """The model, the loss and the examples.
 
     Attributes:
-        learnt: What was learned earlier from the clients' examples, apart from preprocessing.
+        learnt: Privacy costs of earlier uses of the clients' examples, apart from preprocessing.
         set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
         copies_frozen: Whether the caller may change the model later. The run then copies its frozen
             parameters, unless they are stored in a `frozen_dtype` or the copy does not fit.
-        origin: What the command has found when it opened the sets.
+        origin: Properties of the datasets, recorded when the command opened them.
     """
 
     model: nn.Module | Callable[[int], nn.Module]
@@ -149,7 +149,7 @@ class Algorithm:
         """
         if isinstance(self.strategy, OwnMethod):
             return Goal().column
-        # Under privacy the clients' examples decide nothing.
+        # In a private run, no decision may depend on the clients' examples.
         personal = of_clients and self.complete.companion is not None and self.privacy is None
         return CLIENT_ACCURACY if personal else Goal().column
 

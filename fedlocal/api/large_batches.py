@@ -27,7 +27,7 @@ _TOKENS, _LOGITS = 1 << 16, 1 << 26
 # A step holds the logits and their gradient, in float32 or a wider type.
 _BYTES_PER_LOGIT = 8
 _TRIAL_WINDOWS = 4
-# Bytes of the images in a step from which they decide the groups of clients.
+# Input bytes per step at or above which clients train in smaller groups.
 _LARGE_INPUTS = 1 << 20
 
 

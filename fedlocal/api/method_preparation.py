@@ -55,7 +55,7 @@ from fedlocal.utils.device import pick_device
 from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.global_rng import seed_globals
 
-# Hooks that may change how the model meets its batches and targets.
+# Hooks that may change how batches and targets are passed to the model.
 _HOOKS_OF_TASK = ("train", "evaluate", "setup_server", "setup_client")
 # Enough for two micro-batches of different sizes.
 _TRIAL_EXAMPLES = 3

@@ -118,7 +118,7 @@ def _compose_fedavg(protocol: RunProtocol) -> Strategy:
 
 
 def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
-    """Return a built-in method with these components, unless its own are part of the method."""
+    """Replace a strategy's optimizer and uplink; raise ValueError if it depends on them."""
     own: Any = strategy.inner
     if uplink is not None and strategy.uplink != Identity():
         raise ValueError(
@@ -141,7 +141,7 @@ def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strateg
 
 
 def _find_base_rate(lr: Any) -> float | None:
-    """Return the number from which a schedule starts, if it names one."""
+    """Return the base learning rate of a schedule; None if it has none."""
     while isinstance(lr, Rate):
         lr = getattr(lr, "lr", getattr(lr, "rate", None))
     return lr

@@ -61,7 +61,7 @@ def warn_of_unused_l2(model: nn.Module) -> None:
 
 
 def warn_of_lost_modes(given: object, train: Callable[[], nn.Module]) -> None:
-    """Warn if the user has put a BatchNorm into eval mode, and the model of `train()` has not."""
+    """Warn if a BatchNorm that the user put into eval mode is in train mode after `train()`."""
     layers = given.named_modules() if isinstance(given, nn.Module) and given.training else ()
     still = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}
     trained = train().named_modules() if still else ()

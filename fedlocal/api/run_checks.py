@@ -35,7 +35,7 @@ def check_run(sim: Simulation) -> None:
 
 
 def check_clock(clock: Clock, count: int) -> None:
-    """Raise ValueError if the clock's law does not fit this number of clients."""
+    """Raise ValueError if the step time distribution does not fit this number of clients."""
     if isinstance(clock.law, Law):
         ours(clock.law).check(count)
 

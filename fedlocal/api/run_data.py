@@ -27,7 +27,7 @@ class RunData(NamedTuple):
 
     Attributes:
         batch_sizes: The run's batch size, or the largest one if all clients have loaders.
-        evaluate: The settings of evaluations, which now say whether clients are evaluated.
+        evaluate: The evaluation settings, with `clients` resolved to True or False.
     """
 
     clients: Clients
@@ -74,7 +74,7 @@ def open_data(
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
         pool = _open_clients(problem.clients, opener, opened)
-        # The seed has fixed these draws for a `Method` in every version.
+        # For a `Method`, the seed determines these draws, so they do not count as redrawn.
         kept = ["clients"] * (opener.is_eager and opener.has_drawn)
         opener.has_drawn &= not kept
         opener.is_single = evaluate.batch_size == 1

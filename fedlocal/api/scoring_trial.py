@@ -43,7 +43,7 @@ _BATCHES = 4
 
 @dataclass(frozen=True, eq=False)
 class ScoringTrial:
-    """The parts of a run that its scoring follows from.
+    """Infers the scoring of a run by calling its model on trial batches.
 
     Attributes:
         model: The initial model, which is not changed.
@@ -96,7 +96,7 @@ class ScoringTrial:
         return decision
 
     def _collect_evidence(self, smallest: int) -> Evidence | None:
-        """Return None if the model cannot be called here, or only by a method's hooks."""
+        """Collect trial outputs; None if the model fails here or only hooks can call it."""
         if self.task is not None and self.task.output is None:
             return None
         model = deep_copy(self.model).eval()

@@ -137,7 +137,7 @@ def _select_statistics(metrics: OwnMetrics, name: str) -> Statistics:
         return OF_GAINS if is_larger else OF_LOSSES
     if (is_larger := metrics.find_direction(_plain(name))) is None:
         return OF_OTHERS
-    # A name may mislead, so it only adds statistics.
+    # A direction inferred from the name may be wrong, so keep the default statistics too.
     return OF_OTHERS | (OF_GAINS if is_larger else OF_LOSSES)
 
 
@@ -152,7 +152,7 @@ def tenth(values: Sequence[float], best: bool = False) -> float:
     """
     ordered, count = np.sort(values), max(1, len(values) // 10)
     part = ordered[-count:] if best else ordered[:count]
-    # NaN comes last.
+    # Sorting puts NaN last.
     return nan if np.isnan(ordered[-1]) else float(np.mean(part))
 
 

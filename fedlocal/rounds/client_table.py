@@ -26,7 +26,7 @@ from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map
 
 # Asynchronous clients add one block each, and one file each if states are offloaded to disk.
 MAX_BLOCKS = 1000
-# Bytes of a state from which it is a block of its own, whose memory is freed when it is replaced.
+# A state of at least this many bytes gets a separate block, which is freed on replacement.
 LARGE_STATE = 1 << 20
 
 
@@ -70,7 +70,7 @@ class ClientTable:
 
     @cached_property
     def is_empty(self) -> bool:
-        """Whether clients keep nothing."""
+        """True if the clients are stateless."""
         return next(leaves(self.fresh), None) is None
 
     @property
@@ -80,7 +80,7 @@ class ClientTable:
 
     @property
     def has_large_states(self) -> bool:
-        """Whether each state should be a separate block, so that it can be freed independently."""
+        """True if each state needs a separate block, so that it can be freed independently."""
         return self.state_nbytes >= LARGE_STATE
 
     def take(self, ids: IntArray) -> Tree:
@@ -177,7 +177,7 @@ class ClientTable:
         return heir
 
     def only(self, part: Callable[[Tree], Tree]) -> "ClientTable":
-        """Return the table of a part of each state, without a copy."""
+        """Return a table with `part` applied to each state, without copying tensors."""
         blocks = tuple(block._replace(states=part(block.states)) for block in self.blocks)
         return replace(self, fresh=part(self.fresh), blocks=blocks)
 
@@ -196,16 +196,18 @@ class ClientTable:
         return replace(self, fresh=tree_map(copy, self.fresh), blocks=blocks)
 
     def in_files(self, spill: str) -> "ClientTable":
-        """Return the table with all of its rows in this folder."""
+        """Return the table with all of its rows offloaded to files in the folder `spill`."""
         blocks = (b if b.spilled else _stored([b.states], b.size, spill) for b in self.blocks)
         return replace(self, blocks=tuple(blocks))
 
     def _source(self, number: int) -> Block:
+        """Return the block with this index; for -1, a one-row block with the initial state."""
         if number >= 0:
             return self.blocks[number]
         return Block(tree_map(lambda t: t.unsqueeze(0), self.fresh), 1, spilled=False)
 
     def _handed_out(self, states: Tree) -> Tree:
+        """Move states to the table's device."""
         return tree_map(lambda t, like: t.to(like.device), states, self.fresh)
 
 

@@ -30,7 +30,7 @@ _CLIENT_HOOKS_OF_MIXING = ("begin", "transmitted_model", "end")
 
 
 class _Watched(NamedTuple):
-    """A watched object. on_clients: Whether a client's round calls the component in its slot."""
+    """A watched object in a slot; `on_clients` is True if a client's round calls it."""
 
     slot: str
     value: Any

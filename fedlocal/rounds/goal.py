@@ -99,12 +99,12 @@ class Goal:
 
     @property
     def is_set(self) -> bool:
-        """Whether a target or a patience is set."""
+        """True if a target or a patience is set."""
         return self.target is not None or self.patience is not None
 
     @property
     def ends_run(self) -> bool:
-        """Whether the goal may end the run before the last round."""
+        """True if the goal may end the run before the last round."""
         return self.patience is not None or (self.target is not None and self.stop)
 
     def met(self, rows: Rows) -> bool:
@@ -130,6 +130,7 @@ class Goal:
         return next(spent, dict.fromkeys(TO_TARGET))
 
     def _given_up(self, rows: Rows) -> bool:
+        """Return whether the last `patience` evaluations brought no improvement."""
         if self.patience is None:
             return False
         best, waited = float("-inf"), 0

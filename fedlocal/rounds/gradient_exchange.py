@@ -83,5 +83,5 @@ def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ra
 
 
 def _sums_gradients(sim: Simulation, count: int) -> bool:
-    """Return whether so many gradients are read as a running sum."""
+    """Return whether `count` gradients are accumulated in a running sum instead of stacked."""
     return is_large(count, len(sim.start)) and not stack_readers(sim.strategy)

@@ -176,7 +176,7 @@ def by_round(records: Sequence[RoundRecord]) -> dict[str, Any]:
 def _records(
     columns: Mapping[str, Array], members: Sequence[Sequence[IntArray]]
 ) -> Iterator[RoundRecord]:
-    """Yield the records. members: Of each key in `BY_MEMBER`, its array in every round."""
+    """Yield the records; `members` holds the per-round arrays of each key in `BY_MEMBER`."""
     rounds = (columns[key].tolist() for key in ("round_index", "overlapped", "lasts"))
     delays = columns.get("delay", np.zeros_like(columns["round_index"])).tolist()
     links: list[RegionRecord | None] = [None] * len(delays)

@@ -149,6 +149,7 @@ class LocalStep:
 
     @cached_property
     def _pairs(self) -> bool:
+        """True if each step draws two mini-batches."""
         return self.strategy.draws_pairs
 
     @cached_property
@@ -157,10 +158,12 @@ class LocalStep:
 
     @cached_property
     def _shifts(self) -> bool:
+        """True if the correction shifts the model after the optimizer's step."""
         return corrects_after_step(self.strategy.correction)
 
     @cached_property
     def _adds_up(self) -> bool:
+        """True if the shared vector accumulates sums of features instead of optimizer steps."""
         sums = self.hooks.exchanges
         return sums is not None and not sums.by_steps
 
@@ -187,12 +190,12 @@ def _with_batch(before: MeanGradient, gradient: Tensor, targets: Tensor) -> Mean
 
 
 def _until_sent(before: SentModel, x: Tensor) -> SentModel:
-    """Return what a client sends after one more step, which has led to x [P]."""
+    """Count one step, and record its model x [P] unless the client has already sent."""
     return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
 
 
 def _one_part(shared: Tensor, before: LocalState, after: LocalState) -> LocalState:
-    """Return a step that moves the shared parameters if `shared` [], else the personal ones."""
+    """Keep the step of the shared parameters if `shared` [], else that of the personal ones."""
     still = before.own._replace(buffers=after.own.buffers)
     return select(
         shared,

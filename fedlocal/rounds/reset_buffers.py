@@ -15,7 +15,7 @@ from fedlocal.vectors.trees import expand, leaves, take, tree_map
 
 
 def are_reset(strategy: Strategy) -> bool:
-    """Return whether nothing reads the buffers of the inner optimizer after a round."""
+    """Return whether every round resets the optimizer state, so that it need not be stored."""
     inner = strategy.inner
     if not isinstance(inner, Buffered) or inner.buffers != "reset" or strategy.sends_gradients:
         return False
@@ -23,31 +23,31 @@ def are_reset(strategy: Strategy) -> bool:
 
 
 def without_buffers(state: ClientState) -> ClientState:
-    """Return a state without the buffers of the shared and of the personal parameters."""
+    """Drop the optimizer state of a client's shared and personal parameters."""
     return state._replace(inner=(), own=state.own._replace(inner=()))
 
 
 def lacks_buffers(state: ClientState) -> bool:
-    """Return whether a state is `without_buffers`."""
+    """Return whether a client state has no optimizer state; see `without_buffers`."""
     return state.inner == () and state.own.inner == ()
 
 
 def with_buffers(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
-    """Return the state of one client with initial buffers; x [P] gives shape and dtype."""
+    """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
     own = state.own
     own = own if own.personal == () else own._replace(inner=inner.init(own.personal))
     return state._replace(inner=inner.init(x), own=own)
 
 
 def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
-    """Return the initial state of one client with its buffers, unless `count` models are large."""
+    """Add optimizer state to a client's initial state, unless `count` models are large."""
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.own.personal))
     is_wanted = are_reset(strategy) and not is_large(count, size)
     return with_buffers(state, strategy.inner, x) if is_wanted else state
 
 
 def all_with_buffers(states: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
-    """Return states [count, ...] with views of zeros for the buffers that they do not store."""
+    """Fill missing optimizer state in client states [count, ...] with views of zeros."""
     if not (are_reset(strategy) and lacks_buffers(states)):
         return states
     one = with_buffers(take(states, 0), strategy.inner, x)

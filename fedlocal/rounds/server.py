@@ -223,6 +223,7 @@ def _step(
     downlink_noise: Tensor,
     info: Round,
 ) -> tuple[ServerState, Tree]:
+    """Screen and aggregate the updates with `mix`, take the outer step, and encode it."""
     hooks = Hooks(strategy)
     updates, mixing = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)

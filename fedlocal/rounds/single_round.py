@@ -31,13 +31,13 @@ ROUNDS = {
 def advance_progress(
     sim: Simulation, progress: Progress, release: bool
 ) -> tuple[RunState, Row, RoundRecord]:
-    """Run the round after a progress; with `release`, a large cohort frees its earlier states."""
+    """Run the next round; with `release`, a large cohort frees its previous client states."""
     with explain_memory_errors(sim), _release_clients(progress) if release else nullcontext():
         return advance(sim, progress.state)
 
 
 def _release_clients(progress: Progress) -> AbstractContextManager[None]:
-    """Let a round release the clients' states before it, unless they are the best round's."""
+    """Allow a round to free the previous client states, unless they are the best round's."""
     table, best = progress.state.clients, progress.best
     is_best = best is not None and best.state.clients is table
     return table.expendable() if isinstance(table, ClientTable) and not is_best else nullcontext()
@@ -69,7 +69,7 @@ def explain_memory_errors(sim: Simulation) -> Iterator[None]:
 
 
 def memory_use(sim: Simulation) -> str:
-    """Return what takes memory in a round, as one sentence."""
+    """Describe the memory use of a round in one sentence."""
     from rich.filesize import decimal
 
     clients = len(sim.clients)

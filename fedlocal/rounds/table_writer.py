@@ -11,7 +11,7 @@ BYTES_PER_CLIENT = 64
 
 
 class TableWriter:
-    """Puts new states into a table, and lets go of the tables before it.
+    """Writes new client states to a table, and releases the table's earlier versions.
 
     Other threads may `take` the states of clients that have not been `put`.
     """

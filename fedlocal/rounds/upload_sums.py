@@ -160,5 +160,5 @@ class UploadSums:
 
 
 def _is_reported(numbers: Upload) -> bool:
-    """Return whether clients report numbers on which their weights may depend."""
+    """Return whether uploads carry target counts or losses, on which weights may depend."""
     return (numbers.targets, numbers.start_loss) != ((), ())

@@ -19,7 +19,7 @@ from fedlocal.vectors.trees import Tree
 
 # Default fraction of Byzantine clients, if neither their ids nor a fraction is given.
 USUAL_SHARE = 0.2
-# Clients that a message names.
+# Maximum number of client ids in a message.
 NAMED = 5
 log = get_logger(__name__)
 

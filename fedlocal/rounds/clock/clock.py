@@ -283,6 +283,7 @@ def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) 
 
 
 def _of(values: float | Sequence[float], clients: IntArray) -> FloatArray:
+    """Return each client's value, [S], from one number or a list that repeats cyclically."""
     each = np.array(values, dtype=np.float64, ndmin=1)
     return each[clients.astype(np.int64) % len(each)]
 

@@ -222,7 +222,7 @@ def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module
 
 
 def select_all(objective: Objective, examples: Examples) -> ExampleSet:
-    """Return a set of a built-in method in the form from which batches are read."""
+    """Wrap all examples in an `ExampleSet`, from which batches can be read."""
     return ExampleSet(Source(*examples, objective.scale), np.arange(len(examples.x)))
 
 

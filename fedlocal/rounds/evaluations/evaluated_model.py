@@ -101,6 +101,7 @@ def _anchor_rows(sim: Simulation, state: RunState) -> Tensor:
 def _of_table(
     strategy: Strategy, table: ClientTable, anchor: Tensor, rows: Tensor, ids: IntArray
 ) -> Tensor:
+    """Derive the models of the clients `ids` from their stored states and the global models."""
     return models_of(strategy, table.take(ids), broadcast_rows(anchor, rows[ids]))
 
 

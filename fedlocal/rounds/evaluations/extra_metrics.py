@@ -25,14 +25,14 @@ log = get_logger(__name__)
 # State of a metric after one set of examples: numbers or nested lists of them, by name.
 State = dict[str, Any]
 TAKEN = ("loss", "accuracy")
-# What torchmetrics warns of where it takes 0 or 1 for a value that is not defined.
+# Pattern of the warnings that torchmetrics gives when it returns 0 or 1 for an undefined value.
 UNDEFINED = ".*(meaningless|is undefined)"
 ADVICE = "a function (outputs, targets) -> number, or an object with update, compute and reset"
 
 
 @dataclass(frozen=True, eq=False)
 class OwnMetrics:
-    """Metrics by name, each computed on a whole set of examples.
+    """The user's metrics by name, each computed on a whole set of examples.
 
     Attributes:
         metrics: Objects of `fedlocal.objective.metrics`, functions (outputs [n, ...], targets
@@ -65,7 +65,7 @@ class OwnMetrics:
             _check(name, metric)
             if isinstance(metric, ModelMetric):
                 self.of_model[name] = metric
-        # Objects with a state of their own are not those of the caller.
+        # Copy the metrics, so that the caller's stateful objects stay unchanged.
         copies = {k: deepcopy(m) for k, m in self.metrics.items() if k not in self.of_model}
         object.__setattr__(self, "metrics", copies)
 
@@ -171,11 +171,12 @@ class OwnMetrics:
                 *(name, name),
             )
         if not (sums and alone):
-            # Twice one example may look like a sum where two examples do not.
+            # Do not cache a pass on one duplicated example: distinct examples may still fail.
             self._summable[name] = sums
         return sums
 
     def _value(self, name: str, value: Callable[[Any], float], place: str) -> float | None:
+        """Compute one metric with `value`; on an error, report it and return None."""
         try:
             return value(self.metrics[name])
         except Exception as error:  # Functions of users may raise anything.
@@ -227,6 +228,7 @@ def convert_number(result: Any) -> float:
 
 
 def _by_update(metric: Any, outputs: Tensor, targets: Tensor) -> Any:
+    """Compute a stateful metric on one set by calling `reset`, `update` and `compute`."""
     if hasattr(metric, "to"):
         metric = metric.to(outputs.device)
     with _without_warnings():
@@ -271,6 +273,7 @@ def _has_state(metric: Any) -> bool:
 
 
 def _check(name: str, metric: Any) -> None:
+    """Raise ValueError unless the metric is a metric object or takes two arguments."""
     if isinstance(metric, type):
         raise ValueError(
             f"metrics: {name} is the class {metric.__name__}; make an object: {metric.__name__}()"

@@ -54,7 +54,7 @@ def score_copies(
 
 
 def _describe_pairs(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
-    """Return what `cut_batches` must know about a model of plain pairs."""
+    """Build the `Task` that `cut_batches` needs for a model of plain pairs (x, y)."""
     if not objective.separable or has_own_batches(inputs):
         return Task(is_rowwise=objective.separable)
     return Task(logit_count=outputs(objective, x, parts, inputs[:1], 1).numel())

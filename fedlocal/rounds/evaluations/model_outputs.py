@@ -28,8 +28,8 @@ from fedlocal.vectors.trees import Tree, leaves
 
 log = get_logger(__name__)
 
-# Images that a core evaluates at once, with the channels last: more leave its
-# caches. Convolutions and pooling take half of the time that they take with the channels first.
+# Images per batch and core in channels-last format; larger batches overflow the core's caches.
+# Convolutions and pooling are twice as fast in this format as in channels-first.
 PICTURES = 128
 
 
@@ -143,7 +143,7 @@ def _channels_last(
 class _ViewsAsCopies(TorchFunctionMode):
     """Lets `view` copy where it must, as `reshape` does.
 
-    Models flatten images by `view`, which fails where the channels lie last.
+    Models flatten images with `view`, which fails in channels-last format.
     """
 
     def __torch_function__(
@@ -154,5 +154,5 @@ class _ViewsAsCopies(TorchFunctionMode):
 
 
 def evaluation_key(objective: Objective, seed: int, like: Tensor) -> Tree:
-    """Return the key of random numbers in eval mode; () where there are none."""
+    """Return the random key for eval mode; () if evaluation draws no random numbers."""
     return torch.tensor(seed, device=like.device) if objective.random[1] else ()

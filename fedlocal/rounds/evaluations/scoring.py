@@ -265,7 +265,7 @@ def compute_r2(evaluated: Evaluated) -> float | None:
 
 
 def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evaluated:
-    """Return outputs and targets of a set with the rule of the predictions."""
+    """Combine a set's outputs and targets with the rule that turns outputs into predictions."""
     if isinstance(targets, LazyWindows):
         # Metrics receive an ordinary tensor, which is small compared with the outputs.
         targets = targets.clone()

@@ -171,7 +171,7 @@ Columns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
 
 
 def _of_table(file: Path) -> tuple[Columns, int | None]:
-    """Return the columns of a table, and the number of clients unless they are numbers."""
+    """Read a table's intervals and its number of clients, which is None for integer ids."""
     frame = read_named(file, COLUMNS).frame
     names = [str(name).lower() for name in frame]
     if names == ["column 1", "column 2", "column 3"]:
@@ -209,7 +209,7 @@ def _of_fedscale(file: Path, stored: Any) -> tuple[Columns, int]:
         for entry, device in enumerate(stored.values()):
             comes, goes = _numbers(device["active"]), _numbers(device["inactive"])
             period = _numbers([device["finish_time"]])[0]
-            # A client that goes first was there from the beginning, and one may stay to the end.
+            # A client whose first event is a departure starts online. One may never depart.
             if goes.min(initial=inf) < comes.min(initial=inf):
                 comes = np.append(0.0, comes)
             until = np.append(goes, period)[np.searchsorted(goes, comes, side="right")]
@@ -220,13 +220,14 @@ def _of_fedscale(file: Path, stored: Any) -> tuple[Columns, int]:
 
 
 def _numbers(values: Any) -> FloatArray:
+    """Convert a list of numbers to a sorted array; raise ValueError for anything else."""
     if not isinstance(values, list) or not all(type(one) in (int, float) for one in values):
         raise ValueError("a list of numbers was expected")
     return np.sort(np.array(values, dtype=np.float64))
 
 
 class _Plain(pickle.Unpickler):
-    """Reads dictionaries, lists, texts and numbers; whatever else a file names is not loaded."""
+    """An unpickler for dictionaries, lists, strings and numbers, which refuses all classes."""
 
     def find_class(self, module_name: str, global_name: str, /) -> Any:
         raise pickle.UnpicklingError(f"it holds a {module_name}.{global_name}")

@@ -17,7 +17,7 @@ LEAVE_OUT = "fedlocal.rounds.extensions.guard.leave_out"
 
 
 def points_of(sim: Simulation) -> RoundHooks:
-    """Return the methods that a run's extensions define, with checks around those of users."""
+    """Collect the hooks of a run's extensions, and wrap the user's hooks in checks."""
 
     def method(extension: Extension, point: str) -> Callable[..., Any]:
         call = getattr(extension, point)
@@ -118,13 +118,14 @@ class Checked:
     def _outcome(
         self, sim: Simulation, now: Outcome, of_round: Sequence[str], of_state: Sequence[str]
     ) -> Outcome:
-        """Return the round after the call, which may change these fields."""
+        """Call the hook, and check that it changes only the permitted outcome and state fields."""
         made = self._same(self._call(sim, now.after, now), now, "after", "columns", *of_round)
         self._same(made.after, now.after, "extensions", *of_state)
         new = {name: x for name, x in made.columns.items() if x is not now.columns.get(name, made)}
         return made._replace(columns={**now.columns, **self._columns(sim, new)})
 
     def _columns(self, sim: Simulation, values: Mapping[str, Any]) -> dict[str, float | None]:
+        """Convert values to numbers; raise ValueError for undeclared or non-numeric columns."""
         named, numbers = self.extension.columns(sim), dict[str, float | None]()
         for name, x in values.items():
             if name not in named:
@@ -136,7 +137,7 @@ class Checked:
         return numbers
 
     def _same(self, made: Any, before: Any, *may_differ: str) -> Any:
-        """Return a named tuple if only these fields differ from those of the given one."""
+        """Return `made`; raise ValueError if it differs from `before` outside `may_differ`."""
         if type(made) is not type(before):
             self._refuse(f"returned {type(made).__name__}, not {type(before).__name__}")
         for name, new, old in zip(before._fields, made, before, strict=True):
@@ -148,6 +149,7 @@ class Checked:
         return made
 
     def _ids(self, made: Any, before: IntArray) -> IntArray:
+        """Return `made` as client ids; raise ValueError unless it is a subset of `before`."""
         ids = np.asarray([*made] if isinstance(made, set) else made)
         is_part = ids.ndim == 1 and ids.dtype != bool and np.isin(ids, before).all()
         if not is_part or len(np.unique(ids)) < len(ids):

@@ -66,6 +66,7 @@ def _joined(
 
 
 def _tensors(received: ReceivedUpdates) -> Tree:
+    """Return the tensors of the updates that have one row per client."""
     return (
         received.uploads,
         received.noise,

@@ -26,7 +26,7 @@ from fedlocal.slots.conflicts import describe_guarantee
 from fedlocal.utils.stable_repr import get_stored_name
 
 ORDER = (
-    # It corrects the simulated seconds, which others read.
+    # Corrects the simulated seconds, which later extensions read.
     RegionLinks,
     # A client that is busy with the previous round is not sampled, and so cannot fail.
     StillBusy,
@@ -34,20 +34,20 @@ ORDER = (
     Failures,
     # All extensions below see the forged messages.
     ByzantineAttack,
-    # It corrects the bytes of the sampled clients, before others join them.
+    # Corrects the bytes of the sampled clients, before polled clients join the record.
     SentStacks,
-    # The deadline looks at all messages, also at those before the choice.
+    # The deadline covers all messages, including the polls before sampling.
     Polls,
     # A bad update is not kept for the next round, and does not count for `EnoughUpdates`.
     Guarded,
     # Users' extensions see what the guard has left, and their plans must meet the deadline.
     Extension,
-    # Late updates take the server's own change along.
+    # Late updates are stored with the update from the server's examples.
     ServerTrains,
     WithinDeadline,
-    # It counts the steps that fit within a period's time limit.
+    # Counts the steps that fit within a period's time limit.
     AtQuorum,
-    # It counts what the others have left.
+    # Counts the updates that remain after the extensions above.
     EnoughUpdates,
     # A lack of clients ends a run that has not diverged, and a round without any has no deadline.
     AvailabilityFilter,

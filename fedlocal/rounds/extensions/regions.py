@@ -100,9 +100,9 @@ class RegionLinks(Extension):
         return self.keep(now._replace(record=record), after).with_columns(**columns)
 
     def until(self, sim: Simulation, state: RunState, second: float) -> RunState:
-        """Return an asynchronous run after the arrivals on these links until a simulated second.
+        """Process an asynchronous run's arrivals on these links up to a simulated second.
 
-        What a region has sent since the last call leaves at the state's own second.
+        Messages that regions have sent since the last call depart at `state.sim_seconds`.
         """
         up, down, arrives = (each.copy() for each in self.kept(state))
         travel = region_travel_seconds(sim.timer, np.full(len(up), sim.messages.model.nbytes))
@@ -128,6 +128,7 @@ def _first(arrives: FloatArray) -> int:
 
 
 def _sent(sim: Simulation, state: RunState) -> IntArray:
+    """Return the number of messages that each region has sent to the global server, [G]."""
     return cast(InRegions, sim.strategy.mixing).sent(state.server.mixing).cpu().numpy()
 
 

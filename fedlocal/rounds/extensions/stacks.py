@@ -14,7 +14,10 @@ from fedlocal.vectors.trees import repeat
 
 @dataclass(frozen=True)
 class SentStacks(Extension):
-    """Counts a stack's bytes without absent clients. The first is empty: all have the base."""
+    """Counts the bytes of stacked LoRA factors, excluding those of absent clients.
+
+    The first stack is empty, because all clients have the base model.
+    """
 
     def is_in(self, sim: Simulation) -> bool:
         return isinstance(sim.strategy.downlink, ForwardsUpdates) and sim.messages.has_changes

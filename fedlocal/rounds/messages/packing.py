@@ -172,7 +172,7 @@ def _body_bytes(layout: Tree, dtype: torch.dtype) -> int:
 
 
 def _omitted_bytes(messages: Tree, layout: Tree, dtype: torch.dtype) -> NDArray[np.int64] | int:
-    """Bytes saved per message by optional parts whose flag is 0."""
+    """Count the bytes that each message saves by omitting optional parts whose flag is 0."""
     if isinstance(layout, Field):
         return 0
     if not isinstance(layout, OptionalField):

@@ -76,11 +76,11 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
 def unpack_broadcast(
     sim: Simulation, data: bytes, row: int, round_index: int, held: Tree | None
 ) -> Broadcast:
-    """Return what a client receives; its model is `held_of` the global model `row`, [P].
+    """Unpack a broadcast; its model is `held_of` the global model `row`, [P].
 
     Args:
         sim: The run.
-        data: What `pack_broadcast` packed.
+        data: The result of `pack_broadcast`.
         row: Index of the global model.
         round_index: The round that begins.
         held: The row as it was a round ago, [P], if the message is a change; None if it is whole.

@@ -22,7 +22,7 @@ Traffic = tuple[IntArray, IntArray]
 
 
 class ServerBytes(NamedTuple):
-    """Lengths, without headers, of what a server handles although the models do not pass it.
+    """Bytes of server traffic, without headers, in a run whose models bypass the server.
 
     reports: A client's reports with all optional parts. optional: These optional parts. controls:
     The broadcast. exchanges: Whether there is a gradient exchange.
@@ -91,7 +91,7 @@ def polled_traffic(
 
 
 def measure_server_bytes(sim: Simulation) -> ServerBytes:
-    """Return what a server handles in a run whose aggregation rule counts the models itself."""
+    """Measure the server's traffic in a run whose aggregation rule counts the models itself."""
     formats, dtype = sim.messages, sim.start.dtype
     # The last part, the number of targets, belongs to the update.
     reports, controls = [*formats.upload.layout[1][:-1]], [*formats.whole.layout[1]]
@@ -118,7 +118,7 @@ def differs_from_legacy_count(sim: Simulation) -> bool:
 
 
 def with_count_of(sim: Simulation, state: RunState) -> Simulation:
-    """Return a run that counts bytes as the run that led to this state did."""
+    """Return the run with legacy byte counting if the resumed state uses it."""
     if LEGACY_COUNT not in state.extensions:
         return sim
     return sim.with_computed(measure_server_bytes, ServerBytes())

@@ -15,12 +15,12 @@ from importlib.metadata import version
 from math import ceil, exp, floor, isfinite, log, log10, sqrt
 from typing import Any, NamedTuple
 
-# Width of the steps in which the privacy loss of a round is stored, for a noise of 1. Results are
-# upper bounds, and differ from those of steps a tenth as wide in the fourth or fifth digit.
+# Discretization interval of a round's privacy loss, for a noise multiplier of 1. Results are
+# upper bounds, and differ from those of a ten times finer interval in the fourth or fifth digit.
 STEP = 1e-3
 # Below this noise, whose epsilons have five digits and more, the losses overflow.
 LEAST_NOISE = 3e-3
-# Epsilon after so many rounds.
+# Epsilon as a function of the number of rounds.
 Curve = Callable[[int], float]
 
 ADDING = "a client's whole data are added or removed"
@@ -37,7 +37,7 @@ DIGITS = 4
 
 @dataclass(frozen=True)
 class Cohorts(ABC):
-    """What an observer knows about the cohorts, which determines the privacy accountant.
+    """An observer's knowledge of the cohorts, which determines the privacy accountant.
 
     Attributes:
         num_clients: K, number of clients of the run.
@@ -93,6 +93,7 @@ class PoissonCohorts(Cohorts):
 
     @property
     def _everyone(self) -> bool:
+        """True if every client takes part in every round."""
         return self.participation == 1 and self._most is None
 
     @property
@@ -175,7 +176,7 @@ class FixedSizeCohorts(CohortsOfOneSize):
 
 @dataclass(frozen=True)
 class KnownCohorts(CohortsOfOneSize):
-    """Anybody may know who takes part, so the sampling hides nothing."""
+    """Public cohorts, which give no privacy amplification by sampling."""
 
     name: str = ""
 
@@ -210,11 +211,11 @@ class Account:
     """The privacy accounting of a run.
 
     Attributes:
-        cohorts: What is known of the cohorts.
+        cohorts: The sampling assumptions.
         noise: Noise multiplier z: the noise's standard deviation divided by the clipping norm.
         delta: The probability for which epsilon need not hold.
         facts: Additional entries of the privacy report, by name.
-        learnt: What the run learns from the clients' examples besides the rounds.
+        learnt: Privacy costs outside the training rounds.
         budget: Epsilon that the user allows for the rounds alone; None for no limit.
     """
 
@@ -252,6 +253,7 @@ class Account:
 
     @property
     def _prices(self) -> list[float]:
+        """The epsilons of the counted privacy costs outside the training rounds."""
         return [part.epsilon for part in self.learnt if part.epsilon is not None]
 
     def report(self, rounds: int) -> dict[str, Any]:
@@ -282,7 +284,7 @@ def _epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) -> float
 
 @lru_cache(maxsize=16)
 def compute_curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
-    """Return the curve; its first part takes a second, and each of its values milliseconds."""
+    """Compute epsilon as a function of rounds; setup takes a second, each call milliseconds."""
     return cohorts.curve(noise, delta)
 
 
@@ -336,7 +338,7 @@ def noise_for(epsilon: float, cohorts: Cohorts, delta: float, rounds: int) -> fl
 
     def excess(exponent: float) -> float:
         found = Account(cohorts, exp(exponent), delta).epsilon(rounds) or 0.0
-        # Of logarithms, whose relation is nearly a line.
+        # Search in log space, where the relation of noise and epsilon is nearly linear.
         return log(max(found, 1e-9) / epsilon)
 
     given, low, high = f"privacy.epsilon={epsilon:g}", 0.0, 0.0
@@ -360,7 +362,7 @@ def noise_for(epsilon: float, cohorts: Cohorts, delta: float, rounds: int) -> fl
 
 
 def _rounded_up(value: float) -> float:
-    """Return the next number with four digits.
+    """Round up to four significant digits.
 
     >>> _rounded_up(0.643512)
     0.6436

@@ -183,7 +183,7 @@ def check_examples(sim: "Simulation") -> None:
     normed = any(
         isinstance(part, BATCH_NORMS) and part.training for part in objective.model.modules()
     )
-    # Outputs that are drawn at random say nothing.
+    # Random outputs cannot show whether examples depend on each other.
     if normed or not (objective.rowwise or objective.random[1]):
         raise ValueError(
             f"the model's output for one example depends on other examples of the batch; {mend}"
@@ -245,7 +245,7 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
 
 
 def _of_every_kind(targets: Tensor) -> Tensor:
-    """Return some rows of the targets [n, ...] that differ much, also rare ones."""
+    """Return the indices of diverse rows of the targets [n, ...], including rare values."""
     values, firsts, count = [], [], 0
     for block in blocks_of(targets):
         found, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)

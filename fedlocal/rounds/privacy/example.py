@@ -108,7 +108,7 @@ def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, in
 
 
 def local_batches(sim: "Simulation") -> LocalBatches:
-    """Return what is known of a run's mini-batches.
+    """Build the sampling rates and step counts that the DP-SGD accounting needs.
 
     Clients that were sampled count as if they had taken all of their steps. With varying
     availability or a custom sampling rule, all clients count in every round. A server with private
@@ -117,7 +117,7 @@ def local_batches(sim: "Simulation") -> LocalBatches:
     sampling, period = sim.strategy.sampling, sim.strategy.period
     everyone, sizes = np.arange(len(sim.clients)), sizes_of(sim)
     server = np.arange(len(everyone), len(sizes))
-    # Not the run itself, which accounts that are remembered would keep in memory.
+    # The closure must not capture `sim`, which cached accounts would keep in memory.
     share, seed = sim.participation, sim.private_seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])

@@ -3,7 +3,7 @@
 from fedlocal._compat.member_clashes import meant
 from fedlocal.slots.sampling import Sampling
 
-# What decides who takes part.
+# The methods of a sampling that select clients.
 DRAWING = "cohort", "select", "choose"
 
 

@@ -18,6 +18,8 @@ ALIGNMENT = 64
 
 
 class _Place(NamedTuple):
+    """The offset, shape and dtype of a tensor in the file."""
+
     offset: int
     shape: torch.Size
     dtype: torch.dtype

@@ -32,7 +32,7 @@ def train_share(
     # Clients without a state can train on any rank, so their cohort is divided evenly.
     shares = ranks.divide(np.arange(len(members)) if table.is_empty else members)
     places = ranks.select_rows(shares)
-    # A rank without a member trains one for nothing, which gives it the shapes of the uploads.
+    # A rank without a member trains a throwaway client to get the shapes of the uploads.
     is_idle = len(shares[ranks.rank]) == 0
     before = ClientTable.of(table.fresh, len(table)) if is_idle else table
     cohort = receivers(sim, state._replace(clients=before), select_members(plan, places))
