@@ -127,7 +127,7 @@ class _Matcher:
             ] = None
 
     def _write(self, settings: Settings, own: Collection[str], prefix: str, inner: Any) -> Job:
-        """Return settings as those of one strategy, which reports do not take for conditions."""
+        """Format settings as `per_strategy` overrides, which reports do not treat as conditions."""
         overrides = list[str]()
         for key in (key for key in settings if key not in own):
             is_new = key.startswith("inner.") and key not in _OFFERED.get(inner, ())

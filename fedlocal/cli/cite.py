@@ -22,7 +22,7 @@ from fedlocal.utils.reading import read_text
 
 # Groups whose options have papers.
 GROUPS = ("strategy", "mixing", "attack", "loss")
-# Options that are nobody's method.
+# Options without a paper to cite.
 NO_METHOD = (
     "own", "none",
     "auto", "bce", "cross_entropy", "huber", "mae", "mse", "nll", "squared_error",
@@ -109,6 +109,7 @@ def _read(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
 
 
 def _entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
+    """Parse BibTeX text; yield each entry's strategy names, and its text without that field."""
     for entry in re.findall(r"^@\w+\{.*?^\}", text, re.M | re.S):
         mark = re.search(r"^ *strategies = \{(.*)\},\n", entry, re.M)
         if mark is not None:
@@ -116,6 +117,7 @@ def _entries(text: str) -> Iterator[tuple[frozenset[str], str]]:
 
 
 def _folder(package: str) -> Path:
+    """Locate the folder of a package without importing it."""
     if package in PACKAGES:
         return HOME / package
     spec = find_spec(package)
@@ -131,4 +133,5 @@ def _listed() -> list[str]:
 
 
 def _keys(target: str) -> str:
+    """Return the citation keys of a target, separated by spaces, or "no entry"."""
     return " ".join(re.split(r"[{,]", entry)[1] for entry in _entries_for(target)) or "no entry"

@@ -54,14 +54,14 @@ def end_job(conf: Any, error: Exception) -> int:
 
     Args:
         conf: Hydra's part of the job's configuration.
-        error: What ended it.
+        error: The exception that ended the job.
     """
     if get_rank():
         return _end_rank(error)
     code, reason = 1, str(error)
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
-    # Other jobs need it, and in a search it may be empty.
+    # Keep the sweep's folder: other jobs need it, and in a search it may be empty.
     sweep = Path(conf.sweep.dir) if conf.mode == RunMode.MULTIRUN else None
     if is_out_of_memory(error):
         remove_unused(Path(conf.runtime.output_dir), sweep)
@@ -126,14 +126,14 @@ def is_unreported_failure(record: logging.LogRecord) -> bool:
 
 
 def exit_codes(sweep: Path) -> list[int]:
-    """Return the exit codes of a sweep's failed jobs, and forget those that have a result."""
+    """Return the exit codes of a sweep's failed jobs; delete the list if all have a result."""
     file = sweep / FAILED
     if not file.exists():
         return []
     # For example "2 in job 1 (lr=-1): ...".
     lines = [line.split(maxsplit=4) for line in file.read_text(encoding="utf-8").splitlines()]
     if all((sweep / job.rstrip(":") / SUMMARY).exists() for _, _, _, job, *_ in lines):
-        # They were to be made longer, and could not.
+        # These jobs had finished before, and only their extension failed.
         file.unlink()
     return [int(code) for code, *_ in lines]
 

@@ -198,6 +198,7 @@ def _run(
     sweep: str | None,
     held: list[int] | None,
 ) -> float | None:
+    """Run a job and print its result; return the final value of the search metric."""
     from fedlocal.cli.job_output import print_result, print_setup
     from fedlocal.config.search import choose_search_metric
     from fedlocal.jobs.run import run_job

@@ -36,6 +36,7 @@ def own_entry(home: Path = HOME, installed: Distribution | None = None) -> str:
 
 
 def _address(citation_file: str) -> str:
+    """Return the project's URL from the text of CITATION.cff; "" if it has none."""
     import yaml
 
     about = yaml.safe_load(citation_file)

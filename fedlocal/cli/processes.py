@@ -12,7 +12,7 @@ from multiprocessing.connection import Connection, wait
 from threading import Thread
 from typing import Any, NamedTuple, TypeVar
 
-# What jobs need takes four CPU seconds to import. Forked processes have it. Torch itself imports
+# Forked jobs inherit these imports, which take four CPU seconds. Torch itself imports
 # `distributed.tensor` for the first trace.
 import torch.distributed.tensor  # noqa: F401
 
@@ -26,7 +26,7 @@ from fedlocal.utils.gpu_assignment import GpuPool, GpuShare, measure_free_memory
 from fedlocal.utils.interrupt import SIGNALS, Interrupted, defer_signals
 
 T = TypeVar("T")
-# Function of the signals held back: a list that may get longer while it runs.
+# A job takes the list of deferred signals, which may grow while the job runs.
 Job = Callable[[list[int]], T]
 
 # Interval between two checks for a signal.

@@ -26,7 +26,7 @@ from fedlocal.utils.launchers import (
 )
 from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
 
-# Wait of a task that lacks the folder of `resume=`: it may as well be an independent run.
+# Connection timeout of a task that lacks the folder of `resume=`, and may be an independent run.
 GUESS_SECONDS = 120.0
 
 

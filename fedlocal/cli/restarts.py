@@ -33,7 +33,7 @@ def with_former_folder(typed: Sequence[str], arguments: list[str]) -> list[str]:
 
 
 def _note(typed: Sequence[str]) -> Path | None:
-    """Return a file for this command among the logs of this torchrun; None if it has no use."""
+    """Return the file in torchrun's logs that records the run folder; None without restarts."""
     # LOGS/attempt_N/RANK/error.json, where LOGS is new for each torchrun.
     above = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parents
     restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"

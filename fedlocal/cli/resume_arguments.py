@@ -78,6 +78,7 @@ def _without_gpu(began: list[str], given: str) -> list[str]:
 
 
 def _check(argument: str, folder: Path) -> None:
+    """Raise ConfigError if an added argument would change the resumed run."""
     key = override_key(argument)
     if (is_free(key) or _chooses_gpu(argument)) and not argument.startswith("-"):
         return
@@ -94,6 +95,7 @@ def _check(argument: str, folder: Path) -> None:
 
 
 def _run(folder: Path) -> list[str]:
+    """Return the arguments that started a single run, and change to its working directory."""
     overrides, own = _recorded(folder / HYDRA_RECORDS / "hydra.yaml")
     # There is none if the run was stopped before its first round.
     if (folder / ORIGIN).is_file():

@@ -35,7 +35,7 @@ from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 OF_METHOD = ("strategy", "period", "rate", "rounds", "experiment")
 # Settings that say how a run is called and recorded.
 OF_RECORD = ("hydra", "name", "tracking", "checkpoint", "baselines", RECORD)
-# Runs that a line names.
+# Maximum number of runs that a message lists.
 NAMED = 5
 
 Job = Sequence[str]
@@ -54,8 +54,8 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
     """Return the jobs without duplicates, each with its folder.
 
     Args:
-        jobs: Overrides of each.
-        sweep: Its folder, which may hold runs.
+        jobs: Overrides of each job.
+        sweep: Folder of the sweep, which may hold runs.
         compose: Composes overrides.
     """
     earlier = dict(_runs(sweep))
@@ -191,7 +191,7 @@ def _is_filled_in(job: Job, run: Origin, compose: Composer) -> bool:
 
 
 def _as_decided(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
-    """Yield a run's configuration, also as if it gave settings that its data have decided."""
+    """Yield a run's configuration, and variants that set its data-derived settings explicitly."""
     yield cfg
     keys = [*cfg.get(OPEN, ())]
     for given in (each for size in (1, 2) for each in combinations(keys, size)):
@@ -208,7 +208,7 @@ def _as_decided(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]
 
 
 def _resolved(cfg: DictConfig) -> str:
-    """Return the settings that a job reads."""
+    """Serialize the settings that a job reads as JSON, for comparing jobs."""
     ignored = {*OF_RECORD, *unread(cfg)}
     keys = [key for key in map(str, cfg) if key not in ignored]
     try:

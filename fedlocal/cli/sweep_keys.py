@@ -212,7 +212,7 @@ def _list_parameters(cfg: DictConfig, group: str, given: set[str]) -> set[str] |
 
 
 def _call_in_process(read: Callable[[], set[str] | None]) -> set[str] | None:
-    """Import the user's module elsewhere: if it starts CUDA here, forked jobs cannot use a GPU."""
+    """Call `read` in a subprocess: if user code starts CUDA here, forked jobs lose the GPU."""
     from fedlocal.cli.processes import run_in_processes
 
     return run_in_processes([lambda _: read()], 1, lambda *_: None, assigns_gpus=False)[0]

@@ -13,7 +13,7 @@ from fedlocal.config.users_names import NOT_USERS
 from fedlocal.config.usual_names import hint_for
 from fedlocal.utils.escaping import is_number
 
-# Settings that are names or places, whatever the option of their group.
+# Settings whose values are names or paths, for every option of their group.
 TEXTS = re.compile(
     r"name|\+{0,2}(spill|model\.initial_weights|dataset\.(path|preparation|root|test)"
     r"|dataset\.(repo|revision|subset)"
@@ -85,7 +85,7 @@ def check_spelling(arguments: Sequence[str]) -> None:
 
 
 def users_folders(sources: Iterable[Any]) -> list[str]:
-    """Return the setting for the folders of the user's options; [] if there are none.
+    """Return the `hydra.searchpath` override for the user's config folders; [] without any.
 
     Args:
         sources: Hydra's sources of a configuration.
@@ -123,7 +123,7 @@ def override_text(value: Any) -> str:
 
 
 def with_limit(arguments: Sequence[str]) -> list[str]:
-    """Let every option accept `OF_EVERY_DATASET` or `OF_EVERY_MODEL`, by adding given keys.
+    """Prefix the keys of `OF_EVERY_DATASET` and `OF_EVERY_MODEL` with ++, for any option.
 
     `dataset=own` also accepts `dataset.seed`.
 
@@ -141,7 +141,7 @@ def with_sweep(arguments: Sequence[str]) -> list[str]:
     """Turn a run with baselines into a sweep.
 
     Raises:
-        ValueError: It is a search.
+        ValueError: The command is a hyperparameter search.
     """
     if not any(one.lower() == "baselines=true" for one in arguments):
         return [*arguments]

@@ -44,7 +44,7 @@ def describe_training(cfg: DictConfig) -> Training:
     with assume_count(cfg):
         if (built := build_own_method(cfg)) is not None:
             method, inner = built[0], built[1].list_changes().get("inner")
-            # Without a given optimizer it may have its own, so the baselines keep theirs.
+            # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
             return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
         make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)

@@ -46,7 +46,7 @@ _LINEAR = "it computes with the clients' updates as known multiples of their gra
 
 
 def sgd(momentum: float | None = None, nesterov: bool | None = None) -> Choice:
-    """Choose SGD; None means no momentum of the option's own."""
+    """Choose SGD; None leaves the setting unspecified."""
     return _choice(plain_or_momentum, momentum=momentum, nesterov=nesterov)
 
 
@@ -181,7 +181,7 @@ def _from_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffe
 def _in_place_of_sgd(
     cfg: DictConfig, strategy: Strategy, choice: Choice, make: Callable[..., Strategy]
 ) -> Strategy:
-    """Return a strategy that has SGD with the chosen optimizer, also for personalized models."""
+    """Replace a strategy's SGD with the chosen optimizer, also for its personalized models."""
     if choice.func is plain_or_momentum:
         for key in choice.keywords:
             name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
@@ -218,9 +218,9 @@ def _check_without_momentum(cfg: DictConfig, own: InnerOptimiser) -> None:
 
 
 def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffers:
-    """Return how a method treats the optimizer state between rounds; "reset" if it has none.
+    """Return how a strategy treats optimizer state between rounds; "reset" if it has none.
 
-    Plain SGD has no state, so the method's treatment of momentum shows the answer.
+    Plain SGD has no state, so the strategy is rebuilt with momentum to find out.
     """
     parameters = signature(make).parameters
     if own.buffers != "keep":
@@ -254,10 +254,12 @@ def _decay(companion: Companion | None) -> float:
 
 
 def _settings(inner: InnerOptimiser) -> dict[str, Any]:
+    """Return the hyperparameters of an optimizer by name."""
     return {one.name: getattr(inner, one.name) for one in fields(inner) if one.repr}
 
 
 def _refusal(cfg: DictConfig, reason: str, other: str = "") -> ValueError:
+    """Build the error for an `inner=` that the strategy rejects; `other` is an alternative."""
     return ValueError(
         f"inner={cfg.inner._target_.rpartition('.')[2]} does not work with {cfg.strategy._target_}:"
         f" {reason}; leave inner= out{f', or use {other}' if other else ''}"

@@ -97,7 +97,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     if (group := cfg.get("companion")) is None:
         return None
     inner = unwrapped(strategy.inner)
-    # A null in an option of the user's own has the meaning that they gave it.
+    # In a user-defined option, null keeps the meaning that the user gave it.
     is_ours = str(group._target_).startswith(OURS)
     steps = _steps(inner, decay_of(strategy.correction)) if is_ours else {}
     left_open = {key: steps[key] for key in steps if key in group and group[key] is None}
@@ -118,7 +118,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
 
 
 def _steps(inner: InnerOptimiser, decay: float) -> dict[str, float]:
-    """Return the options of local steps, as far as they are SGD; `decay` is that of corrections."""
+    """Return the SGD hyperparameters of an optimizer; `decay` is the corrections' weight decay."""
     return {
         "momentum": getattr(inner, "momentum", 0.0),
         "nesterov": getattr(inner, "nesterov", False),
@@ -134,7 +134,7 @@ def names_loss(cfg: DictConfig) -> bool:
 def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     """Return the loss: a function with bound keywords, or an instance of a class.
 
-    None leaves the choice to the trial of the model, where only a batch shows the targets.
+    None defers the choice to the model's trial pass, if the targets are known only from a batch.
 
     Raises:
         ValueError: It does not take output and target, or does not fit the data.
@@ -149,7 +149,7 @@ def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
 
 
 def _loss_by_targets(dataset: Dataset) -> Loss:
-    """Return the loss for the kind of targets that a dataset declares, which is not a guess."""
+    """Return the default loss for the kind of targets that a dataset declares."""
     sets = (y for y in (dataset.y_train, dataset.y_test, dataset.y_val) if y is not None)
     if dataset.has_token_targets and any(y.amin() == NO_TOKEN for y in sets):
         return CrossEntropy(ignore_index=NO_TOKEN, class_dim=-1)
@@ -157,7 +157,7 @@ def _loss_by_targets(dataset: Dataset) -> Loss:
 
 
 def loss_function(group: DictConfig) -> Loss:
-    """Return the loss of a group, of which earlier versions gave some a context by name alone."""
+    """Build the loss of a config group, with its legacy flag for passing the context by name."""
     # The copy keeps its parent: a loss may refer to the rest of the configuration.
     group = deepcopy(group)
     with open_dict(group):
@@ -204,7 +204,7 @@ def _check_read(cfg: DictConfig, slot: str) -> None:
 
 
 def _check_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
-    """Warn of a method whose error feedback is switched off to no effect."""
+    """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback."""
     if cfg[slot].get("error_feedback") is False and has_error_feedback(made) and not made.lossless:
         log.warning(
             "%s.error_feedback=false does nothing: error feedback is part of %s;"
@@ -213,7 +213,7 @@ def _check_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
 
 
 def _schedules(cfg: DictConfig) -> dict[str, Component]:
-    """Return the schedules of the groups, which replace the strategy's numbers."""
+    """Build the chosen period and learning rate schedules, keyed by the strategy's parameters."""
     hints = get_type_hints(locate("strategy", cfg.strategy._target_))
     given: dict[str, Component] = {}
     for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
@@ -293,7 +293,7 @@ def callbacks_of(cfg: DictConfig) -> list[Any]:
     """Return the callbacks.
 
     Raises:
-        ValueError: One cannot be made, or has none of the methods.
+        ValueError: A callback cannot be instantiated, or has none of the hooks.
     """
     return check_callbacks(
         [function_of(f"callbacks.{name}", p) for name, p in _parts(cfg, "callbacks")]
@@ -325,7 +325,7 @@ def _parts(cfg: DictConfig, group: str) -> list[tuple[Any, DictConfig]]:
     """Return the named parts of a group.
 
     Raises:
-        ValueError: One has no `_target_`.
+        ValueError: A part has no `_target_`.
     """
     parts = [*(cfg.get(group) or {}).items()]
     for name, part in parts:

@@ -32,7 +32,7 @@ from fedlocal.utils.used_settings import used_settings, with_used
 
 
 class Composed(NamedTuple):
-    """Configuration. cfg: Its values. overrides: As given. choices: Option of each group."""
+    """A configuration, with its overrides as given and the chosen option of each group."""
 
     cfg: DictConfig
     overrides: list[str]
@@ -57,7 +57,7 @@ def compose(line: str) -> Composed:
     choices = group_choices(cfg.hydra.runtime.choices)
     record_warnings(get_config_warnings(cfg.hydra))
     print_dropped_keys(cfg.hydra, sys.stderr)
-    # Composing may add one.
+    # Composition may add an override.
     own = overrides_of(cfg)
     with open_dict(cfg):
         del cfg["hydra"]
@@ -81,7 +81,7 @@ def filled_in(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
     pairs = [one.partition("=") for one in overrides]
     if any("${" in value for _, _, value in pairs):
         settings: Any = OmegaConf.to_container(cfg, resolve=False)
-        # Beside them, so that references are found; none can have this name.
+        # Add the values to the settings so that references resolve; no setting has this name.
         place = "given overrides"
         whole: Any = OmegaConf.create(settings | {place: [value for _, _, value in pairs]})
         texts = ["null" if value is None else str(value) for value in whole[place]]
@@ -93,7 +93,7 @@ def filled_in(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
         overrides = [
             key + equals + text for (key, equals, _), text in zip(pairs, texts, strict=True)
         ]
-    # A sweep keeps what refers to the user's own names.
+    # A sweep's overrides keep the namespace prefix of the user's variables.
     return [one.replace(f"{OWN}.", "") for one in overrides]
 
 

@@ -42,8 +42,8 @@ from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_war
 log = get_logger(__name__)
 
 VALIDATION, PUBLIC = "validation_fraction", "public_examples"
-# Arguments of loaders: the share that they test on, and examples in its place, by which those that
-# fit their inputs are loaded a second time.
+# Loader arguments: the test fraction, and explicit test rows that replace it. Loaders that fit
+# their preprocessing are called a second time with these rows.
 FRACTION, ROWS = "test_fraction", "test_rows"
 # Datasets by key, each with the warnings of loading it.
 _Cache = dict[str, tuple[Dataset, dict[str, str]]]
@@ -102,7 +102,7 @@ def _load_once(shared: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset
 def load_and_decide(
     cfg: DictConfig, open_keys: Collection[str], stored: Path | None, function: DataFunction | None
 ) -> tuple[Dataset, str]:
-    """Load the data and let them decide; return them with the line of `fill_open_settings`.
+    """Load the data and fill the open settings; also return the advice of `fill_open_settings`.
 
     Data whose own settings refer to `K` are loaded again with the decided value.
     """
@@ -150,6 +150,7 @@ def _chosen(group: DictConfig) -> dict[str, Any]:
 def _loaded(
     cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
 ) -> Dataset:
+    """Load the dataset, and apply its test part, size limits and validation split."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group, chosen = deepcopy(cfg.dataset), _chosen(cfg.dataset)
     fraction = group[VALIDATION]
@@ -161,7 +162,7 @@ def _loaded(
     dataset = load(group) if part is None else _tested_on(part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, chosen)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
-        # Its inputs follow when the training examples are known: `prepared`.
+        # `prepared` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
     if fraction and dataset.name == "tokens" and dataset.x_val is not None:
         # Version 0.4 did not read validation files, so it ran with this setting.
@@ -366,7 +367,7 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
 
 
 def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
-    """Return the names of the owners of each client's examples; None unless it has them alone."""
+    """Return each client's name, joined from its client ids; None if unnamed or ids are shared."""
     names, ids = dataset.client_names, dataset.client_ids
     if names is None or ids is None:
         return None

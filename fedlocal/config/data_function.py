@@ -149,7 +149,7 @@ class DataFunction:
         """Return the paths whose import precedes the call, in order and by their groups."""
         if self.replay is None:
             return {"dataset": self._target}
-        # A seed at the top of any component's file used to reach the data function.
+        # In a replayed release, a seed at the top of any component's file affects the data.
         settings: Any = OmegaConf.to_container(self._cfg)
         keys = flatten({"strategy": settings["strategy"]} | settings)
         return {

@@ -62,6 +62,7 @@ def one_line(error: BaseException) -> str:
 
 
 def _message(error: BaseException) -> str:
+    """Return the user-facing message of an error, rewording those of Hydra and OmegaConf."""
     cause = error.__cause__
     if isinstance(error, MissingConfigException) and error.missing_cfg_file and error.options:
         return _unknown_option(error.missing_cfg_file, list(error.options))
@@ -210,6 +211,7 @@ def suggestion(group: Any, place: str, key: str, known: Sequence[str]) -> str:
 
 
 def _lines(error: BaseException) -> list[str]:
+    """Return the nonempty lines of an error's message, without OmegaConf's repeated details."""
     # Hydra's advice concerns defaults lists, which have no plus sign.
     text = sub(r"To override a value use 'override (\S+): (\S+)'", r"Write \1=\2", str(error))
     parts = (part.strip() for part in text.splitlines())

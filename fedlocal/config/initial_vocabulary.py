@@ -16,7 +16,7 @@ _SETTINGS = {"tokens": "tokenizer", "text": "preparation", "text_csv": "preparat
 
 
 def check_vocabulary(weights: Path, dataset: Dataset) -> None:
-    """Name the differences between the vocabulary stored next to the weights and the dataset's.
+    """Warn if the vocabulary stored next to the weights differs from the dataset's.
 
     Raises:
         ValueError: The stored file is damaged.
@@ -51,6 +51,7 @@ def _stored(folder: Path) -> Vocabulary | None:
 
 
 def _present(dataset: Dataset) -> Vocabulary | None:
+    """Return the vocabulary of this run's dataset; for a table, its class names."""
     table = dataset.preparation
     return (
         vocabulary_of(dataset) if table is None else Vocabulary(classes=table.target.classes or ())
@@ -58,6 +59,7 @@ def _present(dataset: Dataset) -> Vocabulary | None:
 
 
 def _kind(one: Vocabulary) -> str:
+    """Name the unit of a vocabulary: tokens, characters or words; "" if it has none."""
     if one.tokenizer:
         return f"tokens of {one.tokenizer}"
     return "characters" if one.characters else "words" if one.words else ""

@@ -33,7 +33,7 @@ _ABSENT = object()
 
 
 def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None) -> None:
-    """Name the differences between this run and the run in the folder of the weights.
+    """Warn of differences between this run and the run in the folder of the weights.
 
     Args:
         weights: The file of initial weights.

@@ -13,7 +13,7 @@ log = get_logger(__name__)
 
 # Groups that hold named parts, each with a `_target_` of its own.
 OF_PARTS = ("metrics", "callbacks")
-# Such a group that a configuration has only where it is added, as users may have the name.
+# A group of named parts that is absent by default, because users may have a key of this name.
 EXTENSIONS = "extensions"
 
 
@@ -39,7 +39,7 @@ def deterministic_of(cfg: DictConfig) -> bool | None:
 
 
 def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
-    """Name top-level keys that nothing reads, and refuse keys of a group without option.
+    """Warn of top-level keys that nothing reads, and refuse keys of a group without an option.
 
     Such keys can only be added with a +, for example to mark a run.
 

@@ -124,7 +124,7 @@ class Loader(ConfigLoaderImpl):
                 *(cfg[PUBLISHED].recipe, layer),
             )
             return self._compose_run(config_name, [*overrides, LEGACY], run_mode, *more, **named)
-        # With the settings of the strategy.
+        # These overrides include the strategy's `per_strategy` settings.
         applied = loaded[-1]
         read_applied = cache(partial(self._read_files, config_name, applied))
         drop_experiment_keys(cfg, applied, read_applied, protocol)
@@ -224,7 +224,7 @@ class Loader(ConfigLoaderImpl):
     ) -> tuple[Any, Any]:
         for one in overrides:
             check_override_depth(one)
-        # A sweep's jobs and a resumed run have been here before.
+        # The overrides of a sweep's jobs and of a resumed run are already namespaced.
         known = {*re.findall(rf"{OWN}\.(\w+)", "\n".join(overrides))}
         given = [one.replace(f"{OWN}.", "") for one in overrides]
         repo: Any

@@ -282,7 +282,7 @@ def _check_positions(target: str, dataset: Dataset) -> None:
 
 
 def _check_kind(takes_tokens: bool, dataset: Dataset) -> None:
-    """Refuse numbers for a model of tokens, and tokens for a model of numbers."""
+    """Raise ValueError if the model and the dataset disagree on token or numeric inputs."""
     is_structured = isinstance(dataset.x_train, CollatedInputs) or get_origin(dataset).is_structured
     if is_structured and (takes_tokens or not dataset.input_shape):
         raise ValueError(

@@ -18,7 +18,7 @@ NAMING = (TABLE, "fedlocal.data.huggingface", "fedlocal.data.instructions")
 def with_own_clients(
     composed: Callable[..., DictConfig], is_chosen: Callable[[], bool]
 ) -> DictConfig:
-    """Return the configuration of a run, with `NATURAL` where its user has chosen no partition.
+    """Compose a run; add `partition=natural` if its data name clients, unless overruled.
 
     The composed values decide, so a path may be quoted, swept or refer to other settings.
 
@@ -41,7 +41,7 @@ def with_own_clients(
         natural = composed(NATURAL)
     except HydraException:
         return cfg
-    # Settings of another partition choose it, too.
+    # Giving a setting of another partition counts as choosing that partition.
     return natural if {*natural.partition} <= {"_target_", "_partial_", "min_size", "seed"} else cfg
 
 

@@ -95,7 +95,7 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
         )
     ties = dataset.ties if column is labels else None
     if ties is not None and ties.count < len(labels):
-        # A group has one client.
+        # All examples of a group go to the same client.
         column = ties.rarest(labels)
     else:
         ties = None
@@ -132,7 +132,7 @@ def splits_by_client_id(cfg: DictConfig) -> bool:
 
 
 def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
-    """Refuse copies between machines by the settings: a server may have no examples to copy."""
+    """Refuse settings that copy examples between machines, even on a server without examples."""
     if dataset.here is None or cfg.K == 1:
         return
     for group, target in (("strategy", RI_SGD), ("partition", REDUNDANT)):
@@ -166,7 +166,7 @@ def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., A
 
 
 def _of_examples(groups: Partition, ties: Ties) -> Partition:
-    """Return the partition of the examples of these groups; a chunk that is shared stays so."""
+    """Expand a partition of groups to their examples; shared chunks stay shared."""
     chunks = {id(chunk): chunk for own in groups.chunks for chunk in own}
     rows = dict(zip(chunks, ties.examples(*chunks.values()), strict=True))
     return Partition.from_chunks([rows[id(chunk)] for chunk in own] for own in groups.chunks)

@@ -106,6 +106,7 @@ def method_settings(
 
 
 def _of_recipe(recipe: Any) -> list[MethodSetting]:
+    """Parse a recipe's `per_strategy` mapping; raise ValueError if it is malformed."""
     if not isinstance(recipe, Mapping) or not all(isinstance(x, Mapping) for x in recipe.values()):
         raise ValueError(
             f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"

@@ -183,5 +183,6 @@ def _choice(cfg: DictConfig, group: str) -> str | None:
 
 
 def _value(cfg: DictConfig, key: str) -> Any:
+    """Return the value of a dotted key as a plain object; None if it is missing or unresolvable."""
     value = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
     return OmegaConf.to_container(value) if OmegaConf.is_config(value) else value

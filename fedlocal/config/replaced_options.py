@@ -141,7 +141,7 @@ def _read_settings(cfg: DictConfig) -> dict[str, Any]:
 
 
 def may_replace(cfg: DictConfig, overrides: Sequence[str]) -> bool:
-    """Return False for the usual command, whose files need not be read again."""
+    """Return whether an option or target may be replaced, so that the files must be read again."""
     settings = _read_settings(cfg)
     targets = (str(value) for key, value in settings.items() if key.endswith(_TARGET))
     return (

@@ -13,14 +13,14 @@ from omegaconf import DictConfig, ListConfig, OmegaConf
 from fedlocal.config.search import optimization_direction
 from fedlocal.utils.run_layout import HYDRA_RECORDS, ORIGIN
 
-# What a path, a shell or Windows may read as something else.
+# Characters that are special in a path, in a shell or on Windows.
 SPECIAL = re.compile(r"[^\w.-]+")
-# Characters of a name in that of a folder.
+# Maximum length of a run's name within its folder name.
 LONGEST = 80
 
 
 def records_folder(run: str) -> str | None:
-    """Return the name of Hydra's own folder in that of a run; None keeps the records of a run."""
+    """Return Hydra's output subfolder; None for an existing run, to preserve its records."""
     return None if (Path(run) / ORIGIN).exists() else HYDRA_RECORDS
 
 

@@ -20,7 +20,7 @@ def has_scoring(cfg: DictConfig) -> bool:
 
 
 def build_scoring(cfg: DictConfig) -> Scoring:
-    """Return the user's statement.
+    """Build the `Scoring` that the keys `scoring.*` specify.
 
     Raises:
         ValueError: A value is invalid, and nothing refers to it as a variable.

@@ -84,6 +84,7 @@ def _is_in(module: ModuleType, folder: Path) -> bool:
 
 
 def _imported(given: str, module: str) -> ModuleType:
+    """Import a module; on failure raise a ValueError that quotes the setting `given`."""
     package = module.partition(".")[0]
     is_ours = package == "fedlocal" or (package in PACKAGES and users_own(package) is None)
     try:

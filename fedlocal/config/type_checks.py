@@ -130,6 +130,7 @@ def accepts(name: str, group: DictConfig, key: str) -> bool:
 
 
 def _keys(group: DictConfig) -> list[str]:
+    """Return the keys of a group, except those that begin with an underscore."""
     return [str(key) for key in group if not str(key).startswith("_")]
 
 

@@ -27,11 +27,11 @@ REFERRED = {
     "strategy.lr": ("rate.lr", "rate.rate.lr"),
     "strategy.period": ("strategy.epochs",),
 }
-# The others count wherever nothing replaces them.
+# The top-level keys of `REFERRED`; its other keys take effect unless they are superseded.
 TOP = ("lr", "H", "steps")
 # Groups that say what a run is called and where it is recorded.
 ABOUT = ("name", "tracking")
-# Settings of an option that only count with others of its settings.
+# Settings of an option that take effect only for certain values of another of its settings.
 ONLY_WITH = {
     "partitions.quantity": {
         "alpha": ("law", ("dirichlet",)),
@@ -167,7 +167,7 @@ def _has_our_workers(cfg: DictConfig) -> bool:
 
 
 def with_lengths(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
-    """Return `used` with the local steps of the run, and of a round if each has as many."""
+    """Fill in `steps` and `H` of `used`; `H` is None unless all rounds have equally many steps."""
     steps_in, rounds = sim.period.steps_in, sim.rounds
     steps, first = steps_in(rounds), steps_in(1)
     found = {"steps": steps, "H": first if first and steps == rounds * first else None}

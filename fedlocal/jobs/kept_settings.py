@@ -114,7 +114,7 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
 
 
 def _find_absent_groups(before: Origin, cfg: DictConfig) -> dict[str, str]:
-    """Return "none" for the `_target_` of each group that has an option only now."""
+    """Return "none" for the `_target_` of each group that had no option in the stored run."""
     # Before 0.5, fedlocal still gained groups with a default option.
     groups = () if _is_legacy_version(before.versions["fedlocal"]) else map(str, cfg)
     return {f"{x}.{TARGET}": "none" for x in groups if is_bound(x) and not before.config.get(x)}

@@ -125,7 +125,7 @@ def _earlier_intervals(origin: Origin) -> list[int]:
 
 
 def as_finished(folder: Path, job: Job) -> AnySimulation:
-    """Return the run with its restarts in the summary; their privacy cost may shorten it."""
+    """Return the simulation with the summary's restarts, whose privacy cost may shorten it."""
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}

@@ -121,7 +121,7 @@ def load_origin(folder: Path) -> Origin:
 
 
 def _with_null(origin: Origin) -> list[str]:
-    """Return the overrides; earlier versions wrote None where one refers to a setting of null."""
+    """Return the overrides, with null for the None that earlier versions stored for references."""
     settings = flatten(origin.config)
     return [
         f"{key}=null" if value == "None" and settings.get(override_key(key), "") is None else one
@@ -286,6 +286,7 @@ def _select_bound_settings(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[str, Any, Any]]:
+    """Return (key, old, new) for each differing value, except for a `_target_` that only moved."""
     keys = dict.fromkeys([*before, *now])
     pairs = [(key, before.get(key, "none"), now.get(key, "none")) for key in keys]
     # Compared as text, since nan != nan and 1 == True.

@@ -163,11 +163,12 @@ def _tell(lines: list[str]) -> None:
 
 
 def _keys(text: str) -> list[str]:
+    """Parse a comma-separated list into its distinct, nonempty items."""
     return [*dict.fromkeys(filter(None, map(str.strip, text.split(","))))]
 
 
 def _inches(width: str) -> float:
-    """Return the width of a figure."""
+    """Parse `--width` into inches."""
     inches = WIDTHS.get(width) or (float(width) if is_number(width) else 0.0)
     if not 2 <= inches <= 50:
         raise ValueError(f"--width must be column, page, or 2 to 50 inches, got {width}")

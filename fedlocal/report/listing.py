@@ -30,7 +30,7 @@ RESULTS = {
     "train_loss": "loss {:.4g}",
     "local_loss": "local loss {:.4g}",
 }
-# Columns of a piped table, and the least that are left to the settings.
+# Width of a piped table, and minimum width of the settings column, in characters.
 WIDE, LEAST = 200, 20
 
 
@@ -68,7 +68,7 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         print("\n".join(lines(runs)), flush=True)
     except BrokenPipeError:
-        # As of `fedlocal-runs | head`. Python would write once more when it ends.
+        # The reader closed the pipe, as `head` does; Python would flush again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -116,7 +116,7 @@ def lines(runs: list[Listed]) -> list[str]:
 
 
 def _begun(folder: Path) -> dict[str, Any]:
-    """Return what was written when a run began, or when its command was read."""
+    """Read a run's origin, or only Hydra's overrides if the run has no origin yet."""
     origin = folder / ORIGIN
     if origin.exists():
         return json.loads(origin.read_bytes())

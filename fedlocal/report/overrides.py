@@ -21,7 +21,7 @@ NAME = "name"
 # of an extended run was made for. No name stands for them.
 UNFINISHED, SCHEDULED_FOR = "unfinished", "scheduled_for"
 ADDED = (UNFINISHED, SCHEDULED_FOR)
-# Labels leave out a value of this share of the rows, where there are more rows than a few.
+# With more than `FEW` rows, labels omit a value that at least the fraction `USUAL` of rows have.
 USUAL, FEW = 0.75, 4
 
 
@@ -191,13 +191,14 @@ def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -
 
 
 def _shortened(values: list[str]) -> dict[str, str]:
-    """Return each value, and long numbers with four digits if these tell them apart."""
+    """Map each value to its label; long numbers get four digits if the labels stay distinct."""
     short = {value: f"{float(value):.4g}" if is_number(value) else value for value in values}
     short = {value: min(value, text, key=len) for value, text in short.items()}
     return short if len({*short.values()}) == len(short) else {value: value for value in values}
 
 
 def _values(rows: list[dict[str, str]], key: str) -> set[str]:
+    """Return the distinct values of a key; a row without the key gives ""."""
     return {row.get(key, "") for row in rows}
 
 
@@ -218,7 +219,7 @@ def _again(rows: list[dict[str, str]], key: str) -> bool:
 
 
 def _telling(rows: list[dict[str, str]], key: str) -> set[str]:
-    """Return the choices of a group that tell which object a key with its path names."""
+    """Return the options that determine the value of a `_target_` key; empty for other keys."""
     group, _, last = key.rpartition(".")
     if last != "_target_" or group not in rows[0]:
         return set()
@@ -229,7 +230,7 @@ def _telling(rows: list[dict[str, str]], key: str) -> set[str]:
 
 
 def _element(value: Any) -> str:
-    """Return a value within another one: a text that is no plain word has quotes."""
+    """Format an item of a list or mapping, and quote a string unless it is a plain word."""
     if not isinstance(value, str) or WORD.fullmatch(value):
         return "null" if value is None else as_text(value)
     quoted = as_text(value).replace("'", "\\'")
@@ -237,6 +238,7 @@ def _element(value: Any) -> str:
 
 
 def _value(run: FinishedRun, key: str) -> Any:
+    """Return the value of a dotted key in a run's configuration; None if it is missing."""
     value = run.summary.get("config", {})
     for part in key.split("."):
         value = value.get(part) if isinstance(value, dict) else None

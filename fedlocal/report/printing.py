@@ -45,9 +45,9 @@ VARIANTS = {
 }
 # Significant digits of the smallest mean of a column, at most.
 DIGITS = 4
-# A column has exponents if it would have more decimals, or if its means are so far apart.
+# Limits on decimals and on the ratio of means, beyond which a column uses scientific notation.
 LONGEST, WIDEST = 6, 1e5
-# A smaller share of the mean is rounding, and no deviation.
+# A standard deviation below this fraction of the mean is a rounding error.
 NOISE = 1e-9
 
 
@@ -69,7 +69,7 @@ class Names:
 
     @classmethod
     def of(cls, arguments: Sequence[str], allowed: Iterable[str]) -> "Names":
-        """Read each "OLD=NEW".
+        """Parse the `--label` arguments, each of the form "OLD=NEW".
 
         Raises:
             ValueError: One has another form, or names none of the `allowed` keys and values.
@@ -86,7 +86,7 @@ class Names:
         return cls(chosen)
 
     def value(self, key: str, text: str) -> str:
-        """Return the value of a setting."""
+        """Return the display text of a setting's value."""
         if text in self.chosen or key not in (STRATEGY, TARGET):
             return self.chosen.get(text, text)
         path = self.own.find_path(text)
@@ -95,7 +95,7 @@ class Names:
         return self.chosen.get(path) or self.chosen.get(name, name)
 
     def keys(self, keys: Sequence[str]) -> dict[str, str]:
-        """Return the name of each of some settings."""
+        """Return the display name of each key."""
         is_method = self.own.names and STRATEGY not in keys
         short = short_names([*keys]) | {TARGET if is_method else STRATEGY: "method"}
         short |= {key: key for key in keys if short[key] in VAGUE}
@@ -167,6 +167,7 @@ class Names:
         return {**row, "strategy": VARIANTS[given], VARIANT: ""}
 
     def _heads(self, keys: Sequence[str]) -> dict[str, str]:
+        """Return the prefix "name = " of each key; "" if its values need no prefix."""
         plain = NAME, STRATEGY, "client", *[TARGET] * bool(self.own.names)
         return {key: "" if key in plain else f"{name} = " for key, name in self.keys(keys).items()}
 
@@ -222,7 +223,7 @@ def _decimals(values: Sequence[tuple[float, float]], smallest: float) -> int:
 
 
 def interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str], list[str]]:
-    """Return estimates and their intervals; a quarter of the narrowest has two digits.
+    """Format estimates and intervals, to two significant digits of a quarter of the least width.
 
     >>> interval_columns([(0.0213, 0.0191, 0.0235), (-0.2, -0.5, 0.1)])
     (['0.0213', '-0.2000'], ['[0.0191, 0.0235]', '[-0.5000, 0.1000]'])

@@ -86,7 +86,7 @@ class ReportOptions(NamedTuple):
 
 @dataclass(frozen=True)
 class Report:
-    """Runs with all that is drawn or tabulated of them.
+    """The runs of a report, with the data for its tables and figures.
 
     Attributes:
         runs: Runs, with the seconds of another clock on request.
@@ -237,7 +237,7 @@ def _nameable(groups: list[Group]) -> set[str]:
 
 
 def _step_notes(runs: list[FinishedRun]) -> list[str]:
-    """Name the runs of versions before 0.4 in which copies of examples took no time."""
+    """Return a note on runs from before 0.4, whose simulated time ignores duplicated examples."""
     paths = {run.label: run.folder / LEDGER for run in runs if _has_copies(run)}
     former = [label for label, path in paths.items() if load_ledger(path).examples is None]
     if not former:

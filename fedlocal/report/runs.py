@@ -184,7 +184,7 @@ def read_run(folder: Path, label: str) -> FinishedRun:
                 f" {summary[key]}: the file was cut or changed; restore it, or run again"
             )
     if summary.get("divergence") and rows:
-        # Its last model may still be finite, and is no result.
+        # The last metrics of a diverged run may be finite, but are not a valid result.
         lost = [k for k, v in rows[-1].items() if isinstance(v, float) and k not in NO_RESULT]
         rows[-1] |= dict.fromkeys(lost, nan)
         summary |= dict.fromkeys(lost)

@@ -56,7 +56,7 @@ IN_PLACE_OF = {
 }
 # Columns of a run that are no settings.
 PLACE = ("run", "round", "local_steps")
-# Characters of a setting that stay in one line.
+# Settings of up to this many characters are never wrapped.
 WHOLE = 20
 
 
@@ -156,7 +156,7 @@ def show_exchanged_bytes(summary: dict[str, Any]) -> None:
 
 
 def time_spent(summary: dict[str, Any]) -> str:
-    """Return how long a run took, and for what; "" where an earlier version has run it."""
+    """Format a run's wall time by phase; "" if its version did not record the phases."""
     parts = {name: summary.get(f"{name}_seconds") for name in ("training", "evaluation", "other")}
     if None in parts.values():
         return ""
@@ -243,10 +243,12 @@ def _fitting(metrics: dict[str, list[str]], room: int) -> dict[str, list[str]]:
 
 
 def _width(texts: list[str]) -> int:
+    """Return the width of the widest text, in terminal cells."""
     return max(map(cell_len, texts))
 
 
 def _cell(key: str, value: Any, names: Names) -> str:
+    """Format a metric's value for the terminal; "" for None."""
     if value is None:
         return ""
     return _get_style(key)[1](value) if names.factor(key) == 1 else f"{value:.2f}"

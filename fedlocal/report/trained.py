@@ -140,7 +140,7 @@ def _choose_model(
     """Return the global model or a client's; `suffix` chooses the round."""
     check_whole_model(get_client_file(files, client or 0, suffix).with_suffix(""))
     check_whole_model(files / insert_suffix(MODEL, suffix))
-    # Folders of earlier versions do not say what clients have of their own.
+    # Folders of earlier versions do not record which personal state the clients have.
     is_global = client is None and summary.get("own_models") == "beside"
     if get_client_file(files, 0, suffix).exists() and not is_global:
         if client is None:

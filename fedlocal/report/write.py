@@ -65,7 +65,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     """
     into.mkdir(parents=True, exist_ok=True)
     for name in SOMETIMES:
-        # Of an earlier report here.
+        # Remove the optional files of an earlier report in this folder.
         (into / name).unlink(missing_ok=True)
     names = report.design.names
     runs = apply_names(report.run_table, names).map(format_cell)

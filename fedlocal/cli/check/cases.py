@@ -141,7 +141,7 @@ class Case(NamedTuple):
 
     @property
     def obstacle(self) -> str:
-        """Why this installation cannot run the case; "" if it can."""
+        """The reason why this installation cannot run the case; "" if it can."""
         if is_windows() and self.name.startswith(("runtime=flower", "spill=")):
             return "is not available on Windows"
         if self.name == "runtime=flower" and find_spec("ray") is None:

@@ -116,6 +116,7 @@ def described(error: Exception) -> str:
 
 
 def _run_here(overrides: str) -> _Final:
+    """Run a job in this process, and return its final models and metrics."""
     # Steps are recorded, and captured where the device can, as in every long run.
     recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
     job = build(compose(f"{recorded} {overrides}").cfg)

@@ -70,6 +70,7 @@ def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost,
 
 
 def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
+    """Run the rounds, and measure the median time per client step and the peak memory."""
     seconds, execution = [], ""
     with peak_memory(device) as peak:
         for number in range(1, size.rounds + 1):
@@ -82,6 +83,7 @@ def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
 
 
 def _examples(workload: Workload, steps: int) -> _Examples:
+    """Generate one client's random examples for this number of local steps."""
     shape = steps * workload.batch, *workload.shape
     if len(workload.shape) == 1:
         return torch.randint(_TOKENS, shape), torch.randint(_TOKENS, shape)
@@ -107,7 +109,7 @@ def _our_rounds(
 def _plain_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
-    """FedAvg as one writes it by hand, with all examples on the device."""
+    """Run FedAvg rounds in a plain PyTorch loop, with all examples on the device."""
     model, clients = workload.model().to(device), [(x.to(device), y.to(device)) for x, y in clients]
     optimizer = torch.optim.SGD(model.parameters(), _LEARNING_RATE)
     server = {name: tensor.clone() for name, tensor in model.state_dict().items()}

@@ -230,7 +230,7 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
 
 
 def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
-    """Return notes on the methods whose runs appear in several rows of `repeat_shared_groups`."""
+    """Return notes on the runs that `repeat_shared_groups` shows in several rows of a table."""
     first: dict[int, Settings] = {}
     notes = dict[str, None]()
     for group in groups:

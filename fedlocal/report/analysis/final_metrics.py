@@ -134,6 +134,7 @@ def _sample_final(group: Group, metric: str, read: Callable[[FinishedRun, str], 
 
 
 def _sample(group: Group, values: Sequence[float]) -> Sample:
+    """Summarize one value per run as the group's `Sample`."""
     diverged = any(run.diverged for run in group.runs)
     with np.errstate(invalid="ignore"):
         middle, deviation = mean(values), float(np.std(values, ddof=1)) if group.size > 1 else 0.0

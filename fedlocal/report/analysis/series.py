@@ -20,7 +20,7 @@ Row = dict[str, Any]
 
 
 class Axis(NamedTuple):
-    """Describes what a metric is drawn against.
+    """An x axis against which a metric is drawn.
 
     Attributes:
         key: Name in files.
@@ -90,7 +90,7 @@ def is_evaluation(key: str) -> bool:
     return EVALUATED.fullmatch(key) is not None
 
 
-# What `Series` does with runs that end early.
+# Caption on how `Series` treats runs that end early.
 KEPT = "a run that ended early keeps its last value"
 
 

@@ -141,6 +141,7 @@ def _select_best_group(groups: list[Group], fold: int, by: str) -> Group:
 
 
 def _value(run: FinishedRun, by: str) -> float:
+    """Return a run's final selection metric, even if the report hides that metric."""
     hidden = run.summary.get(LEFT_OUT, {}).get(by)
     return last_value(run, by) if hidden is None else hidden
 

@@ -168,6 +168,7 @@ def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
 
 
 def _cell(group: Group, metric: str, names: Names) -> Cell | None:
+    """Build the cell with a group's mean final metric; None if a run lacks the metric."""
     value = means({"": [result(run, metric) for run in group.runs]})[""]
     if value is None:
         return None

@@ -40,7 +40,7 @@ def list_record_notes(groups: list[Group]) -> list[str]:
 def _find_pooled(
     groups: list[Group], records: _Records
 ) -> dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]:
-    """Return by differing entries the runs that equal the first of their group, and the others."""
+    """Map differing record entries to (runs like their group's first run, runs that differ)."""
     pooled = dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]()
     for group in groups:
         runs = [run for run in group.runs if run.folder in records]

@@ -44,6 +44,7 @@ def write_client_table(parts: list[Group], names: Names, into: Path, notes: list
 
 
 def _text(scores: dict[str, float], metric: str, factor: int) -> str:
+    """Format a score for the table, and the AUC with its interval; "-" for nan."""
     if isnan(scores[metric]):
         return "-"
     if factor != 1:

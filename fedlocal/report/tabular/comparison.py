@@ -194,6 +194,7 @@ def write_comparison(
 
 
 def _name(row: Settings, contest: ComparisonKeys) -> str:
+    """Name a compared method by the value of its first key, followed by its other settings."""
     first, *others = contest.contenders
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 

@@ -192,7 +192,7 @@ def table_of(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTabl
 def choose_unit(
     finals: Finals, metric: str, metrics: Sequence[str], names: Names
 ) -> tuple[str, float]:
-    """Return `unit_of` one of a table's metrics; the bytes of both directions share a unit."""
+    """Return a metric's heading and unit size; the bytes of both directions share a unit."""
     alike = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
     samples = [sample for key in alike for sample in finals.of(key)]
     if (target := finals.target) is None or not finals.is_cost(metric):

@@ -79,6 +79,7 @@ def _is_relevant(key: str) -> bool:
 
 
 def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
+    """Summarize a run's partition file; None if the file has no statistics."""
     path = run.folder / PARTITION
     arrays = read_npz(path)
     if not {"sizes", "label_histogram"} <= arrays.keys():
