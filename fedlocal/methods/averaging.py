@@ -80,6 +80,7 @@ def _select_tensors(client: Any, reply: Any, entries: Mapping[str, Any]) -> dict
 
 
 def _refuse(client: Any, problem: str) -> MethodError:
+    """Return the error for a reply that the default aggregation cannot average."""
     return MethodError(
         f"the reply of client {client} {problem}, and the default aggregate averages state_dicts"
         " of the global model; define aggregate for other replies"

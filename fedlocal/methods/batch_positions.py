@@ -23,7 +23,7 @@ def read_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None
 def carry_positions(
     sim: MethodSimulation, state: MethodState, taken: Mapping[int, int]
 ) -> list[IntArray]:
-    """Return the last entry, if any, of what the server carries after clients took batches."""
+    """Return [positions] after the `taken` batches, for the protocol state; [] without any."""
     positions = read_positions(sim, state)
     if positions is None:
         return []

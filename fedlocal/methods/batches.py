@@ -39,7 +39,7 @@ _EPOCH_STRIDE = _STRIDE + (1 << 28)
 
 
 class Poison(NamedTuple):
-    """An attack on data. source: All examples. rows: The one that replaces each clean example."""
+    """Data poisoning. source: All examples. rows: The row that replaces each clean example."""
 
     attack: Attack
     source: Source
@@ -114,12 +114,12 @@ class BatchDrawer:
         cursor: The client's position; None with `batch_order=round`.
         steps: Number of batches that the hook has taken, and of steps that it has stated.
         drawn: Number of these steps whose batches are random.
-        stated: Number of the stated steps.
+        stated: Number of steps that the hook has reported with `client.count_steps`.
         unfilled: Number of examples that the incomplete batches of epochs lack.
         has_sampled: Whether another loader has used `draw_order`.
         successor: During `train`, the drawer that serves the loaders of `setup_client`.
         has_given_data: Whether the hook has taken a batch, a dataset or a loader.
-        on_batch: Is called before the hook gets a batch.
+        on_batch: Called before the hook gets a batch.
     """
 
     def __init__(
@@ -184,7 +184,7 @@ class BatchDrawer:
         self.drawn += steps
 
     def draw(self) -> "RoundBatches":
-        """Return random batches; those of the first call are the ones of `rounds/cohort.py`."""
+        """Return random batches; the first call gives the same batches as `rounds/cohort.py`."""
         data = self._data
         steps = data.count_steps(self.client, self._round_index, self._seed)
         if self.cursor is not None:
@@ -195,14 +195,14 @@ class BatchDrawer:
         return RoundBatches(self, self._read(self._select(rows), rows.size, skip), steps)
 
     def draw_order(self) -> IntArray:
-        """Return the positions in `dataset` of a new pass."""
+        """Return the order of a new epoch, as indices into `dataset`."""
         if self.cursor is not None:
             refuse_other_loader(self.cursor.sequences.order)
         self.has_sampled = True
         return self.epoch.draw_order(self._create_rng(Purpose.BATCHES, next(self._epoch_skips)))
 
     def draw_epoch(self, steps: int) -> "RoundBatches":
-        """Return the next batches of the sequence, or a new pass whose last may be incomplete."""
+        """Return the sequence's next batches, or a new epoch whose last batch may be short."""
         if self.cursor is not None:
             return RoundBatches(self, self._continue_sequence(self.cursor, steps), steps)
         skip = next(self._epoch_skips)

@@ -39,7 +39,7 @@ StoredClients = tuple[Packed | None, ...]
 
 @dataclass
 class _Setup:
-    """What `setup_client` has created. initial: Its values, until the client has stored others."""
+    """The objects from `setup_client`. initial: Their values, until the client stores a state."""
 
     model: nn.Module
     working: WorkingModel | None
@@ -114,10 +114,10 @@ class ClientRunner:
             logs |= self._training.report(schedule, model, message, stored is not None)
             logs |= _report_taken_batches(drawer, position, UNCOUNTED in logs)
             model.zero_grad()
-            # Notes alone must not oblige a node to keep a state.
+            # A remote node must not have to store a state only for these notes.
             notes = self._resets.get_notes(client_id) if self._is_local else {}
             after = setup.store.save(state, residual, **notes)
-        # A node that loses such a state loses nothing.
+        # A state that equals the initial state need not be stored.
         is_initial = not after.tensors and after == setup.initial
         return Update(client_id, reply, drawer.steps, logs, None if is_initial else after)
 
@@ -144,7 +144,7 @@ class ClientRunner:
     def _compress(
         self, client_id: int, reply: Any, sent: Packed, stored: Packed | None, taken: StepSchedule
     ) -> tuple[Any, Any]:
-        """Return the reply as it travels, and the next state of the uplink."""
+        """Return the reply as it is sent, and the next state of the uplink compressor."""
         sim, link = self._sim, self._sim.link
         if link is None:
             return reply, None
@@ -197,6 +197,7 @@ class ClientRunner:
     def _create_view(
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule
     ) -> Client:
+        """Return the `Client` object that a hook receives."""
         sim, client_id = self._sim, call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(

@@ -37,7 +37,7 @@ class OuterContext:
         self._values, self._variables = self._read(), copy_context()
 
     def run(self, function: Callable[[], Any]) -> Any:
-        """Call a function outside all contexts that were entered since then."""
+        """Call a function outside all contexts entered since this object was created."""
         with ExitStack() as stack:
             for (get, put), outer in zip(self._settings, self._values, strict=True):
                 if (inner := get()) != outer:

@@ -38,7 +38,7 @@ def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns
 
 
 def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetScores:
-    """Score a model on a client's test examples, and a client's own model on all other sets."""
+    """Score a model on a client's test set, and a personalized model on all other sets too."""
     client, sets = call.client or 0, dict[str, ExampleSet | None]()
     if sim.keeps_models:
         sets = {"train": _select_share(sim, client), **_list_shared_sets(sim)}
@@ -65,7 +65,7 @@ def average_client_models(sim: MethodSimulation, scores: Mapping[int, SetScores]
 
 
 def _has_perplexity_of_loss(scores: Scores) -> bool:
-    """Return whether the perplexity is exp(loss); a hook may define another, as per word."""
+    """Return whether the perplexity is exp(loss); a hook may compute it per word instead."""
     loss = scores.get("loss")
     perplexity = scores.get("perplexity")
     if loss is None or perplexity is None:
@@ -127,7 +127,7 @@ def _score_set(
 
 
 def check_scores(result: Any) -> Scores:
-    """Return what `evaluate` returned as floats; raise MethodError unless it is a dict of such."""
+    """Convert the result of `evaluate` to floats; raise MethodError unless a dict of numbers."""
     if not isinstance(result, Mapping) or not all(str(name).isidentifier() for name in result):
         raise MethodError(
             f"it returned {repr(result)[:60]}; return a dict of numbers whose keys are identifiers,"

@@ -20,7 +20,7 @@ def read_flags(flags: Iterable[Flag]) -> list[bool]:
 
 
 def compare_numbers(a: Tensor, b: Tensor) -> Flag:
-    """Return `torch.equal` of two dense tensors on one device, without waiting for it."""
+    """Return `torch.equal` of two dense tensors on one device, without synchronizing."""
     return a.equal(b) if a.is_cpu else a.shape == b.shape and (a == b).all()
 
 

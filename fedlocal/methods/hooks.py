@@ -22,7 +22,7 @@ from fedlocal.vectors.rng import Purpose, generator
 
 # The position of a hook selects its random numbers, so only append.
 HOOKS = ("setup_server", "setup_client", "broadcast", "train", "aggregate", "evaluate")
-# Of a larger tensor on `self`, about this many elements are compared.
+# Approximate number of elements compared to detect a change in a large tensor on `self`.
 _COMPARED = 1 << 12
 
 

@@ -31,7 +31,7 @@ class Inbox:
         broadcast: The message to all clients, if replies are updates of it.
         attack_state: The state of an attack on updates.
         facts: The largest value that any client has reported for each of `FACTS`.
-        shared_facts: Those that all clients have reported.
+        shared_facts: The `FACTS` that all clients have reported.
         unfilled: The sum of the clients' `UNFILLED`.
         taken_batches: Each client's `TAKEN_BATCHES`.
     """
@@ -123,7 +123,7 @@ def _copy_reply(update: Update) -> Update:
 
 
 def _is_sound(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
-    """Return whether a reply is finite; as for FedAvg, so must be the norm of its parameters."""
+    """Return whether a reply is finite, including its parameter norm, as FedAvg requires."""
     entries = view(reply, sim.constants) if sim.updated_names else None
     found = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in found if is_dense(one) and one.is_floating_point()}

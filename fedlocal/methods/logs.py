@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.methods.errors import MethodError
 from fedlocal.rounds.metrics import EPSILON, LOCAL_LOSS, OF_ROUNDS
 
-# Beginnings of the columns that evaluations fill.
+# Prefixes of the columns that evaluations fill.
 _OF_EVALUATIONS = ("train_loss", "test_", "validation_", "client_", "personal_")
 # Names with another meaning in a run's metrics or summary.
 _TAKEN = {

@@ -190,7 +190,7 @@ def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) ->
 
 
 def overrides(method: Method, *hooks: str) -> bool:
-    """Return whether a method has its own version of any of these hooks."""
+    """Return whether a method overrides any of these hooks."""
     found = {hook: getattr(getattr(method, hook), "__func__", None) for hook in hooks}
     return any(function is not getattr(Method, hook) for hook, function in found.items())
 

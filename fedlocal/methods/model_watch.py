@@ -108,7 +108,7 @@ class ServerWatch:
         return [name for name, is_same in zip(frozen, same, strict=True) if not is_same]
 
     def _find_frozen(self, message: Packed) -> str:
-        """Return a frozen matrix of which a message has a copy or a difference of zeros, or ""."""
+        """Return the name of a frozen matrix whose copy or all-zero delta is sent, or ""."""
         trained = [one for one in self._model.parameters() if one.requires_grad]
         for name, frozen in self._frozen.items():
             if name not in self._sim.constants or frozen.dim() < 2:

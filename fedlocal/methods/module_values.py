@@ -21,10 +21,10 @@ Values = dict[str, Any]
 
 
 class ModuleValues:
-    """Access to the values of a module whose layers are those that it has now."""
+    """Reads and restores the values of a module, whose structure is recorded at construction."""
 
     def __init__(self, module: nn.Module, base: "ModuleValues | None" = None) -> None:
-        """Record the module, and share the records of unchanged layers with an earlier access."""
+        """Record the module, and reuse the records of `base` for unchanged layers."""
         earlier = () if base is None else base._parts.values()
         same = {id(part.owner): part for part in earlier if not part.has_changed()}
         named = (*module.named_modules(), *module.named_parameters())
@@ -120,9 +120,10 @@ class ModuleValues:
         return next((key for key in (*now, *before) if now.get(key) != before.get(key)), "")
 
     def _write_other(self, name: str, value: Tensor, values: Values) -> None:
+        """Write a buffer or tensor attribute, in place if its shape and dtype are unchanged."""
         tensor, memory = self._memory.get(name, (value, None))
         if memory is not None and (memory.shape, memory.dtype) == (value.shape, value.dtype):
-            # A constant may be read-only or an expanded view. On a GPU, a comparison is a wait.
+            # A constant may be read-only or an expanded view. On a GPU, comparing synchronizes.
             may_be_fixed = memory.is_cpu or memory.is_inference() or not memory.is_contiguous()
             is_equal = may_be_fixed and are_equal(value, memory)
             tensor.data = memory if is_equal else memory.copy_(value)

@@ -8,7 +8,7 @@ log = get_logger(__name__)
 
 
 class ObjectiveColumn:
-    """Passes the measured objective on until a hook logs its own; hooks declare no columns."""
+    """Reports the measured `train_objective` until a hook logs that undeclared column itself."""
 
     def __init__(self) -> None:
         self._is_logged = False

@@ -129,7 +129,7 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
 
 
 def follow_schedule(optimizer: ClientOptimizer) -> None:
-    """Set the rate of the next step. A multiple of `client.lr` in a group lasts as a factor."""
+    """Set the next step's learning rate; a group's multiple of `client.lr` is kept as a factor."""
     schedule = get_schedule()
     rate = schedule.get_rate(schedule.get_record(optimizer).position)
     if not isinstance(schedule.lr, Rate):
@@ -154,7 +154,7 @@ def has_overflow(parameters: Iterable[Tensor]) -> bool:
 
 
 def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
-    """Give each trained parameter a dense gradient, as the built-in methods have."""
+    """Give each trained parameter a dense gradient, as in the built-in strategies."""
     for group in optimizer.param_groups:
         if group["weight_decay"] or group.get("momentum", True):
             for one in group["params"]:
@@ -163,7 +163,7 @@ def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
-    """Return the length of a group's next step if every gradient has been 1."""
+    """Advance a group's momentum for a constant gradient of 1, and return the step's length."""
     momentum, velocity = group["momentum"], 1.0
     if has_state and momentum:
         velocity += momentum * group.get("unit_velocity", 0.0) - group["dampening"]

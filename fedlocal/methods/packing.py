@@ -112,7 +112,7 @@ class Packer:
         return [key, self._convert(value, f"{path}[{key!r}]")]
 
     def _keep(self, tensor: Tensor) -> int:
-        """Return the position of a tensor; tied weights have the same one."""
+        """Add a tensor and return its index; tied weights share one index."""
         key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
         if key not in self._positions:
             self._positions[key] = len(self._tensors)
@@ -152,7 +152,7 @@ def unpack(packed: Packed, constants: Mapping[str, Tensor], device: torch.device
 
 
 def borrow(packed: Packed, constants: Mapping[str, Tensor], device: torch.device) -> Any:
-    """Return what `unpack` does, for a reader that neither changes nor keeps the tensors."""
+    """Unpack without forcing copies, for a caller that neither changes nor keeps the tensors."""
     tensors = tuple(one.to(device).contiguous() for one in packed.tensors)
     return view(packed._replace(tensors=tensors), constants)
 

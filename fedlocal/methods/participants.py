@@ -193,7 +193,7 @@ def get_weights(server: Server) -> FloatArray:
 
 
 def find_client_schedule(client: Client) -> StepSchedule | None:
-    """Return the schedule of a client; for a user's substitute, that of the hook that runs."""
+    """Return a client's schedule, or the running hook's schedule for a user's client stand-in."""
     schedule = getattr(client, "_schedule", None)
     return schedule if isinstance(schedule, StepSchedule) else find_schedule()
 

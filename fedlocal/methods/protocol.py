@@ -71,7 +71,7 @@ class RunProtocol:
         return self.clip_norm if name == "clip_norm" else getattr(self.inner, name, None)
 
     def is_honest(self, client: int) -> bool:
-        """Return whether metrics over clients count a client."""
+        """Return whether a client is not Byzantine, and so counts in metrics over clients."""
         return self.attack is None or client not in (self.attack.clients or ())
 
 

@@ -13,7 +13,7 @@ _KEY = "protocol"
 
 
 class _ArrayPacker(Packer):
-    """Also takes NumPy arrays, of which the states of availability models consist."""
+    """A `Packer` that also accepts NumPy arrays, for the states of availability models."""
 
     def _convert(self, value: Any, path: str) -> Any:
         if isinstance(value, np.ndarray):
@@ -24,7 +24,7 @@ class _ArrayPacker(Packer):
 def add_carried(
     graph: dict[str, Any], tensors: tuple[Tensor, ...], carried: Any
 ) -> tuple[Tensor, ...]:
-    """Add a value to the graph of a state unless it is empty; return the tensors of both."""
+    """Add a nonempty protocol state to a state's graph; return the tensors of both states."""
     if carried is None or (isinstance(carried, tuple) and not carried):
         return tensors
     packer = _ArrayPacker({})
@@ -33,7 +33,7 @@ def add_carried(
 
 
 def read_carried(stored: Packed | None, device: torch.device) -> Any:
-    """Return a copy of the value that `add_carried` has added to a state; None without one."""
+    """Return a copy of the protocol state from `add_carried`; None if there is none."""
     if stored is None or _KEY not in (graph := json.loads(stored.structure)):
         return None
     first, structure = graph[_KEY]

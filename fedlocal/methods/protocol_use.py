@@ -20,7 +20,7 @@ from fedlocal.methods.logs import (
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.utils.run_warnings import get_logger
 
-# Settings of the local steps that a method may have for itself, and how the steps get them.
+# Optimizer settings that a method's field may shadow, with the remedy for each.
 _REMEDIES = {
     "momentum": "rename it, and give strategy.momentum or simulate(inner=)",
     "nesterov": "rename it, and give strategy.nesterov or simulate(inner=)",
@@ -112,7 +112,7 @@ def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list
 
 
 def _warn_of_own_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
-    """Warn of the method's own settings that the run's optimizer or mean does not get."""
+    """Warn of method fields that do not reach the run's optimizer or default aggregation."""
     method, protocol = sim.method, sim.protocol
     arguments = signature(type(method)).parameters
     for name, remedy in _REMEDIES.items() if STEPPED in facts else ():

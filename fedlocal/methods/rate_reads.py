@@ -9,7 +9,7 @@ _on_read = ContextVar[Callable[[], None] | None]("on_rate_read", default=None)
 
 
 def read_attribute(method: object, name: str) -> Any:
-    """Return an attribute of a method; a property would be replaced by a subclass's field."""
+    """Return an attribute and report reads of `lr`; a subclass's field would hide a property."""
     if name == "lr" and (on_read := _on_read.get()):
         on_read()
     return object.__getattribute__(method, name)

@@ -70,7 +70,7 @@ class ResetWatch:
         )
 
     def recall(self, client: int, stored: Packed) -> None:
-        """Read the notes that a state has from before the run resumed."""
+        """Restore the `get_notes` entries that a client's state stored before a resume."""
         if client not in self._switched and '"switched": ' in stored.structure:
             self._switched[client] = json.loads(stored.structure).get("switched", "")
 
@@ -86,6 +86,7 @@ class ResetWatch:
                 self._accumulated = name if is_same else None
 
     def _compare_samples(self) -> None:
+        """Warn of attributes that change during `train` and start over in the next round."""
         for name, last in [*self._samples.values()][1][-1].items():
             first, second = ([one.get(name, 0) for one in own] for own in self._samples.values())
             if isinstance(last, tuple):
@@ -100,6 +101,7 @@ class ResetWatch:
                 self._warn_of_reset(name)
 
     def _compare_trained(self, model: nn.Module, call: HookCall, before: dict[str, bool]) -> None:
+        """Warn if a client changed `requires_grad` in an earlier round but not in this one."""
         named = model.named_parameters()
         if name := next((n for n, p in named if before.get(n) is (not p.requires_grad)), ""):
             self._switched[call.client] = name

@@ -44,7 +44,7 @@ log = get_logger(__name__)
 
 
 class _Carried(NamedTuple):
-    """The server's states of the protocol. first_step: The next round's place in the schedule."""
+    """The server's protocol state. first_step: The next round's first step in the lr schedule."""
 
     first_step: int
     availability: Tree

@@ -68,7 +68,7 @@ class ServerRunner:
             return self._store.save(self._state, carried)
 
     def is_used(self) -> bool:
-        """Return whether `model` is the global model, or else whether a hook has changed it."""
+        """Return whether `model` is the global model or has been changed by a hook."""
         if self.is_global or self.model is None or self._sim.model is None:
             return self.is_global
         initial = self._sim.model.state_dict()
@@ -114,6 +114,7 @@ class ServerRunner:
             replies.finish()
 
     def _create_view(self, number: int, selected: Sequence[int]) -> Server:
+        """Return the `Server` object that a hook receives."""
         sim, model = self._sim, self.model
         if model is not None:
             enter_train_mode(model, self._eval_layers)
@@ -124,7 +125,7 @@ class ServerRunner:
 
 
 class Replies:
-    """The pairs (client id, reply) of a round. A client may train only when its turn comes."""
+    """The (client id, reply) pairs of a round. A client may train lazily, when its pair is read."""
 
     def __init__(
         self,

@@ -62,7 +62,7 @@ class SetupObjects:
         self.fixed = self.fixed & self.paths.keys()
 
     def read_stored(self, value: Any) -> dict[str, Any] | None:
-        """See `read_attributes`; a library's object is stored once a public attribute changes."""
+        """Return the attributes to store; for a library's object, only after a public change."""
         if id(value) not in self._watched:
             return read_attributes(value)
         public, snapshot = self._watched[id(value)]
@@ -123,7 +123,7 @@ def list_named_hooks(owner: Any, path: str) -> list[tuple[str, Any]]:
 
 
 def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the objects that a function holds."""
+    """Yield the objects that a closure, bound method or partial captures, with their paths."""
     if isinstance(value, MethodType):
         yield from ((f"{path}.__self__", value.__self__), (f"{path}.__func__", value.__func__))
     elif isinstance(value, partial):

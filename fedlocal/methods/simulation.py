@@ -67,7 +67,7 @@ class Update(NamedTuple):
 
     reply: It may share memory with the working model until the next client trains.
     steps: Number of batches that the client took. logs: Its logged metrics, by column.
-    stored: What `MethodPopulation.commit` keeps of the client.
+    stored: The client state that `MethodPopulation.commit` keeps.
     """
 
     client: int
@@ -119,10 +119,10 @@ class MethodSimulation:
         data: The training examples and their batches.
         client_test_source: The examples to which `client_test` refers.
         public: See `Server.public`.
-        protocol: The settings that the run shares with built-in methods.
+        protocol: The settings that the run shares with built-in strategies.
         link: Turns replies into updates; None unless these are compressed or forged.
         triggered: Test examples with the labels that an attack wants for them.
-        decision: What outputs and targets mean.
+        decision: The interpretation of outputs and targets.
     """
 
     method: Method
@@ -176,7 +176,7 @@ class MethodSimulation:
 
     @property
     def keeps_models(self) -> bool:
-        """Whether each client's model lasts between rounds."""
+        """True if each client's model lasts between rounds."""
         return self.model is None or bool(self.method.keeps_models)
 
     @property
@@ -238,7 +238,7 @@ class MethodSimulation:
         return self.clock.on_batches(self.data.widths, find_base_size(self.data.batch_size))
 
 
-# A run of either kind of method.
+# A run of a strategy or of a `fedlocal.Method`.
 AnySimulation = Simulation | MethodSimulation
 
 
@@ -253,12 +253,12 @@ def get_device(sim: AnySimulation) -> torch.device:
 
 
 def get_decision(sim: AnySimulation) -> Decision:
-    """Return what the outputs and targets of a run mean."""
+    """Return the run's `Decision`, which defines how outputs and targets are interpreted."""
     return sim.decision if isinstance(sim, MethodSimulation) else sim.objective.decision
 
 
 def replace_decision(sim: AnySimulation, decision: Decision) -> AnySimulation:
-    """Return the run with another decision."""
+    """Return a copy of the run with another interpretation of outputs and targets."""
     if isinstance(sim, MethodSimulation):
         return replace(sim, decision=decision)
     return replace(sim, objective=replace(sim.objective, decision=decision))

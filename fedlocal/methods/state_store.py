@@ -222,7 +222,7 @@ class StateStore:
         return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
 
     def _find_known(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:
-        """Return all objects that setup has built, and those from which the others are reached."""
+        """Return all objects that setup has built, and the roots from which they are reachable."""
         shared = self._sim.shared.paths.keys() - {id(one) for _, one in roots}
         added = [(f"client.model.{name}", table[key]) for name, (table, key) in self._added.items()]
         parts = []

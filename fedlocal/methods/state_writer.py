@@ -106,6 +106,7 @@ class StateWriter:
         return copied
 
     def _is_of_others(self, tensor: Tensor) -> bool:
+        """Return whether a tensor belongs to a model or a shared object, and not to the state."""
         return id(tensor) in self._known.fixed and id(tensor) not in map(id, self._packer.objects)
 
     def _describe_tensor(self, tensor: Tensor, path: str, is_entry: bool, key: Any) -> Node:

@@ -56,13 +56,14 @@ class OptimizerRecord:
 class StepSchedule:
     """The steps during one call of a client's hook.
 
-    Each optimizer counts its own steps. A new one continues those that its parameters have taken,
-    so that one for each epoch follows the schedule, and that of another model starts it anew.
+    Each optimizer counts its own steps. A new optimizer continues from the steps that its
+    parameters have taken. So an optimizer created in each epoch follows the schedule, and the
+    optimizer of another model restarts the schedule.
 
     Attributes:
         method_lr: `Method.lr`.
-        stepped: The rates that optimizers have used, by their positions in the round.
-        read: Those that `client.lr` has returned.
+        stepped: The learning rates that optimizers have used, by their positions in the round.
+        read: The learning rates that `client.lr` has returned.
         has_optimizer: Whether the hook has an optimizer of the run.
         has_given_rate: Whether a parameter group of a new optimizer has the run's rate.
         has_overflow: Whether an optimizer has discarded gradients that were not finite.
@@ -153,7 +154,7 @@ class StepSchedule:
 
     @property
     def count(self) -> int:
-        """The steps by which the schedule advances: at least FedAvg's, and at most one a batch."""
+        """The steps to advance the schedule by: at least FedAvg's, and at most one per batch."""
         drawer = self.drawer
         return min(max(len(self.stepped) or drawer.drawn, self.steps.longest), drawer.steps)
 
@@ -163,13 +164,13 @@ class StepSchedule:
         return average_rates(np.array(rates, np.float64)) if isinstance(rates[0], Real) else nan
 
     def _holds_rate(self) -> bool:
-        """Return whether the hook has read one rate for steps whose rates differ."""
+        """Return whether the hook read `client.lr` for one step only, although it varies."""
         if self.stepped or len(self.read) != 1 or not isinstance(self.lr, Rate):
             return False
         return len(np.unique(self._rates[: self.drawer.drawn])) > 1
 
     def _list_own_rates(self) -> list[float]:
-        """Return the rates of the busiest optimizer, unless any has kept to the run's rates."""
+        """Return the most-stepped optimizer's learning rates; [] if any followed the schedule."""
         if any(all(used == rate for used, rate in steps) for steps in self._used.values()):
             return []
         return [used for used, _ in max(self._used.values(), key=len, default=[])]

@@ -28,7 +28,7 @@ _SETTINGS = "uplink= and attacks on updates"
 class UpdateLink:
     """Converts between replies and updates [P] of the trained parameters.
 
-    A compressed reply is a pair: the bytes that a built-in method would send for the update, and
+    A compressed reply is a pair: the bytes that a built-in strategy would send for the update, and
     the reply with None in place of these parameters.
 
     Attributes:
@@ -62,7 +62,7 @@ class UpdateLink:
 
     @property
     def compresses(self) -> bool:
-        """True if replies travel as pairs."""
+        """True if replies are sent compressed."""
         return self.uplink != Identity()
 
     def check_model(self, model: nn.Module) -> None:

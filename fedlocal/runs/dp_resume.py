@@ -24,7 +24,7 @@ log = get_logger(__name__)
 
 
 def mark_killed(place: Path) -> None:
-    """Record that another version was killed before it saved a checkpoint in this folder, if so.
+    """Record that another version was killed in this folder, unless it saved a checkpoint.
 
     Only its lock shows this, and the present call replaces the lock even if it is then refused.
     """

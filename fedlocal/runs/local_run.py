@@ -236,7 +236,7 @@ class _CallRules(ResumeRules):
         return bound_later_rounds(sim, checkpoint, self.folder, self.every, matches)
 
     def _check_batch_order(self, saved: Identity) -> None:
-        """Refuse another order for a run from before that setting, whose digest lacks it."""
+        """Refuse a non-default `batch_order` if the stored digest predates that setting."""
         has_order = "batch_order" in self.stored.settings if self.stored else is_recorded(saved)
         if not has_order and self.sim.batch_order != "round":
             raise self._refuse_other_run(f"batch_order: round -> {self.sim.batch_order}")
@@ -261,7 +261,7 @@ def _lock_run(folder: Path, sim: AnySimulation) -> Iterator[bool]:
 
 @contextmanager
 def _keep_thread_count() -> Iterator[None]:
-    """Give the caller its number of threads back, which a resume may change."""
+    """Restore the caller's number of threads on exit, since a resume may change it."""
     threads = torch.get_num_threads()
     try:
         yield

@@ -46,7 +46,7 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
 
 
 def _add_columns(history: list[Row]) -> None:
-    """Give the earlier rows empty cells for the columns that the last row is the first to have."""
+    """Add the columns that first appear in the last row to the earlier rows, as empty cells."""
     if new := [column for column in history[-1] if column not in history[0]]:
         for row in history[:-1]:
             row.update({column: row.get(column) for column in new})

@@ -39,7 +39,7 @@ THREADS = "threads of ranks"
 
 
 class _Start(NamedTuple):
-    """The message of rank 0.
+    """The message with which rank 0 starts the other ranks.
 
     progress: Its progress on the CPU, without client states; None lets each rank create the first
     state. threads: Its number of threads. is_finished: Whether no round is left to run.

@@ -121,6 +121,7 @@ class RankTrainer(SlotTrainer):
 
     @cached_property
     def _alone(self) -> Simulation:
+        """The run as a single process, without ranks."""
         return without_ranks(self.sim).with_runner_of(self.sim)
 
     @cached_property
@@ -138,7 +139,7 @@ def _add_bytes(progress: Progress, nbytes: int) -> Progress:
 def _collect(
     progress: Progress, target: int | None, file: StateFile, stay_mapped: bool
 ) -> Progress:
-    """Return the progress with complete tables; see `collect_states`."""
+    """Return the progress with the client states of all ranks; see `collect_states`."""
 
     def collect(table: ClientTable) -> ClientTable:
         if not isinstance(table, PartialTable):

@@ -52,11 +52,11 @@ class ResumeRules(ABC):
 
     @property
     def accepts_repairs(self) -> bool:
-        """Whether replaced files only warn in a streamed run, which may find damage late."""
+        """True if replaced files only warn in a streamed run, which may find damage late."""
         return False
 
     def check_split(self, saved: Identity) -> bool:
-        """Refuse other rows without the data's digest; return whether a partition is stored."""
+        """Refuse a changed split without the data digest; return whether a partition is stored."""
         return False
 
     @abstractmethod
@@ -174,7 +174,7 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
 
 def _charge_restart(run: ActiveRun, code: str, saved: Identity | None, rules: ResumeRules) -> None:
     """Restart a private run if `code` or other nodes may have computed its rounds differently."""
-    # Only methods of slots can have a privacy guarantee.
+    # Only strategies can have a privacy guarantee.
     if not isinstance(run.trainer, SlotTrainer) or run.trainer.sim.account is None:
         return
     sim = run.trainer.sim

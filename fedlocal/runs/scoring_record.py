@@ -68,7 +68,7 @@ def record_scoring(folder: Path, decision: Decision, done: int) -> ScoringRecord
 
 
 def attach_scoring(result: Result, record: ScoringRecord) -> None:
-    """Give a result and its best round the summary's entry; the fields of `Result` are fixed."""
+    """Attach the scoring to a result and its best round, since `Result` has no field for it."""
     for one in (result, result.best or result):
         vars(one)["scoring_record"] = record.to_dict()
 

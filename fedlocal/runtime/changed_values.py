@@ -34,7 +34,7 @@ _SUBJECT = "that on_round leaves the local step unchanged; local steps are not t
 
 
 class Changes:
-    """Compares a local step at one fixed point after each call of a user's code."""
+    """Detects changes in user code by recomputing a local step at a fixed point."""
 
     def __init__(self, sim: Simulation, model: nn.Module, loss: Loss) -> None:
         """Compute the reference gradient, with which later gradients are compared.
@@ -118,15 +118,17 @@ class Changes:
             )
 
     def _present(self) -> Objective:
-        """Return the objective with the loss that a run would begin with now."""
+        """Return the objective with the current state of the user's loss."""
         # A run copies the loss only if it is a module.
         return self._begun() if isinstance(self._loss, nn.Module) else self._same
 
     @cached_property
     def _same(self) -> Objective:
+        """The cached objective for a loss that is not a module, and so is not copied."""
         return self._begun()
 
     def _begun(self) -> Objective:
+        """Build a full-precision objective from the user's loss, as a new run would."""
         objective = replace(self._sim.objective, precision="full")
         loss = place_loss(self._loss, self._sim.start)
         if isinstance(loss, Criterion) and objective.task is not None:
@@ -141,6 +143,7 @@ class Changes:
         return objective.with_loss(loss)
 
     def _reproduces(self, objective: Objective, expected: list[Tensor]) -> bool:
+        """Return whether probing this objective gives the expected tensors."""
         return all(map(are_close, self._probe(objective), expected))
 
     @comparable()

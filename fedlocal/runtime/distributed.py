@@ -128,7 +128,7 @@ class DistributedRunner(TracingRunner):
         return _divide(of_rows, len(examples), self._join(models.device))
 
     def _join(self, device: torch.device) -> Ranks:
-        """Return the ranks. The first call waits for all, and rank 0 alone may make a runner."""
+        """Find the ranks lazily: this waits for all, and rank 0 may build a runner alone."""
         self._ranks = self._ranks or find_ranks(device)
         return self._ranks
 

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedlocal.vectors.trees import Tree, concatenate, take, tree_map
 
-# Steps that may be computed for each one that counts.
+# Maximum ratio of computed steps, including padding, to useful steps.
 MOST_WASTE = 1.125
 
 # (state, per_step, shared) -> state; see `round_parts.Scan`.
@@ -21,7 +21,7 @@ _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
 def cover(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
-    """Yield the clients of each batch, and its width.
+    """Split clients into batches of fixed widths; yield each batch's slice and width.
 
     >>> [[(rows.stop - rows.start, width) for rows, width in cover(n, 10)] for n in (9, 8, 6)]
     [[(9, 10)], [(4, 4), (4, 4)], [(4, 4), (1, 1), (1, 1)]]
@@ -34,7 +34,7 @@ def cover(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
 
 
 def in_fixed_widths(taken: _Scan, widest: int) -> _Scan:
-    """Return a scan of a group whose clients are sorted by falling number of steps.
+    """Return a scan in fixed-width batches, for clients sorted by decreasing number of steps.
 
     Args:
         taken: Takes steps of one batch. Its tensors are contiguous, and none is masked as finished.
@@ -70,7 +70,7 @@ def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, wid
 
 
 def _contiguous(tree: Tree) -> Tree:
-    """Return contiguous tensors; equal views, as of the model that all receive, are copied once."""
+    """Return contiguous tensors; equal views, such as of the global model, are copied once."""
     copies: dict[Hashable, Tensor] = {}
 
     def copy(tensor: Tensor) -> Tensor:

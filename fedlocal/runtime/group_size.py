@@ -17,7 +17,7 @@ from fedlocal.utils.plurals import count_of
 
 Executor = Literal["auto", "vectorized", "vectorised", "chunked", "sequential"]
 EXECUTORS = ("auto", "vectorized", "chunked", "sequential")
-# Those that take as many clients as fit into memory.
+# Executors that take as many clients as fit into memory.
 FITTING = ("auto", "chunked")
 
 SPLITS = {torch.ops.aten.split_with_sizes.default, torch.ops.aten.split.Tensor}
@@ -26,9 +26,9 @@ SPLITS = {torch.ops.aten.split_with_sizes.default, torch.ops.aten.split.Tensor}
 CPU_BYTES = 32 << 20
 # Groups that run side by side: work for some cores, and similar clients in each.
 FEWEST_GROUPS = 5
-# Multiplications and additions of an operation, on average, from which its call does not matter.
+# Mean FLOPs per operation from which the call overhead is negligible.
 ENOUGH_FLOPS = 1e6
-# The same from which a second thread does not wait for Python's lock most of the time.
+# Mean FLOPs per operation from which a second thread does not mostly wait for the GIL.
 LEAST_FLOPS = 2e5
 # Share of a process's GPU memory. A CUDA graph keeps as much for itself while other work runs, and
 # the rest is for data, states and libraries.
@@ -60,7 +60,7 @@ def width_of_heavy(clients: int, flops: float) -> int | None:
 
     Args:
         clients: Members of a cohort.
-        flops: Multiplications and additions of a client's step, by its number of operations.
+        flops: FLOPs of a client's step, divided by its number of operations.
 
     >>> width_of_heavy(20, 1e5), width_of_heavy(20, 4e5), width_of_heavy(20, 3e6)
     (4, 3, 1)
@@ -81,7 +81,7 @@ def groups(rows: IntArray, most: int) -> list[IntArray]:
 
 
 def describe_groups(size: int, alike: Sequence[int]) -> str:
-    """Describe the choice in words.
+    """Describe how the clients of a cohort are grouped.
 
     Args:
         size: Most clients of a group.

@@ -68,14 +68,14 @@ class StepProbe:
         return self.client.gradients.step(*take(points, 0))
 
     def gradient_flops(self) -> int:
-        """Compute the step's gradient, and return its multiplications and additions."""
+        """Compute the step's gradient, and return its FLOPs."""
         # Padding the work may take trial gradients, which must not be counted.
         _ = self._start_model
         return count_flops(self._compute_gradient)
 
     @cached_property
     def single(self) -> GraphModule | None:
-        """The operations of the step in a group of one; None if it cannot be traced."""
+        """The traced graph of the step for one client; None if it cannot be traced."""
         if self.client.gradients.alone:
             return None
         _, broadcast, work = self._round
@@ -92,7 +92,7 @@ class StepProbe:
 
     @cached_property
     def vmapped(self) -> GraphModule | None:
-        """The operations of the step under vmap, which are more; None if they cannot be traced."""
+        """The larger traced graph of the step under vmap; None if it cannot be traced."""
         if self.client.gradients.alone:
             return None
         _, broadcast, work = self._round
@@ -110,6 +110,7 @@ class StepProbe:
 
     @cached_property
     def _begun(self) -> Tree:
+        """The result of `Client.begin` for the probed client."""
         return begin_of_many(self.client)(*self._round)
 
 

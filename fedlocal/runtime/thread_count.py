@@ -23,14 +23,14 @@ def choose_threads(sim: AnySimulation) -> None:
 
 
 def share_cores(processes: int) -> None:
-    """Use this process' share of the threads, if as many processes as this run side by side."""
+    """Divide this process's thread count by the number of concurrent processes."""
     torch.set_num_threads(max(1, _threads_of_process() // processes))
     _threads_of_process.cache_clear()
 
 
 @cache
 def _threads_of_process() -> int:
-    """Return the number before the first run: that of the cores, or of OMP_NUM_THREADS."""
+    """Return the thread count before the first run: the number of cores, or OMP_NUM_THREADS."""
     return torch.get_num_threads()
 
 

@@ -37,12 +37,12 @@ class Snapshot:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the run has completed."""
+        """True if the run has completed."""
         return self._is_finished
 
     @property
     def divergence(self) -> str:
-        """Why the guard ended the run after this round; "" if it did not."""
+        """The reason why the guard ended the run after this round; "" if it did not."""
         return self._progress.state.divergence
 
     @property
@@ -109,7 +109,7 @@ class Callback:
 
 
 class SharedResource(ABC):
-    """A callback that holds something which other callbacks may still use in their `on_end`."""
+    """A callback that owns a resource which other callbacks may still use in their `on_end`."""
 
     @abstractmethod
     def close(self) -> None:

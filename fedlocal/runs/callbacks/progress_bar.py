@@ -47,6 +47,7 @@ class Display(Callback):
         self._try("on_end", run)
 
     def _try(self, method: str, run: Snapshot) -> None:
+        """Call a method of the display; after an error, warn and disable the display."""
         try:
             getattr(self._shown, method)(run)
         except Exception as error:

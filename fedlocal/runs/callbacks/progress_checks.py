@@ -15,7 +15,7 @@ from fedlocal.runs.trainer import Trainer
 from fedlocal.runtime.changed_values import Changes
 from fedlocal.utils.run_warnings import print_warning
 
-# Seconds of a run that is long enough to be announced.
+# Minimum estimated duration, in seconds, for which the estimate is printed.
 LONG = 20.0
 # Seconds of measured rounds that an estimate needs.
 ENOUGH = 1.0
@@ -139,7 +139,7 @@ class OrderCheck(Callback):
 
 
 def has_short_order(trainer: Trainer) -> bool:
-    """Return whether a run follows a stored order that has fewer rounds than it asked for."""
+    """Return whether a run replays a stored arrival order with fewer rounds than requested."""
     clock = trainer.sim.clock if isinstance(trainer, SlotTrainer) else None
     return isinstance(clock, StoredClock) and clock.is_too_short
 
@@ -215,12 +215,14 @@ class Duration(Callback):
             print(text, file=sys.stderr, flush=True)
 
     def _evaluations(self, run: Snapshot, after: int, until: int) -> int:
+        """Count the evaluations after round `after`, up to and including round `until`."""
         every = self.schedule.every
         is_extra = until == run.rounds and until % every != 0
         return until // every - after // every + is_extra
 
 
 def _times(run: Snapshot) -> _Times:
+    """Return the timing fields of a snapshot's state."""
     state = stored_progress(run).state
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
@@ -230,7 +232,7 @@ def _subtract_evaluation_time(times: _Times) -> float:
 
 
 def duration(seconds: float) -> str:
-    """Return a time in its largest unit, with a half where that matters.
+    """Format a duration in its largest unit, rounded to halves below 5 minutes, hours or days.
 
     >>> duration(44), duration(89), duration(700), duration(9000)
     ('44 seconds', '1.5 minutes', '12 minutes', '2.5 hours')

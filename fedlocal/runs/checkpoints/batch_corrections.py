@@ -9,7 +9,7 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_batch_correction(sim: AnySimulation, version: str | None, done: int) -> list[str]:
-    """Return the warnings for a run of which this version has computed `done` rounds."""
+    """Return the warnings about evaluation batches after `done` rounds under `version`."""
     if version is None or parse_release(version) >= _CORRECTED_IN or not 0 < done < sim.rounds:
         return []
     task = sim.data.task if isinstance(sim, MethodSimulation) else sim.objective.task

@@ -38,14 +38,14 @@ from fedlocal.vectors.trees import tree_map
 
 # Number of checkpoints of a run by default.
 CHECKPOINTS = 10
-# Bytes from which `save_checkpoint` reports a tensor.
+# Minimum bytes of a write after which `save_checkpoint` calls `after_tensor`.
 LARGE_WRITE = 1 << 16
 PLAIN = (bool, int, float, str, Tensor)
 
 
 @dataclass(frozen=True)
 class Checkpointing:
-    """When to save checkpoints, and which checkpoints to keep.
+    """The schedule for saving checkpoints, and the rules for keeping them.
 
     Attributes:
         every: Rounds between two checkpoints; 0 saves a checkpoint only when the run is
@@ -80,7 +80,7 @@ class Checkpoint(NamedTuple):
     """Saved run.
 
     Attributes:
-        identity: What the run computes, on which data.
+        identity: Digests of the run's settings and data.
         progress: State (`rounds.run_state.RunState`), history and records after the rounds so far.
     """
 
@@ -162,6 +162,7 @@ def load_checkpoint(
 
 
 def _keep_mapped(table: Any) -> Any:
+    """Mark the blocks of a client table as offloaded, so that they stay memory-mapped."""
     if not isinstance(table, ClientTable):
         # The checkpoint of another kind of run, which the caller refuses.
         return table

@@ -131,7 +131,7 @@ def _bytes_of(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
 
 
 def _bytes_of_partition(clients: Clients) -> Iterator[bytes | memoryview]:
-    """Yield the `_bytes_of` one array of all chunks, with the length of each chunk before it."""
+    """Yield the bytes of all chunks as one array, each chunk prefixed with its length."""
     chunks = [chunk for own in clients.chunks for chunk in own]
     dtype = np.result_type(*{chunk.dtype for chunk in chunks})
     yield f"{dtype}{(len(chunks) + sum(map(len, chunks)),)}".encode()

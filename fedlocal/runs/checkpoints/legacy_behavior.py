@@ -44,6 +44,7 @@ def _drop_no_corrections(part: Any) -> Any:
 
 
 def _skip_decode(owner: Any) -> Any:
+    """Restore the legacy decoding of the compressors directly in a strategy or `Mixing`."""
     # A compressor that wraps another one has always called its `decode`.
     return (
         map_children(_inherit_decode_rows, owner) if isinstance(owner, Strategy | Mixing) else owner

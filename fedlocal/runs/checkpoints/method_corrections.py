@@ -16,7 +16,7 @@ _CORRECTED_IN = (0, 7)
 
 
 def describe_corrections(sim: MethodSimulation, version: str | None, done: int) -> list[str]:
-    """Return the warnings for a run of which this version has computed `done` rounds."""
+    """Return the warnings about bugs that may have affected `done` rounds under `version`."""
     if version is None or parse_release(version) >= _CORRECTED_IN or done >= sim.rounds:
         return []
     faults = "; ".join(_list_faults(sim))

@@ -45,7 +45,7 @@ def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
 
 
 def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Progress:
-    """Charge the rounds that may have been computed, and save the charge before any new round.
+    """Charge possibly computed rounds to the privacy budget, and save before any new round.
 
     Args:
         sim: The private run as it was built, without restarts.

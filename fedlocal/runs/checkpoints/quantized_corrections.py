@@ -8,7 +8,7 @@ _CORRECTED_IN = (0, 8)
 
 
 def describe_8_bit_correction(sim: Simulation, version: str | None, done: int) -> list[str]:
-    """Return the warnings for a run of which this version has computed `done` rounds."""
+    """Return the warnings about lost 8-bit scales after `done` rounds under `version`."""
     is_earlier = version is not None and parse_release(version) < _CORRECTED_IN
     if not (is_earlier and done and find_8_bit_states(sim.objective.model)):
         return []

@@ -91,7 +91,7 @@ def _digest_training_data(sim: MethodSimulation, known: str | None = None) -> st
 
 
 def _digest_split(clients: Clients, set_sizes: Sequence[int]) -> str:
-    """Return a last word for the digest of streamed data, which a repaired file leaves unchanged.
+    """Return a digest suffix for the split of streamed data, unaffected by a repaired file.
 
     Args:
         clients: The clients; the result is "" unless their inputs are streamed.

@@ -24,7 +24,7 @@ from fedlocal.utils.user_code import get_package, is_our_module, is_user_module
 
 @dataclass(frozen=True)
 class Network:
-    """A model before its first call.
+    """A description of a model before its first call.
 
     Attributes:
         layers: The class and plain settings of each layer, by the layer's path.

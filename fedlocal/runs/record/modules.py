@@ -120,7 +120,7 @@ def _read_source(source: bytes) -> tuple[str, tuple[str, ...]]:
 
 
 def _mark_stale(module: str, file: Path, digest: str) -> str:
-    """Return a file's digest, or a third one if the process holds an earlier version of it.
+    """Return a file's digest, or a combined digest if the file was edited after its import.
 
     The run may then execute either version: workers import the file again.
     """

@@ -96,5 +96,5 @@ def get_stable_name(definition: Any) -> str:
     for length in range(1, len(parts)):
         if definition.__name__ in vars(sys.modules[".".join(parts[:length])]).get("__all__", ()):
             return definition.__name__
-    # The file of a method has the method's public name.
+    # The file of a strategy has the strategy's public name.
     return f"part of {parts[-1]}" if "strategies" in parts[:2] else "built-in"

@@ -16,9 +16,9 @@ from fedlocal.utils.secret_files import SECRET
 CLASS = "class"
 # Key of the initial tensors' digest among the run's settings.
 INITIAL_MODEL = "initial model"
-# Beginning of the text of a setting that is an array.
+# Prefix of the text of a setting that is an array.
 ARRAY = "array"
-# Beginning of an entry of the code that holds a variable.
+# Prefix of an entry of the code that holds a variable.
 VARIABLE = "the value of"
 _CHECKSUM = "checksum"
 

@@ -49,7 +49,7 @@ def saves_adapter_only(
 
 
 def check_whole_model(path: Path) -> None:
-    """Raise ValueError for an adapter, or for a model file in whose place a run saved one."""
+    """Raise ValueError if a path is an adapter, or a run saved an adapter instead of this file."""
     places = [path, path / ADAPTER]
     if path.name.startswith("adapter_"):
         places.append(path.parent)

@@ -19,7 +19,7 @@ def save_method_models(
     suffix: str,
     adapter_only: bool = False,
 ) -> None:
-    """Write the global model, if there is one, and a file for each client's own model.
+    """Write the global model, if there is one, and each client's personalized model.
 
     `suffix` is added to the names of the model's file and the clients' folder: "" or ".best".
     """
@@ -39,7 +39,7 @@ def save_method_models(
 
 
 def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
-    """Return the file of a client's own model in a run folder."""
+    """Return the file of a client's personalized model in a run folder."""
     return folder / insert_suffix(CLIENT_MODELS, suffix) / f"{client}.safetensors"
 
 

@@ -57,7 +57,7 @@ class _FinalClients:
         return self.load(client)
 
     def list_models(self) -> Iterator[nn.Module]:
-        """Yield the clients' own models if they are in this process."""
+        """Yield the clients' personalized models if they are in this process."""
         is_here = self.kind and self.load is not None
         return (self.read(client)[0] for client in range(self.count if is_here else 0))
 

@@ -144,7 +144,7 @@ def copy_for_filling(model: nn.Module, layout: Layout) -> nn.Module:
 def fill_model_in_place(
     model: nn.Module, layout: Layout, x: Tensor, parts: LocalParts
 ) -> nn.Module:
-    """See `fill_model`; the model itself is changed and returned."""
+    """Load shared parameters [P] and any given local parts into a model, and return it."""
     # The model may have cached values of its earlier parameters.
     with training_mode(model):
         for spec, values in zip_parts_with_specs(layout, x, parts):

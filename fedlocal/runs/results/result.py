@@ -96,7 +96,7 @@ class Result:
         separate: "" if the clients share parameters. Otherwise each client has a separate model:
             "beside" if the run also has a global model, as with gossip, or "instead" if it has
             none, as with `local_only`.
-        merged: What `flora` has merged into the weight of each layer of `model`, [outputs, inputs].
+        merged: The weight delta that `flora` merged into each layer of `model`, [outputs, inputs].
     """
 
     history: list[Row]
@@ -152,7 +152,7 @@ class Result:
 
     @property
     def has_personal(self) -> bool:
-        """Whether each client has a personalized model, with parts that stay on the client."""
+        """True if each client has a personalized model, with parts that stay on the client."""
         return self._models.has_personal
 
     @property
@@ -324,9 +324,9 @@ class Result:
     def client_states(self) -> Tree:
         """The clients' states, with every tensor [K, ...]. Each access gathers them again.
 
-        Optimizer buffers that are reset in every round have their values after each client's last
-        round. They are not stored if the K models have more than 2^22 trained parameters in total,
-        or if version 0.5 began the run. They are then zeros, with a warning, and () in a pickled
+        Optimizer state that is reset in every round has its values after each client's last
+        round. It is not stored if the K models have more than 2^22 trained parameters in total,
+        or if version 0.5 began the run. It is then zeros, with a warning, and () in a pickled
         result.
         """
         table = self.clients

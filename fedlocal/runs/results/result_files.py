@@ -101,7 +101,7 @@ def last_defined(history: Sequence[Row], key: str) -> Any:
 
 
 def last(history: Sequence[Row], key: str) -> float | None:
-    """Return the last value of a column for a search, None unless it is finite.
+    """Return a column's last value for a hyperparameter search; None unless it is finite.
 
     Optuna stops at a trial with NaN, but continues after a trial without a value.
     """

@@ -104,7 +104,7 @@ def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
 
 
 def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
-    """See `Result.separate`."""
+    """Return the kind of the clients' separate models; see `Result.separate`."""
     if not have_own_rows(sim, state):
         return ""
     return "instead" if sim.hooks.suits_clients else "beside"

@@ -51,7 +51,7 @@ def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
 
 
 def own_frozen(model: nn.Module) -> nn.Module:
-    """Return a model like this one with frozen parameters of its own, if the memory allows."""
+    """Return the model with private copies of its frozen parameters, if the memory allows."""
     if not (frozen := find_frozen(model)):
         return model
     if can_copy(frozen.values()):

@@ -33,7 +33,7 @@ class _RowsOnSites(LazyRows):
 
 
 def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
-    """Return `lazy_client_models`; models at sites travel only if one of them is read."""
+    """Return `lazy_client_models`; models at sites are fetched only if one of them is read."""
     if not (isinstance(sim.population, OnSites) and has_own_models(sim)):
         return lazy_client_models(sim, state)
     fetch = cache(partial(lazy_client_models, sim, state))
@@ -41,7 +41,7 @@ def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
 
 
 def fetch_client_models(result: Result) -> Result:
-    """Complete a result that may be read after its round, whose state the sites do not keep."""
+    """Fetch a result's deferred client models, since sites keep no state of earlier rounds."""
     rows = vars(result)["client_params"]
     if isinstance(rows, _RowsOnSites):
         vars(result)["client_params"] = rows[:]

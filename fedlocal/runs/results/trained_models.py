@@ -53,7 +53,7 @@ class TrainedModels:
 
     @property
     def keeps_parts(self) -> bool:
-        """Whether parameters or buffers of the global model stay on the clients."""
+        """True if parameters or buffers of the global model stay on the clients."""
         averaged = self.averaged_buffers != () or not self.layout.buffers.names
         return bool(self.layout.personal.names) or not averaged
 
@@ -71,7 +71,7 @@ class TrainedModels:
 
     @property
     def are_local(self) -> bool:
-        """Whether the clients have personalized models, and their states are in this process."""
+        """True if the clients have personalized models, and their states are in this process."""
         return bool(self.kind) and isinstance(self.clients, ClientTable)
 
     @property
@@ -110,7 +110,7 @@ class TrainedModels:
             yield fill_model_in_place(model, self.layout, *self.parts_of(client))
 
     def _gather_unshared(self, clients: IntArray) -> tuple[Tree, LocalParts]:
-        """Return what these clients' models do not share, every tensor [S, ...].
+        """Return the personal tensors of these clients' models, every tensor [S, ...].
 
         The first item is the parameters of complete personalized models, [S, P]; () where there are
         none.

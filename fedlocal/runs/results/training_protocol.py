@@ -17,7 +17,7 @@ from fedlocal.slots.inner.around import OptimizerWrapper
 
 
 def attach_protocol(result: Result, sim: AnySimulation) -> Result:
-    """Give a result the protocol that `Result.save` writes; its fields are fixed."""
+    """Attach the protocol that `Result.save` writes, since `Result` has no field for it."""
     vars(result)["training_protocol"] = describe_protocol(sim)
     return result
 

@@ -26,9 +26,9 @@ class BatchedRuntime:
     """Runtime whose cohorts `SweepBatcher` may run together with those of other runs.
 
     Attributes:
-        alone: Runtime of a cohort by itself.
-        objective: Of the run; those of one batch have the same data.
-        group_key: Settings by name, in which runs of one batch agree.
+        alone: Runtime for a cohort that is not batched with other runs.
+        objective: The run's objective; runs of one batch have the same data.
+        group_key: Settings, by name, that must be equal for runs to share a batch.
         name: Name of the run in messages.
     """
 
@@ -44,7 +44,7 @@ class BatchedRuntime:
 
 @dataclass(eq=False)
 class BatchedRunner(TracingRunner):
-    """See `BatchedRuntime`. Outside of a stack it runs a cohort like the inner runtime.
+    """The runner of `BatchedRuntime`. Outside a stacked sweep it uses the inner runtime.
 
     Attributes:
         stacked: Whether it has shared a batch.
@@ -76,12 +76,12 @@ class BatchedRunner(TracingRunner):
 
     @cached_property
     def fields(self) -> Split:
-        """Fields of the run's strategy."""
+        """The strategy's client fields, split into varying and fixed ones."""
         return split(self.client.strategy)
 
     @cached_property
     def group_key(self) -> dict[str, Hashable]:
-        """Settings and fields by name, in which runs of one batch agree."""
+        """The settings and fields, by name, that must be equal for runs to share a batch."""
         fixed = {".".join(path): value for path, value in self.fields.fixed.items()}
         return {**self.runtime.group_key, **fixed}
 

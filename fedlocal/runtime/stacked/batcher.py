@@ -27,7 +27,7 @@ log = get_logger(__name__)
 TrainingResult = tuple[ClientState, Upload]
 # None where the run must train by itself.
 Outcome = TrainingResult | Exception | None
-# Settings in which trainings of one batch agree, by name.
+# Settings, by name, that must be equal for runs to share a batch.
 GroupKey = tuple[tuple[str, Hashable], ...]
 DATA = "the examples or frozen parameters"
 _UNSTACKED = "run one by one, slower but with the same results"
@@ -35,11 +35,11 @@ _UNSTACKED = "run one by one, slower but with the same results"
 
 @dataclass(frozen=True, eq=False)
 class StackedClient:
-    """Round of a `Client` whose state holds the numbers of its run: (numbers, state).
+    """A `Client` whose state includes its run's hyperparameters: (numbers, state).
 
     Attributes:
         client: Client of one of the runs.
-        paths: Places of the numbers in its strategy.
+        paths: Paths of the varying hyperparameters in its strategy.
     """
 
     client: Client
@@ -75,16 +75,17 @@ class StackedClient:
         return self._with(numbers).end(state[1], begun, local, control, work)
 
     def _with(self, numbers: Any) -> Client:
+        """Return the client with these hyperparameter values in its strategy."""
         return replace(self.client, strategy=with_values(self.client.strategy, self.paths, numbers))
 
 
 @dataclass
 class SweepBatcher:
-    """Trainer of cohorts of runs that have a `BatchedRuntime`.
+    """Trains the cohorts of several runs with a `BatchedRuntime` in shared batches.
 
     Attributes:
         runners: Runner of each known kind of batch; None where runs train one by one.
-        data: Objectives of which no two have the same data.
+        data: One objective for each distinct dataset.
         data_of: Index in `data` of each run.
         said: Messages logged so far.
         unstacked: Names of the runs found in this turn to train by themselves, by reason.
@@ -163,7 +164,7 @@ class SweepBatcher:
     def _explain(
         self, key: GroupKey, others: Iterable[GroupKey], trainings: list[CohortTraining]
     ) -> None:
-        """Log in what a group differs from the most similar one."""
+        """Log the settings in which a group differs from the most similar other group."""
         situation = key, *(others := frozenset(others)), len(trainings) == 1
         if not others or situation in self.said:
             return
@@ -180,6 +181,7 @@ class SweepBatcher:
             log.warning(reason)
 
     def _not_stacked(self, members: list[BatchedRunner], reason: str) -> None:
+        """Record why these runs cannot share a batch."""
         for member in members:
             if reason in member.reasons:
                 continue
@@ -191,7 +193,7 @@ class SweepBatcher:
 
 
 def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> VmappedRunner:
-    """Return the runner of a batch of these runs, whose numbers at `paths` differ."""
+    """Create the runner for a batch of runs whose hyperparameters at `paths` differ."""
     longest = max((member.ahead for member in members), key=lambda ahead: ahead.steps)
     ahead = longest._replace(clients=sum(member.ahead.clients for member in members))
     runner = members[0].runtime.alone.runner(StackedClient(members[0].client, paths), ahead)
@@ -200,7 +202,7 @@ def _runner(members: Sequence[BatchedRunner], paths: tuple[Path, ...]) -> Vmappe
 
 
 def group_key(training: CohortTraining) -> GroupKey:
-    """Return the settings in which trainings of one batch agree."""
+    """Return the batching key of a run; runs with equal keys can share a batch."""
     one = take((training.states, training.broadcast, training.work.noise), 0)
     return (
         *training.runner.group_key.items(),
@@ -232,7 +234,7 @@ def _same_data(a: Objective, b: Objective) -> bool:
 def _stacked(
     runner: Runner, trainings: list[CohortTraining], values: list[list[float]]
 ) -> list[TrainingResult]:
-    """Run the cohorts as one; `values` holds the varying numbers of each."""
+    """Train the cohorts as one batch; `values` holds each run's varying hyperparameters."""
     counts = [len(training.work.clients) for training in trainings]
     like = trainings[0].broadcast.model
     rows = torch.tensor(values, dtype=like.dtype).to(like.device)
@@ -248,6 +250,7 @@ def _stacked(
 
 
 def _plan(plans: list[CohortWork]) -> CohortWork:
+    """Concatenate the work of several cohorts."""
     longest = max(plan.rates.shape[1] for plan in plans)
     return CohortWork(
         clients=np.concatenate([plan.clients for plan in plans]),

@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 
 def in_turns(runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list[Any]]) -> list[T]:
-    """Return the results of the runs.
+    """Run functions in lockstep, answer their requests together, and return their results.
 
     Args:
         runs: Functions that call `ask`.
@@ -42,7 +42,7 @@ def in_turns(runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list
 
 
 def ask(question: Any) -> Any:
-    """Return the answer to a question of the current run; None outside of `in_turns`."""
+    """Suspend the current run until its request is answered; None outside `in_turns`."""
     stack = getcurrent().parent
     answer = None if stack is None else stack.switch(question)
     if isinstance(answer, Exception):
@@ -51,7 +51,7 @@ def ask(question: Any) -> Any:
 
 
 def _call_stack(run: Callable[[], Any]) -> greenlet:
-    # What starts the run is sent like an answer.
+    # The first switch passes a value too, which the run ignores.
     stack = greenlet(lambda start: run())
     stack.gr_context = copy_context()
     return stack

@@ -23,14 +23,14 @@ CLIENT_HALF = ("inner", "correction", "uplink", "mixing", "companion")
 
 
 class Split(NamedTuple):
-    """The fields of a client half: `varying` may differ within a batch, `fixed` may not."""
+    """A strategy's client-side fields: `varying` may differ within a batch, `fixed` may not."""
 
     varying: dict[Path, float]
     fixed: dict[Path, Hashable]
 
 
 def split(strategy: Strategy) -> Split:
-    """Split the fields of the client half by whether they may vary.
+    """Split a strategy's client-side fields by whether they may vary within a batch.
 
     >>> from strategies import fedprox
     >>> split(fedprox(lr=0.1, mu=0.5)).varying
@@ -47,7 +47,7 @@ def split(strategy: Strategy) -> Split:
 
 
 def with_values(strategy: Strategy, paths: Sequence[Path], values: Sequence[Tensor]) -> Strategy:
-    """Return the strategy with tensors [] in place of these numbers, unchecked."""
+    """Return the strategy with scalar tensors at these paths, without validation."""
     for path, value in zip(paths, values, strict=True):
         strategy = _with(strategy, path, value)
     return strategy
@@ -79,7 +79,7 @@ def _list_attributes(owner: Any) -> list[str]:
 
 
 def _fingerprint(value: Any) -> Hashable:
-    """Return a key of all of a value; a repr omits parameters, digits and parts of long arrays."""
+    """Return a hashable key of a whole value; a repr omits weights, digits and array entries."""
     if isinstance(value, Tensor):
         raw = value.detach().cpu().contiguous().flatten().view(torch.uint8)
         return str(value.dtype), tuple(value.shape), raw.numpy().tobytes()
@@ -94,6 +94,7 @@ def _fingerprint(value: Any) -> Hashable:
 
 
 def _with(owner: Any, path: Path, value: Tensor) -> Any:
+    """Return a copy of a dataclass with the nested field at `path` replaced."""
     name, *deeper = path
     changed = copy(owner)
     new = _with(getattr(owner, name), tuple(deeper), value) if deeper else value

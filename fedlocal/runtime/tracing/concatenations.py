@@ -54,6 +54,7 @@ def _joins(node: Node) -> bool:
 
 
 def _parts(node: Node) -> list[Node]:
+    """Return the inputs of a concatenation."""
     return list(node.args[0])  # type: ignore[call-overload]
 
 

@@ -32,12 +32,12 @@ MADE = {
     aten.zeros.default,
     aten.zeros_like.default,
 }
-# Larger ones are made anew: to read them takes as long as to write them, and they would be kept.
+# Maximum bytes of a folded constant. Larger ones hold memory, and are as fast to create as to read.
 LARGEST = 1 << 20
 
 
 def fold(graph: GraphModule) -> None:
-    """Store small constants with the graph: gradients start from ones and zeros at every step.
+    """Precompute small constants, such as the ones and zeros that start each backward pass.
 
     Results are equal to the bit. A graph that writes into a tensor stays as it is: it might write
     into a constant.
@@ -73,6 +73,7 @@ def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
 
 
 def _keep(graph: GraphModule, node: Node, value: Tensor) -> None:
+    """Replace a node by a buffer of the graph that holds its value."""
     name = f"_constant_{node.name}"
     graph.register_buffer(name, value, persistent=False)
     with graph.graph.inserting_before(node):

@@ -12,7 +12,7 @@ from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on
 aten = torch.ops.aten
 
 Pair = tuple[int, ...]
-# Gradients by the images, the weight and the bias; None where one is not wanted.
+# Gradients with respect to the images, the weight and the bias; None where one is not wanted.
 ConvolutionGradients = tuple[Tensor | None, Tensor | None, Tensor | None]
 
 

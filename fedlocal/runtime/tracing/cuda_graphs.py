@@ -23,7 +23,7 @@ from fedlocal.vectors.trees import Tree, leaves, like, rows, take
 
 log = get_logger(__name__)
 
-# Graphs of a run; steps of further shapes are not captured. Most runs have one to three.
+# Maximum graphs per run; steps of further shapes are not captured. Most runs have one to three.
 MOST_GRAPHS = 32
 # Share of an entry's change by which the first replay may differ from the step.
 _DEVIATION = 0.01
@@ -42,7 +42,7 @@ class _Graph(NamedTuple):
 
 
 class CapturedScan:
-    """`Traced.scan` of a step by replays, or by the step itself where it cannot be captured.
+    """Runs `Traced.scan` by CUDA graph replays, or without them if capture is impossible.
 
     Attributes:
         obstacle: Why a step was not captured; "" if all could be.
@@ -117,6 +117,7 @@ class CapturedScan:
         return _Graph(graph.replay, buffers)
 
     def _buffer(self, place: int, like: Tensor) -> Tensor:
+        """Return the static input buffer for an argument position, shape and dtype."""
         key = place, like.shape, like.dtype
         if key not in self._buffers:
             self._buffers[key] = torch.empty_like(like, memory_format=torch.contiguous_format)
@@ -176,7 +177,7 @@ def _on_stream(cuda: Any, stream: Any) -> Iterator[None]:
 
 @contextmanager
 def _without_garbage_collection() -> Iterator[None]:
-    """Free the graphs of earlier runs now: freeing a graph during a capture makes this fail."""
+    """Collect garbage, then pause collection: freeing an earlier run's graph breaks a capture."""
     was_enabled = gc.isenabled()
     gc.collect()
     gc.disable()

@@ -39,10 +39,10 @@ class DeviceStep(InPlaceStep):
     Attributes:
         forward: Returns the results, and changes no argument.
         advance: Writes the results into the arguments, which are contiguous and share no memory.
-        results: Their number.
+        results: Number of results.
         reads: Whether the step reads each argument.
         constants: Other tensors that it reads, such as the examples and frozen parameters.
-        obstacle: Why the step cannot be captured; "" if nothing is known against it.
+        obstacle: Why the step cannot be captured; "" if no reason is known.
     """
 
     forward: Flat
@@ -74,6 +74,7 @@ def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
 
 
 def _pure_and_in_place(graph: GraphModule) -> tuple[Flat, Flat]:
+    """Optimize a graph, and return its pure and its in-place step function."""
     pin_layouts(graph)
     keep_layout_of_convolutions(graph)
     merge_parts(graph)
@@ -128,7 +129,7 @@ def _may_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
 
 
 def _has_entries_of(node: Node, other: Node) -> bool:
-    """Return whether both have equally many entries of one dtype, in order and without gaps."""
+    """Return whether both tensors are contiguous, with equal dtypes and numbers of elements."""
     a, b = node.meta["val"], other.meta["val"]
     is_dense = a.is_contiguous() and b.is_contiguous()
     return is_dense and a.numel() == b.numel() and a.dtype == b.dtype
@@ -141,7 +142,7 @@ def _state_of(graph: GraphModule) -> list[tuple[Node, Node]]:
 
 
 def _obstacle(graph: GraphModule) -> str:
-    """Return why a CUDA graph could not repeat a step; "" if nothing is known against it."""
+    """Return why a step cannot be captured as a CUDA graph; "" if no reason is known."""
     for node in graph.graph.nodes:
         if node.target in HOST_READS:
             return "batches are read on the host"

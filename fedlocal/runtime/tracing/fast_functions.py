@@ -11,8 +11,8 @@ from fedlocal.utils.torch_private import LOG_SOFTMAX, UNSAFE_VIEW
 
 aten = torch.ops.aten
 
-# Functions that take an operation's arguments as they stand. Not any of the operation's name: some
-# have other defaults, and what is left out would silently be something else.
+# Functions that accept an operator's arguments unchanged. Matching by name is unsafe: some
+# functions have other defaults, so omitted arguments would silently change.
 FUNCTIONS: dict[Any, Any] = {
     aten.add.Tensor: torch.add,
     aten.addcmul.default: torch.addcmul,
@@ -41,7 +41,7 @@ FUNCTIONS: dict[Any, Any] = {
 
 
 def bind(graph: GraphModule) -> None:
-    """Call common operations by torch's functions, which saves a microsecond or two for each.
+    """Replace common ATen operators by torch functions, saving 1 to 2 microseconds per call.
 
     Results are equal to the bit. This must be the last pass: no other pass knows these functions.
     """
@@ -61,7 +61,7 @@ def bind(graph: GraphModule) -> None:
 
 
 def _bind_by_arguments(node: Node) -> None:
-    """Replace the operations of most steps that have a function for some arguments only."""
+    """Replace common operators whose torch function is equivalent only for some arguments."""
     if node.target is aten.index.Tensor:
         source, (rows, *others) = cast(Any, node.args)
         # An index without dimensions would give a view.

@@ -12,7 +12,7 @@ from fedlocal.utils.torch_private import call_without_compiler, returns_new
 
 
 def count_flops(function: Callable[[], Any]) -> int:
-    """Call a pure function and return its count."""
+    """Call a pure function and return its FLOPs."""
 
     def count() -> int:
         with FlopCounterMode(display=False) as counter:
@@ -23,7 +23,7 @@ def count_flops(function: Callable[[], Any]) -> int:
 
 
 def graph_flops(graph: GraphModule) -> int:
-    """Return the count of a recorded graph from its shapes, without computing any value."""
+    """Return the FLOPs of a traced graph from its shapes, without computing any value."""
     nodes: list[Any] = [node for node in graph.graph.nodes if _may_count(node)]
     return count_flops(lambda: [result_of(node.target, node) for node in nodes])
 

@@ -75,6 +75,6 @@ def _may_overwrite(old: Node, call: Node, blocks: InBlocks, index: int) -> bool:
 
 
 def _is_whole(node: Node, size: int) -> bool:
-    """Return whether a node holds `size` entries in order, without gaps or repetitions."""
+    """Return whether a node's tensor is contiguous and has `size` elements."""
     value: Tensor = node.meta["val"]
     return value.numel() == size and value.is_contiguous()

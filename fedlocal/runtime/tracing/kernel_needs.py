@@ -54,15 +54,18 @@ def _choose_restorer(node: Node, traced: Tensor | None) -> Callable[[Tensor], Te
 
 
 def _pack_all(tensor: Tensor) -> Tensor:
+    """Return the tensor with default contiguous strides."""
     # Images of one channel count as contiguous even with the strides of channels last.
     return tensor.contiguous().view(-1).view(tensor.shape)
 
 
 def _pack_rows(tensor: Tensor) -> Tensor:
+    """Return the tensor with stride 1 on its last axis."""
     return tensor if tensor.stride(-1) == 1 else tensor.contiguous()
 
 
 def _pack_columns(tensor: Tensor) -> Tensor:
+    """Return the matrices in column-major layout."""
     return tensor.mT.contiguous().mT
 
 

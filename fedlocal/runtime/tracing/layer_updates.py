@@ -65,6 +65,7 @@ def _update(gradient: Node) -> list[Node]:
 
 
 def _split(gradient: Node, update: list[Node]) -> None:
+    """Rewrite an update to run on each large layer and each run of small layers separately."""
     graph, width = gradient.graph, _width(gradient)
     parts: Any = gradient.args[0]
     # A gradient may be a view of another layer, which must be copied before it is overwritten.

@@ -10,7 +10,7 @@ from fedlocal.utils.torch_private import UNSAFE_VIEW
 
 aten = torch.ops.aten
 
-# Arguments of images, by function.
+# Positions of the image arguments of each pooling operator.
 POOLINGS = {
     aten.max_pool2d_with_indices.default: (0,),
     aten.max_pool2d_with_indices_backward.default: (0, 1, 7),
@@ -19,7 +19,7 @@ RESHAPES = {aten.view.default, aten.reshape.default, UNSAFE_VIEW, aten.clone.def
 
 
 def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
-    """Pool images [B, K C, H, W] in place of [K B, C, H, W], where K clients are at work.
+    """Pool the images of K clients as [B, K C, H, W] instead of [K B, C, H, W].
 
     The grouped convolutions around a pooling have the first form, so nothing is copied between
     them if they have the same `layout`. Results are equal to the bit.
@@ -39,7 +39,7 @@ def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
 
 
 def _by_client(node: Any) -> Node | None:
-    """Return the images [K, B, C, H, W] of a node with images [K B, C, H, W], if there are."""
+    """Return the node [K, B, C, H, W] that was reshaped to this node [K B, C, H, W], or None."""
     form = node.meta["val"].shape[1:]
     while node.target in RESHAPES:
         node = node.all_input_nodes[0]
@@ -57,7 +57,7 @@ def _merged(pictures: Node, layout: torch.memory_format) -> Node:
 
 
 def _take_apart(pooled: Node, clients_and_size: torch.Size) -> None:
-    """Give the users of a node the images [K B, C, H, W] that it had before."""
+    """Reshape pooled images [B, K C, H, W] back to [K B, C, H, W] for the node's users."""
     before = pooled.meta["val"]
     clients, size = clients_and_size
     channels, *area = before.shape[1:]

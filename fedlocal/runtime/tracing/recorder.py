@@ -112,6 +112,7 @@ class Recorder(OperationMode):
         return self._in_place_of[id(argument)]
 
     def _name(self, tensor: Tensor, node: Node) -> None:
+        """Register a node as the producer of a tensor."""
         # This also keeps the tensor alive, so that its id is not reused.
         node.meta["val"] = tensor
         self._nodes[id(tensor)], self._memory[node] = node, _locate(tensor)
@@ -144,6 +145,7 @@ def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) ->
 
 
 def _recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
+    """Trace a function on fake tensors; see `recorded`."""
     with without_values():
         empty = [empty_like(tensor) for tensor in inputs]
         with Recorder(empty) as recorder:

@@ -103,7 +103,7 @@ class EagerCall:
         return {key: error for key, error in left.items() if error.any()}
 
     def _perturb(self, size: int, sign: int, epsilon: float) -> Tree:
-        """Return the arguments with other last bits in all vectors of the parameters' length."""
+        """Return the arguments with the low-order bits of all parameter-sized vectors perturbed."""
 
         def perturb(path: str, tensor: Tensor) -> Tensor:
             # A buffer may be a counter, on whose exact value the model branches.
@@ -122,6 +122,7 @@ class EagerCall:
         return *like(moved, tensors), *self.trees[len(moved) :]
 
     def _name_state(self, trees: Tree) -> dict[str, Tensor]:
+        """Return a step's state tensors by path; {} if the function is not a step."""
         return dict(_name_leaves(trees[0])) if self.is_step else {}
 
     def _measure(self, path: str, tensor: Tensor, origin: Tensor | None = None) -> Tensor:

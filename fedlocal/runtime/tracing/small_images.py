@@ -58,7 +58,7 @@ def _gradients(
     stride: Pair,
     padding: Pair,
 ) -> ConvolutionGradients:
-    """Return the gradients of `_convolution` by x, weight and bias; None where not wanted."""
+    """Return the gradients of `_convolution` for x, weight and bias; None where not wanted."""
     kernel, remaining = _without_padding(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)
     by_x = by_weight = None

@@ -29,7 +29,7 @@ _ANY_SHAPE = (None, torch.preserve_format, torch.contiguous_format)
 
 
 def merge_parts(graph: GraphModule) -> None:
-    """Apply an elementwise operation before a split, where several parts receive it after.
+    """Move an elementwise operation before a split if it is applied to several of the parts.
 
     Results are equal to the bit. A graph that writes into a tensor stays as it is.
     """
@@ -45,7 +45,7 @@ def merge_parts(graph: GraphModule) -> None:
 
 
 def _equal_readers(split: Node) -> list[dict[Node, Node]]:
-    """Return groups of parts, each with the only node that reads it; these do the same."""
+    """Group a split's parts by the operation of their only reader, as {part: reader} dicts."""
     groups: dict[Hashable, dict[Node, Node]] = defaultdict(dict)
     for part in split.users:
         # With a second reader the order would matter: batch normalization changes its statistics.

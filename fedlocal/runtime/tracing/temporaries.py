@@ -35,5 +35,6 @@ def reuse_temporaries(graph: GraphModule) -> None:
 
 
 def _layout(node: Node) -> tuple[object, ...]:
+    """Return the shape, strides and dtype of a node's tensor."""
     value = node.meta["val"]
     return value.shape, value.stride(), value.dtype

@@ -137,7 +137,7 @@ class Traced:
         return program.checked not in (None, self._status.due)
 
     def _check_within_memory(self, program: _Program | None, eager: EagerCall) -> _Program:
-        """Return the result of `_check`; a trace has fixed shapes, so none smaller is tried."""
+        """Run `_check`; out of memory raises NotTraceable, since a trace's shapes are fixed."""
         try:
             return retry_smaller(lambda _: self._check(program, eager), 1)
         except MemoryError:
@@ -183,6 +183,7 @@ class Traced:
         return _Program(self._finish(graph, [t.detach() for t in leaves(trees)]), result, epsilon)
 
     def _try_function(self, *trees: Tree) -> Tree:
+        """Call the function eagerly with a fixed random seed."""
         with _fix_draws(trees):
             return self._function(*trees)
 
@@ -198,7 +199,7 @@ class Traced:
 
 
 def _try_program(program: _Program, trees: Tree) -> Tree:
-    """Return a program's result, from its form in place if it has one, which has more rewrites."""
+    """Run a program with a fixed seed; prefer its in-place variant, which has more rewrites."""
     call = program.call
     if isinstance(call, InPlaceStep):
         call, trees = call.in_place, (tree_map(Tensor.clone, trees[0]), trees[1:])
