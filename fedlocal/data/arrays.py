@@ -136,7 +136,7 @@ def check_finite(values: Tensor, label: str) -> None:
 
 
 def reports_missing(error: ValueError, allows_nan: bool = False) -> bool:
-    """Return whether an error is that of `check_unmasked`, or of a `check_finite` that applies."""
+    """Return whether an error reports a masked array, or NaN or inf unless `allows_nan`."""
     return _MASKED in str(error) or (_NOT_FINITE in str(error) and not allows_nan)
 
 

@@ -130,9 +130,11 @@ class Dataset:
         self.validate()
 
     def _part(self, kind: str, part: str) -> Tensor | None:
+        """Return the inputs (`kind` "x") or the targets ("y") of a split."""
         return getattr(self, f"{kind}_{part}")
 
     def _tensor(self, part: str) -> Tensor:
+        """Convert a field to a tensor; labels and tokens become int64 unless `pixels` is set."""
         values = as_tensor(getattr(self, part), f"dataset {self.name}: {part}")
         indices = self.num_tokens if part.startswith("x") else self.num_classes
         floating = values.is_floating_point()
@@ -176,6 +178,7 @@ class Dataset:
             )
 
     def _check_owners(self, name: str, count: int, kind: str) -> None:
+        """Raise ValueError unless the field `name` is None or has one client id per example."""
         ids = getattr(self, name)
         if ids is not None and len(ids) != count:
             raise ValueError(
@@ -184,6 +187,7 @@ class Dataset:
             )
 
     def _check(self, part: str, x: Tensor, y: Tensor) -> None:
+        """Validate the inputs and targets of one split."""
         if len(x) != len(y):
             raise ValueError(
                 f"dataset {self.name}: x_{part} has {len(x)} examples but y_{part} has {len(y)}"
@@ -209,7 +213,7 @@ class Dataset:
         check_finite(x, f"dataset {self.name}: x_{part}")
         if self.num_tokens is None:
             return
-        # Unlike min and max these copy no windows that share their characters.
+        # Unlike min and max, amin and amax do not copy overlapping windows.
         low, high = int(x.amin()), int(x.amax())
         if not 0 <= low <= high < self.num_tokens:
             raise ValueError(

@@ -80,7 +80,7 @@ def examples(given: Any, name: str, pixels: Pixels | None = None) -> tuple[Tenso
 
 
 def one_each(clients: Any) -> list[Any]:
-    """Return a list of the clients' examples.
+    """Validate the `clients` argument, and return it as a list with one dataset per client.
 
     Raises:
         ValueError: A dict, a single pair, a single dataset, or no client.
@@ -115,7 +115,7 @@ def one_each(clients: Any) -> list[Any]:
 
 
 def report_columns(given: Any, name: str) -> None:
-    """Say which columns of a Hugging Face `Dataset` form its pairs; ignore any other set."""
+    """Log the input and target columns of a Hugging Face `Dataset`; ignore other datasets."""
     if not is_hugging_face(given):
         return
     log.warning("columns of the clients: %s", columns := columns_of(given, name))
@@ -167,7 +167,7 @@ def check_single(test: Any, inputs: Tensor, name: str = "test") -> None:
 
 
 def pair(given: Any, name: str) -> tuple[Any, Any]:
-    """Return inputs and targets of one set of examples, which are not checked.
+    """Extract the inputs and targets of a dataset, without validating their values.
 
     Raises:
         ValueError: Not a pair, a map-style Dataset of items (x, y), or a list of such items.
@@ -205,6 +205,7 @@ def _is_splits(given: Any) -> bool:
 
 
 def _stacked(given: Any, name: str) -> tuple[Tensor, Tensor]:
+    """Read all items of a map-style dataset, and stack them into inputs and targets."""
     if not hasattr(given, "__len__") or len(given) == 0:
         raise ValueError(f"{name} has no examples, or has no length; at least 1 is needed")
     first = read_example(given[0], name, 0)
@@ -225,6 +226,7 @@ def read_example(item: Any, name: str, row: int) -> tuple[Tensor, Tensor]:
 
 
 def _value(value: Any, label: str) -> Tensor:
+    """Convert one example's input or target to a tensor; reject PIL images."""
     if type(value).__module__.startswith("PIL."):
         raise ValueError(f"{label} is a PIL image; give the dataset transform=ToTensor()")
     return value.detach() if isinstance(value, Tensor) else of_array(value, label)
@@ -248,4 +250,5 @@ def _form(tensor: Tensor) -> str:
 
 
 def _kind(given: Any) -> str:
+    """Return the name of a value's type, for messages."""
     return type(given).__name__

@@ -95,7 +95,7 @@ def find_target(given: Any) -> str | None:
 
 
 def table_columns(given: Any, target: str | None) -> list[str]:
-    """Return the columns of single values; none if the input is one image, text or array."""
+    """Return the scalar columns except the target; [] if the input is an image, text or array."""
     kinds = {key: kind for key, kind in _kinds(given).items() if key != target}
     is_table = all(kinds[key] == "number" for key in _inputs(kinds))
     return [key for key in kinds if is_table and kinds[key] in ("number", "text")]
@@ -107,6 +107,7 @@ def _kinds(given: Any) -> dict[str, str]:
 
 
 def _target(kinds: Mapping[str, str]) -> str | None:
+    """Infer the target column from the columns' names and kinds; None if it is ambiguous."""
     usual = [key for key in kinds if key.lower() in _TARGETS]
     classes = [key for key, kind in kinds.items() if kind == "class"]
     for found in ({*usual, *classes}, {*usual} & {*classes}):
@@ -131,7 +132,7 @@ def _inputs(kinds: Mapping[str, str], ids: Collection[str] | None = None) -> tup
 
 
 def _kind(feature: Any) -> str:
-    """Return what a column holds, by the type of its feature."""
+    """Classify a column by its feature type, such as "number", "text", "class" or "image"."""
     kind = type(feature).__name__
     if kind in _LISTS:
         return "numbers"
@@ -184,7 +185,7 @@ def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) 
         return torch.from_numpy(arrays[0].astype(np.int64))
     if columns.kind == "numbers":
         return as_numbers(arrays[0], f"{name}: {first}")
-    # As int64, since bytes would be pixels.
+    # Widen to int64, since uint8 would be treated as pixels.
     wide = (each if each.dtype.kind == "f" else each.astype(np.int64) for each in arrays)
     parts = zip(columns.inputs, wide, strict=True)
     return torch.cat([as_numbers(each[:, None], f"{name}: {key}") for key, each in parts], 1)
@@ -229,7 +230,7 @@ def transformed_items(given: Any, columns: Columns, name: str) -> list[tuple[Any
     if given.format["type"] != "custom":
         return None
     made = given[:]
-    # Where Hugging Face's image processors write.
+    # Hugging Face's image processors write to pixel_values.
     inputs = ("pixel_values",) if "pixel_values" in made else columns.inputs
     lost = [key for key in (*inputs, columns.target) if key not in made]
     if lost:

@@ -23,7 +23,7 @@ _DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz kee
 
 
 def images_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
-    """Return float32 [n, C, H, W]; see `fedlocal.data.hf_columns.inputs_of`."""
+    """Decode an image column to float32 [n, C, H, W]; see `inputs_of` in `hf_columns`."""
     rows = given.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
@@ -48,7 +48,7 @@ def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
 
 
 def _loss(file: dict[str, Any] | None, label: str) -> str | None:
-    """Return what an image loses in RGB; reject grayscale values that would be clipped."""
+    """Describe any information loss in RGB; reject grayscale values that would be clipped."""
     from PIL import Image
 
     if file is None or not (file["bytes"] or Path(file["path"]).is_file()):
@@ -83,7 +83,7 @@ def _images(decoded: Iterable[Any], label: str, size: int | None) -> Tensor:
             f"{label} has {len(sizes)} sizes of images, from {sizes[0]} to {sizes[-1]}; set"
             " dataset.size=32, or in Python .map(lambda row: {NAME: row[NAME].resize((32, 32))})"
         )
-    # Gray among colors becomes color.
+    # Broadcast grayscale images to RGB if any image has color.
     channels = max(image.shape[2] for image in images)
     bytes_ = np.stack([np.broadcast_to(each, (*each.shape[:2], channels)) for each in images])
     return torch.from_numpy(np.ascontiguousarray(bytes_.transpose(0, 3, 1, 2))).float() / 255

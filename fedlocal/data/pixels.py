@@ -68,7 +68,7 @@ class Pixels:
             )
 
     def scale(self, like: Tensor) -> Scale:
-        """Mean and standard deviation in the dtype and on the device of `like`."""
+        """Return the mean and standard deviation in the dtype and on the device of `like`."""
         return Scale(*(like.new_tensor(each).view(-1, 1, 1) for each in (self.mean, self.std)))
 
 

@@ -58,7 +58,7 @@ class Ties:
         begins = np.sort(self.begins())
         if fraction == 0:
             return np.inf
-        # Some must begin before it.
+        # At least one group must begin before the cut.
         later = begins[begins > begins[0]][-ceil(fraction * len(begins)) :]
         return float(later[0]) if len(later) else np.inf
 

@@ -231,9 +231,9 @@ def limited(
 
 
 def _some(rows: Rows, groups: NDArray[Any], count: int, rng: np.random.Generator) -> Rows:
-    """Return `count` of the rows, sorted: of each group in proportion, and at least one.
+    """Sample `count` rows, sorted, in proportion to group size and at least one per group.
 
-    Where there are more groups than that, some have none.
+    If there are more than `count` groups, some groups get no row.
 
     Args:
         rows: Examples to choose from, [m]. They are reordered in place.

@@ -194,6 +194,7 @@ def _one_hot(targets: Tensor, classes: int) -> bool:
 
 
 def _rows(targets: Tensor, shape: Sequence[int] | None = None) -> str:
+    """Format the targets' shape for a message, optionally with another per-example `shape`."""
     each = targets.shape[1:] if shape is None else shape
     return f"[{_commas((len(targets), *each))}]"
 

@@ -129,6 +129,7 @@ class Clients:
 
     @cached_property
     def _with_several_chunks(self) -> list[int]:
+        """Ids of the clients that hold more than one chunk."""
         return [client for client, chunks in enumerate(self.chunks) if len(chunks) > 1]
 
     @property
@@ -151,7 +152,7 @@ class Clients:
         return dict(zip(self.present.tolist(), widths.tolist(), strict=True))
 
     def batch_quotas(self, client: int, batch_size: BatchSize) -> list[int]:
-        """Return the examples that each chunk gives to a mini-batch; small chunks are merged."""
+        """Return each chunk's number of examples per mini-batch; small chunks are merged."""
         return batch_quotas(self.chunks[client], get_client_size(batch_size, client))
 
     def epochs(self, batch_size: BatchSize) -> FloatArray:

@@ -61,5 +61,5 @@ def get_client_size(batch_size: BatchSize, client: int) -> int | None:
 
 
 def find_base_size(batch_size: BatchSize) -> int:
-    """Return the smallest batch size, which `Clock.seconds_per_step` is for; 0 for full batches."""
+    """Return the smallest batch size (0 for full), the basis of `Clock.seconds_per_step`."""
     return min(list_sizes(batch_size))

@@ -12,7 +12,7 @@ from fedlocal.utils.arrays import IntArray
 
 @dataclass(frozen=True)
 class Epoch:
-    """The rule by which a pass draws examples.
+    """The sampling plan for one epoch over a client's examples.
 
     Attributes:
         size: The number of the client's examples.
@@ -37,7 +37,7 @@ class Epoch:
         return self.options is not None and self.options.weights is not None
 
     def draw_order(self, rng: np.random.Generator) -> IntArray:
-        """Return positions among `Clients.examples`, [length]."""
+        """Draw the epoch's example order, as indices into `Clients.examples`, [length]."""
         if self.options is not None and (weights := self.options.weights) is not None:
             chances = weights / weights.sum()
             return rng.choice(self.size, self.length, self.options.replacement, chances)
@@ -46,7 +46,7 @@ class Epoch:
 
 
 def plan_epoch(clients: Clients, client: int, batch_size: int) -> Epoch:
-    """Return the rule for a client's passes."""
+    """Return the sampling plan for a client's epochs."""
     size = int(clients.sizes[client])
     if isinstance(clients, LoaderClients):
         return Epoch(size, clients.count_draws(client), batch_size, clients.options[client])

@@ -93,12 +93,13 @@ class LoaderClients(Clients):
 def follow_loaders(
     clients: Clients, batch_size: BatchSize, keeps_size: bool
 ) -> tuple[Clients, BatchSize]:
-    """Return clients that honor the loaders behind their examples, and the run's batch size.
+    """Return clients that use their `DataLoader`s' options, and the run's batch size.
 
     Args:
         clients: The clients, each with examples of one set.
         batch_size: The batch size that the run was given; None for full batches.
-        keeps_size: Whether that size also holds for loaders, as the command's and a list do.
+        keeps_size: Whether that size overrides the loaders' sizes, as a size from the command
+            line and a per-client list do.
 
     Raises:
         ValueError: All examples of a client have the weight 0.

@@ -23,7 +23,7 @@ from fedlocal.vectors.rng import Purpose, generator
 
 BatchOrder = Literal["round", "epoch", "replacement"]
 
-# Least number of draws in a block, which share the cost of a generator. It determines the batches.
+# Minimum draws per block, to amortize creating its generator. Changing it changes the batches.
 _BLOCK = 512
 # Blocks of random numbers between the generators of a client's pools.
 _POOL_STRIDE = 1 << 40
@@ -70,7 +70,7 @@ class _Pool:
 
 @dataclass(frozen=True, eq=False)
 class BatchSequences:
-    """The sequences of all clients. Their batches have the sizes that `batches.py` gives them.
+    """The mini-batch sequence of each client, with the same batch sizes as in `batches.py`.
 
     Attributes:
         clients: Assignment of the examples to clients.

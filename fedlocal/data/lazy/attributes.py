@@ -49,7 +49,7 @@ def read_attribute(named: Mapping[str, Any], x: Tensor, key: str) -> NDArray[Any
 
 
 class _Reader:
-    """Reads each set once, since many subsets may share it."""
+    """Reads a per-example attribute, and caches it per dataset, which many subsets may share."""
 
     def __init__(self, key: str) -> None:
         self._key = key

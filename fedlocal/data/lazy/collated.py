@@ -39,7 +39,7 @@ LAST_READ = ContextVar("last_read", default="an unknown example")
 
 
 class CollatedStream(Stream):
-    """Sets whose batches have any structure. Without labels, `targets` holds zeros.
+    """A stream of batches of any structure. Without labels, `targets` holds zeros.
 
     Attributes:
         input_shape: The shape of an example in the first entry of a batch; () if it has none.
@@ -100,7 +100,7 @@ class CollatedStream(Stream):
         return self._check(request, self.prefetcher.take(*self.find_queue(request)))
 
     def _request_pair(self, row: int) -> Request:
-        """Return an example and its neighbor, since some `collate_fn`s mix examples."""
+        """Request an example with its neighbor, since some `collate_fn`s mix examples."""
         owner = int(self.examples.find_sets(np.array([row]))[0])
         start, end = self.examples.starts[owner : owner + 2]
         size = 1 if self._has_single_batches(owner) else min(2, end - start)
@@ -195,7 +195,7 @@ class CollatedInputs(StreamedInputs):
         )
 
     def clone(self, **options: Any) -> Tensor:
-        """Return these examples, which nothing can change."""
+        """Return `self`, since collated inputs are immutable."""
         return self
 
     def __getitem__(self, index: Any) -> Tensor:

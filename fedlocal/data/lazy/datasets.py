@@ -29,7 +29,7 @@ def can_stream(given: Any) -> bool:
 
 
 def stream_pairs(examples: LazyExamples, workers: int, allows_nan: bool) -> StreamedInputs:
-    """Return the inputs of sets of pairs; see `fedlocal.data.examples.examples` for their forms.
+    """Stream datasets of (x, y) pairs, in the forms that `data.examples.examples` accepts.
 
     With `allows_nan`, inputs that are NaN or inf only warn.
 
@@ -69,7 +69,7 @@ class _Item(NamedTuple):
 
 
 class _PairSet(LazySet):
-    """A user's set, whose items know their origin."""
+    """A user's dataset of (x, y) pairs, whose items carry their origin for error messages."""
 
     def read_item(self, index: int, seed: int) -> _Item:
         name = self.name_item(index)
@@ -81,7 +81,7 @@ class _PairSet(LazySet):
 
 
 def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
-    """Stack items that pass the checks of loaded examples; the error names the first other one."""
+    """Validate items like in-memory examples and stack them; name the first invalid item."""
     try:
         examples = [read_example(*item[:3]) for item in items]
         if len({(x.shape, x.dtype, y.shape, y.dtype) for x, y in examples}) == 1:

@@ -33,7 +33,7 @@ class Request(NamedTuple):
     seeds: IntArray | None = None
 
     def serve(self, examples: "LazyExamples") -> Any:
-        """Return the batch, which the set of the first example collates."""
+        """Read the batch, and collate it with the `collate` of the first example's dataset."""
         with examples.locate(self) as places:
             source, row, _ = places[0]
             return source.join(lambda: [one.read_item(*place) for one, *place in places], row)
@@ -54,7 +54,7 @@ def _as_seeds(keys: Any) -> IntArray:
 
 @dataclass(eq=False)
 class LazySet:
-    """One set of examples that stay with their owner.
+    """A dataset whose examples are read on demand, with its collation and random generators.
 
     Attributes:
         name: The set's name in messages.
@@ -89,11 +89,11 @@ class LazySet:
             raise
 
     def join(self, read: Callable[[], list[Any]], first: int) -> Any:
-        """Return the batch of the examples that `read` returns, which begin with row `first`."""
+        """Collate the examples that `read` returns; `first` is the row to name in errors."""
         if self.options is None or self.collate is default_collate:
             return self._collate(read(), first)
         if self._of_collate is None:
-            # It may create a generator in its first call.
+            # The collate_fn may create a generator in its first call.
             with self.find_collate_generators().restore_after():
                 self._collate(read(), first)
             self._of_collate = self.find_collate_generators()

@@ -60,7 +60,7 @@ class StreamedInputs(TensorWithoutMemory):
     def create(
         cls, stream: Any, rows: IntArray, like: Tensor, dtype: Any = None, device: Any = None
     ) -> Self:
-        """Return rows of a stream whose examples are like those of a tensor [m, ...]."""
+        """Create a view of a stream's rows, with the example shape of `like`, [m, ...]."""
         layout = torch.empty(len(rows), *like.shape[1:], dtype=dtype or like.dtype, device="meta")
         view = cls.laid_out_like(layout, torch.empty(0, device=device or like.device).device)
         view.stream, view.rows = stream, rows
@@ -97,7 +97,7 @@ class StreamedInputs(TensorWithoutMemory):
 
     @property
     def fingerprint(self) -> str:
-        """A digest that stands for the values, and takes no pass over them."""
+        """A digest that identifies the values without reading them."""
         rows = hashlib.sha256(self.rows.astype("<i8").data).hexdigest()
         return f"{self.dtype}{tuple(self.shape)} {self.stream.digest} {rows}"
 
@@ -120,7 +120,7 @@ class StreamedInputs(TensorWithoutMemory):
         return number
 
     def translate(self, request: Request) -> Request:
-        """Return a request for rows of this tensor as one for examples of its stream."""
+        """Map a request's rows from this tensor's indices to the stream's indices."""
         return request._replace(rows=self.rows[request.rows])
 
     def _read_step(self, rows: IntArray, draws: IntArray, targets: bool, values: Tensor) -> None:
@@ -229,12 +229,15 @@ def _read_examples(
 def _shape_examples(
     handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
 ) -> Tensor:
+    """Return an empty output; this is the fake kernel of `READ_EXAMPLES`."""
     return rows.new_empty((*rows.shape, *shape), dtype=dtype)
 
 
 def _read_for_many(
     info: Any, dims: Sequence[Any], handle: int, rows: Tensor, draws: Tensor | None, *form: Any
 ) -> tuple[Tensor, int]:
+    """Read the batches of all mapped clients; this is the vmap rule of `READ_EXAMPLES`."""
+
     def lead(values: Tensor, dim: int | None) -> Tensor:
         return (
             values.expand(info.batch_size, *values.shape) if dim is None else values.movedim(dim, 0)
@@ -244,7 +247,7 @@ def _read_for_many(
     return READ_EXAMPLES(handle, *many, *form), 0
 
 
-# The read is an operation of its own, which torch's compiler calls and does not look into.
+# The read is a custom operator, so it is opaque to torch's compiler.
 _LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
 _LIBRARY.define(
     "read_examples(int handle, Tensor rows, Tensor? draws, bool targets, int[] shape,"

@@ -70,7 +70,7 @@ class Survey(Request):
 
 
 class Inspection(Survey):
-    """A survey that reads each example twice with one seed, with another, and with the first."""
+    """A survey that tests reproducibility by reading each example under seeds A, A, B and A."""
 
     def _read(self, source: LazySet, row: int, seed: int) -> Example:
         item = source.read_item(row, seed)
@@ -80,7 +80,7 @@ class Inspection(Survey):
             return example._replace(fault=fault)
         if digest_values(source.read_item(row, seed ^ 1)) == first:
             return example
-        # A cutout in place erases the same values under one seed, and keeps those of another.
+        # An in-place cutout is idempotent under one seed, but another seed's erasure persists.
         is_restored = digest_values(source.read_item(row, seed)) == first
         return example._replace(is_random=True, fault="" if is_restored else ACCUMULATING)
 

@@ -56,7 +56,7 @@ def load_pairs(
             if started and read_global_states() != before:
                 note_draw()
                 if seed is not None:
-                    # Stored runs have the draws that follow a first look at every set.
+                    # Read each remaining set's first item, to match the draws of stored runs.
                     started, _ = None, [unseen.pop(later)[0] for later in [*unseen]]
             pairs.append(pair(started or given, name))
         if read_global_states() != before:
@@ -69,7 +69,7 @@ def load_pairs(
 
 
 def _inspect(datasets: Mapping[str, Any], has_drawn: bool) -> bool:
-    """Warn of examples that another run would not read again; return whether any is random."""
+    """Warn of examples that are not reproducible; return whether any has a random transform."""
     lazy = LazyExamples([open_set(one, name) for name, one in datasets.items()])
     count = lazy.starts[-1]
     rows = select_sample(count) if has_drawn else select_sample(count, _REREAD)
@@ -84,7 +84,7 @@ def _has_items(given: Any) -> bool:
 
 
 class _Started(Dataset[Any]):
-    """A set whose first example has been read; a second read might find it changed."""
+    """A dataset wrapper that caches the first example, since a second read might differ."""
 
     def __init__(self, items: Any) -> None:
         self._items, self.first = items, items[0]

@@ -42,7 +42,7 @@ log = get_logger(__name__)
 
 
 class JoinedSets(NamedTuple):
-    """The examples of some sets, one set after another.
+    """The concatenated examples of several datasets.
 
     Attributes:
         x: The inputs, [n, ...].
@@ -221,7 +221,7 @@ def warn_of_random_evaluation(name: str) -> None:
 
 
 def _report(named: Mapping[str, Any], joined: JoinedSets, is_evaluated: bool) -> None:
-    """Say where the examples mean something else than in a loop over a `DataLoader`."""
+    """Warn where the run reads the examples differently from a plain `DataLoader` loop."""
     name, first = next(iter(named.items()))
     if joined.lazy is not None:
         loaders = {one.name: one.options for one in joined.lazy.sets if one.options}

@@ -20,7 +20,7 @@ _LARGEST_SEED = 1 << 64
 
 
 class OwnGenerators:
-    """Random generators. Those that start in one state always get one seed."""
+    """A dataset's random generators. Generators with equal initial states get equal seeds."""
 
     def __init__(self, generators: Sequence[Any]) -> None:
         self.generators = generators
@@ -34,7 +34,7 @@ class OwnGenerators:
 
     @property
     def is_unseeded(self) -> bool:
-        """True if a generator of NumPy was created without a seed; others do not tell."""
+        """True if a NumPy generator was created without a seed; other kinds do not record it."""
         # Both kinds pickle as a call on their bit generator.
         sources = (one.__reduce__()[1][0] for one in self.generators if isinstance(one, _OF_NUMPY))
         seeds = (getattr(getattr(one, "seed_seq", None), "entropy", None) for one in sources)
@@ -69,7 +69,7 @@ class OwnGenerators:
 
 
 def find_generators(dataset: Any) -> list[Any]:
-    """Return the random generators among an object's attributes, theirs, and so on."""
+    """Search an object's attributes recursively for random generators."""
     return _search(dataset, _list_parts)
 
 

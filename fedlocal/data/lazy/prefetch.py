@@ -122,7 +122,7 @@ class Prefetcher:
                 queue.submitted, queue.batches = queue.taken, {}
 
     def _repeat_failed(self, request: Request, failure: Failure) -> Any:
-        """Read a batch here, which raises an error of the user's code with its own frames."""
+        """Retry a failed read in this process, so that a user's error has its full traceback."""
         try:
             batch = self._read_here(request)
         except Exception as error:

@@ -147,11 +147,12 @@ def split_rows(x: Tensor, rows: IntArray, size: int, is_rowwise: bool = True) ->
 
 
 def has_own_batches(x: Tensor) -> bool:
-    """Return whether inputs come from sets that each decide on their batches."""
+    """Return whether each underlying dataset is batched separately, by a loader or collation."""
     if isinstance(x, CollatedInputs):
         return True
     return isinstance(x, StreamedInputs) and bool(x.stream.examples.loaders)
 
 
 def _cut(rows: IntArray, size: int) -> list[IntArray]:
+    """Split rows into consecutive batches of at most `size`."""
     return [rows[start : start + size] for start in range(0, len(rows), size)]

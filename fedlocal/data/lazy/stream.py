@@ -68,7 +68,7 @@ class Stream:
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
 
     def expect(self, clients: Sequence[Sequence[Request]]) -> None:
-        """Let the workers read the batches of each client, in place of those expected before."""
+        """Queue each client's batches for prefetching, replacing the earlier queues."""
         queues = map(self.prefetcher.open_queue, clients if self.prefetcher.workers else ())
         self._expected = {
             _identify(request): (queue, index)
@@ -169,7 +169,7 @@ class ExampleStream(Stream):
         return targets
 
     def _check(self, request: Request, batch: Pairs) -> Pairs:
-        """Return a batch; refuse it if its targets should be those in memory and are not."""
+        """Validate and return a batch; fixed targets must equal the cached targets."""
         _check_same_form(self.first, batch)
         is_fixed = request.seeds is None or self.has_labels
         if is_fixed and not batch.y.equal(self.targets[torch.tensor(request.rows)]):

@@ -22,7 +22,7 @@ class Failure(str):
 
 
 class Reader(Dataset[Any]):
-    """The work of a worker, whose indices are tasks."""
+    """The dataset that a worker reads; each index is a read task."""
 
     def __init__(self, examples: LazyExamples) -> None:
         self.examples = examples
@@ -61,7 +61,7 @@ def set_up_worker(worker: int) -> None:
 
 
 def _exit_with_parent() -> None:
-    """Exit once the parent says so or has died; a worker may have inherited the folder's lock."""
+    """Exit on the parent's SIGTERM or death; a worker may have inherited the folder's lock."""
     parent = multiprocessing.parent_process()
     while parent is not None and parent.is_alive():
         received = signal.sigtimedwait({signal.SIGTERM}, 0.1)

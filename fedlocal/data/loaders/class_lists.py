@@ -83,7 +83,7 @@ def _find_numberings(name: str, given: Any, known: dict[int, Numbering]) -> list
 
 
 def _read_numbering(name: str, given: Any) -> Numbering:
-    """Read one set. Only the forms that version 0.7 compared are strict, since the others ran."""
+    """Read a dataset's class numbering; for compatibility, only forms 0.7 checked are strict."""
     if is_hugging_face(given):
         is_transformed = given.format["type"] == "custom"
         target = None if is_transformed else given.features.get(find_target(given))

@@ -55,7 +55,7 @@ class _CollatedDataset(OpenedDataset):
     """Examples of any structure. Its targets only serve partitions, and may be zeros."""
 
     def validate(self) -> None:
-        """Leave the checks to the trial of the model."""
+        """Skip validation; the trial run of the model checks these examples."""
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -115,7 +115,7 @@ class _Opener(SetOpener):
 
 
 def get_origin(dataset: Dataset) -> DataOrigin:
-    """Return what is known of the user's sets behind a dataset."""
+    """Return the `DataOrigin` of a dataset, or an empty one if it has none."""
     return dataset.origin if isinstance(dataset, OpenedDataset) else DataOrigin()
 
 

@@ -70,6 +70,7 @@ def single_split(
 
 
 def _snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[str, Any]:
+    """Read a cached Hub snapshot as a single train split."""
     return {"train": as_dataset(_local(name, folder, columns))}
 
 

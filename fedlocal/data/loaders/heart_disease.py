@@ -42,7 +42,7 @@ COLUMNS = (
     "age", "sex", "cp", "trestbps", "chol", "fbs", "restecg",
     "thalach", "exang", "oldpeak", "slope", "ca", "thal",
 )  # fmt: skip
-# By the UCI description.
+# Levels of the categorical columns, from UCI's description.
 LEVELS = {
     "sex": (0, 1),
     "cp": (1, 2, 3, 4),
@@ -67,7 +67,7 @@ def heart_disease(
     preparation: str | None = None,
     test_rows: Sequence[int] | None = None,
 ) -> Dataset:
-    """Whether a patient has heart disease: 303 + 294 + 123 + 200 patients, 2 classes.
+    """Load UCI's heart disease diagnoses: 303 + 294 + 123 + 200 patients, 2 classes.
 
     Missing numbers are imputed with the median and missing categories with the most frequent
     category; then numeric columns are standardized. These statistics are fitted on the training
@@ -242,7 +242,7 @@ def _usual(name: str, measured: FloatArray) -> float:
 
 
 def _terms(fit: _Fit, missing: list[int]) -> list[Term]:
-    """Return the meaning of the inputs of `_encoded`; `missing` values are counted by column."""
+    """Describe each feature of `_encoded`; `missing` has each column's missing-value count."""
     terms = list[Term]()
     for name, mean, std in zip(COLUMNS, fit.mean.tolist(), fit.std.tolist(), strict=True):
         levels = LEVELS.get(name, ())

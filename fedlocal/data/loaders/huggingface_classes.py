@@ -27,7 +27,7 @@ def conflicting_columns(features: Sequence[Any]) -> list[str]:
 
 
 def with_shared_classes(parts: Sequence[Any], source: str) -> list[Any]:
-    """Return the datasets with equal class lists, in which the names keep their first order.
+    """Give the datasets identical class lists, in order of first appearance.
 
     Raises:
         ValueError: A dataset has class numbers without names, and the other datasets disagree.
@@ -66,6 +66,7 @@ def with_shared_types(parts: Sequence[Any], source: str) -> list[Any]:
 
 
 def _names(features: Any, column: str) -> tuple[str, ...]:
+    """Return the class names of a column; () if it is not a `ClassLabel`."""
     return tuple(getattr(features.get(column), "names", None) or ())
 
 

@@ -88,7 +88,7 @@ def parquet_files(folder: Path) -> list[Path]:
 
 
 def text_files(folder: Path) -> list[list[Path]]:
-    """Return the JSON files and the CSV files below a folder, as far as it has each format."""
+    """List the JSON files and the CSV files below a folder, with one list per format found."""
     files = [
         file
         for file in sorted(folder.rglob("*"))

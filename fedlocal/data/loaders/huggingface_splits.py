@@ -63,7 +63,7 @@ def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, 
     else:
         splits = _by_shards(names) or _by_words(path, names)
         used = {name for some in splits.values() for name in some}
-        # Other files are splits that nothing chooses by itself, unless there is no other.
+        # Remaining files form splits that are chosen automatically only if no other split exists.
         splits |= _grouped({name: f"./{_stem(name)}" for name in names if name not in used})
     for split, some in splits.items():
         folders = sorted({str(path / name.parent) for name in some})
@@ -173,7 +173,7 @@ def _uses(name: str) -> tuple[str, ...]:
 
 
 def candidates(splits: Collection[str], use: str) -> list[str]:
-    """Return the split with a usual name for this use, or else all whose name has such a word.
+    """Return the split with a standard name for `use`, or else all splits that contain one.
 
     >>> candidates(["train", "train_extra"], "train"), candidates(["test_a", "eval_b"], "test")
     (['train'], ['test_a', 'eval_b'])
@@ -190,7 +190,7 @@ def chosen(
     given: Mapping[str, str],
     reading: int,
 ) -> list[str]:
-    """Return the training, test and validation splits, as far as they exist.
+    """Choose the training split, and the test and validation splits if they exist.
 
     Args:
         path: The folder, for messages.

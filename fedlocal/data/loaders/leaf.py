@@ -32,7 +32,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# The 80 characters of LEAF's Shakespeare, by code point: a part of its users has as many classes.
+# The 80 characters of LEAF's Shakespeare, by code point: a subset of users keeps all classes.
 CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
 # CelebA's image folder within the dataset's folder `data`, and the image size that LEAF trains on.
 _IMAGES, _SIZE = "raw/img_align_celeba", 84
@@ -163,6 +163,7 @@ def _users(folder: Path) -> Iterator[_User]:
 
 
 def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Convert one user's JSON inputs and targets to arrays; see `_User`."""
     if isinstance(x[0], str) and isinstance(y[0], str):
         return _code_points(x), _code_points(y)[:, 0]
     if isinstance(x[0], str):

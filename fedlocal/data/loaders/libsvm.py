@@ -25,7 +25,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 _CONTENT = "LIBSVM text, plain or .gz,"
-# A matrix of zeros takes far more memory than their absence in the file: rcv1 280 times as much.
+# Limit on the ratio of the dense matrix's size to the sparse file's size; rcv1 has a ratio of 280.
 _MAX_TIMES = 1000
 
 
@@ -121,6 +121,7 @@ def _files(path: str | Path, test: str | Path | None) -> list[Path]:
 
 
 def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
+    """Parse a file into its labels and sparse entries; `fractions` allows non-integer labels."""
     labels: list[float] = []
     rows: list[int] = []
     columns: list[int] = []

@@ -216,10 +216,11 @@ def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
 
 
 def _targets(path: Path, key: str, y: np.ndarray, num_classes: int | None) -> Tensor:
+    """Convert targets to int64 classes, or to floats [n, ...] if `num_classes` is None."""
     if num_classes is not None:
         return as_targets(y, f"{path}: {key}").long()
     column = y if y.ndim > 1 else y[:, None]
-    # As int64, since bytes would be pixels.
+    # Widen to int64, since uint8 would be treated as pixels.
     wide = column if y.dtype.kind == "f" else as_targets(column, f"{path}: {key}").numpy()
     return as_numbers(wide, f"{path}: {key}")
 

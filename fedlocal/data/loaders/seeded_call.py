@@ -30,7 +30,7 @@ _SEEDERS = (
 
 
 def call_once(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
-    """Return the examples of one call, under the present states of the global generators.
+    """Call a data function once under the current global RNG states, and read its examples.
 
     Args:
         call: The function.

@@ -85,6 +85,7 @@ def synthetic(
 
 
 def _model(rng: np.random.Generator, mean: float) -> tuple[FloatArray, FloatArray]:
+    """Draw the weight and bias of a softmax model from N(mean, 1)."""
     weight = rng.normal(mean, 1.0, (NUM_FEATURES, NUM_CLASSES))
     return weight, rng.normal(mean, 1.0, NUM_CLASSES)
 
@@ -95,6 +96,7 @@ def _client(
     beta: float,
     shared: tuple[FloatArray, FloatArray] | None,
 ) -> tuple[FloatArray, NDArray[np.int64]]:
+    """Generate one client's inputs and labels; `shared` is the common model of IID data."""
     size = int(rng.lognormal(4.0, 2.0)) + 50
     if shared is None:
         weight, bias = _model(rng, mean=rng.normal(0.0, alpha))

@@ -14,7 +14,7 @@ from fedlocal.utils.checks import did_you_mean
 # A frame of pandas and one of its columns. By pandas' annotations a column may be a frame.
 Frame = Any
 Column = Any
-# Names that a line lists.
+# Maximum number of names in a message.
 SHOWN = 8
 # Truth values in text, which a column with missing values has.
 TRUTH = {"true": 1, "false": 0}
@@ -77,7 +77,7 @@ def meant(columns: Collection[str], given: str) -> list[str]:
 
 
 def other_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
-    """Return the wanted name of each column that differs from it in letter case alone.
+    """Map each column that differs from a wanted name only in letter case to that name.
 
     >>> other_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
     {'Age': 'age'}
@@ -106,7 +106,7 @@ def of_kind(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
 
 
 def blocks(frame: Frame, names: Sequence[str]) -> Iterator[tuple[Sequence[str], FloatArray]]:
-    """Yield some columns of numbers at a time: names, and values [columns, n], not to be changed.
+    """Yield numeric columns in blocks: their names, and read-only values [columns, n].
 
     An operation of pandas for each column would take minutes for a wide table.
     """
@@ -129,7 +129,7 @@ def numbers_of(column: Column) -> FloatArray:
         values: Column = pd.to_numeric(truth, errors="coerce")
         lost = values.isna() & column.notna()
         if lost.any():
-            # One word makes text of all numbers with a unit.
+            # One non-numeric cell leaves all numbers with a unit as text; report that cell.
             words = lost & ~column.astype(str).str.fullmatch(r"[-+]?[\d.,]+ \S+")
             why = "which is not a number" if words.any() else "and not all cells have this unit"
             raise BadCell(column[words if words.any() else lost], why)

@@ -90,7 +90,7 @@ def _forms(some: list[str]) -> list[str]:
 
     if re.match(r"\d{4}(-|\d{4}$)", some[0]):
         return ["ISO8601"]
-    # Points stand after the day, and a year in front has the month after it.
+    # Dotted dates are day-first, and a leading year is followed by the month.
     days = [True] if re.match(r"\d\d?\.", some[0]) else [False, not re.match(r"\d{4}", some[0])]
     with warnings.catch_warnings(action="ignore"):
         found = {guess_datetime_format(cell, dayfirst=day) for cell in some for day in days}

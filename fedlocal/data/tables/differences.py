@@ -14,11 +14,11 @@ from numpy.typing import NDArray
 from fedlocal.data.tables.columns import Column, Frame, blocks, listed, of_kind, texts_of
 from fedlocal.utils.arrays import FloatArray, IntArray
 
-# Values that a range needs, and values that suffice for it.
+# Minimum and sufficient sample sizes for estimating a range.
 FEW, ENOUGH = 5, 10_000
-# Clients that are compared with each other, the largest ones; and columns, the first ones.
+# Maximum numbers of clients (the largest) and of columns (the first) to compare.
 CLIENTS, COLUMNS = 20, 1000
-# Values of a column of categories, at most: of text, and of numbers.
+# Maximum number of distinct values in a categorical column: for text, and for numbers.
 TEXTS, NUMBERS = 100, 5
 # Probability below which a client's lack of a category is not attributed to chance.
 CHANCE = 1e-3
@@ -117,7 +117,7 @@ def mismatch_warnings(ranges: Mapping[str, str], lone: Mapping[str, Collection[s
 
 
 def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, list[str]]:
-    """Return the clients with each category that only one has, or that one improbably lacks."""
+    """Map each category that only one client has, or one improbably lacks, to its clients."""
     import pandas as pd
 
     codes, values = pd.factorize(column, sort=True)
@@ -131,7 +131,7 @@ def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, l
     # Among many rare categories, some are absent from some client by chance.
     chance = np.where(rare, CHANCE / counts.size, CHANCE)
     unlikely = ((1 - share) ** (sizes * ~has) < chance).any(axis=0) & (len(names) <= CLIENTS)
-    # A rare number is no other spelling.
+    # A rare number is not a spelling variant.
     alone = (has.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
     texts = texts_of(pd.Series(values))
     for k in np.flatnonzero(alone & rare):

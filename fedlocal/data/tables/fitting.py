@@ -78,18 +78,18 @@ def _numbers(
     whole: Collection[str],
     kept: Collection[str],
 ) -> Iterator[tuple[str, Fitted]]:
-    """Yield the rules of columns by their known values, [columns, m]."""
+    """Fit and yield the rule of each numeric column from non-missing values, [columns, m]."""
     if not values.size:
         yield from ((name, "empty") for name in names)
         return
-    # Rounding gives equal numbers a deviation.
+    # Rounding errors can give a constant column a nonzero standard deviation.
     equal = (values == values[:, :1]).all(axis=1)
     mean = np.where(equal, values[:, 0], values.mean(axis=1))
     scale = np.where(equal, 1.0, values.std(axis=1, mean=mean[:, None]))
     some = np.sort(sample(values))
     different = _different(some)
     rounded = ((some - mean[:, None]) / scale[:, None]).astype(np.float32)
-    # Random numbers of float64 lose a few.
+    # Allow 1%, since even random float64 values collide occasionally in float32.
     merged = _different(rounded) < 0.99 * different
     found = np.column_stack([_medians(values, some), mean, scale, usual(some)]).tolist()
     for k, (name, (fill, centre, spread, *most)) in enumerate(zip(names, found, strict=True)):
@@ -126,7 +126,7 @@ def _medians(values: FloatArray, some: FloatArray) -> FloatArray:
 
 
 def _of_text(column: Column, kept: bool) -> Fitted:
-    """Return the rule of a column of text, or of truth values."""
+    """Fit the preprocessing rule of a text or Boolean column."""
     name, missing = str(column.name), int(column.isna().sum())
     values = sorted(texts_of(column.drop_duplicates().dropna()).unique())
     if not values:

@@ -84,7 +84,7 @@ class Range:
         return [Term(self.name, None, (self.low + self.high) / 2, (self.high - self.low) / 2)]
 
     def encode(self, column: Column) -> FloatArray:
-        """Return its inputs, [n, 1]."""
+        """Impute missing values, clip to the bounds and scale to -1..1, [n, 1]."""
         values = numbers_of(column)
         kept = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
         return ((2 * kept - self.low - self.high) / (self.high - self.low))[:, None]
@@ -127,12 +127,12 @@ class Category:
         return [value for value in self.values if value is not None]
 
     def unknown(self, column: Column) -> list[str]:
-        """Return the cells whose value has no input, in the order of these."""
+        """Return the non-missing cells of unknown categories, as sorted text."""
         present = column.dropna()
         return sorted(texts_of(present[codes_of(present, self.known) < 0]))
 
     def encode(self, column: Column) -> NDArray[np.bool_]:
-        """Return its inputs, [n, values]."""
+        """Return the one-hot encoding of a column, [n, values]."""
         codes = codes_of(column, self.known)
         if None in self.values:
             codes[column.isna().to_numpy()] = len(self.values) - 1
@@ -171,7 +171,7 @@ def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDA
 
 
 def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, Number]) -> None:
-    """Write the inputs of the frame's columns at these places, some rows at a time."""
+    """Impute and standardize numeric columns into `x` at the keys of `numbers`, in row blocks."""
     texts = {*frame.columns} - {*of_kind(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
     fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T

@@ -15,7 +15,7 @@ from fedlocal.utils.arrays import FloatArray
 _LONG = [n for k in range(3, 10) for n in (10**k - 1, 10**k - 2, 10**k - 3, 10**k // 9 * 8)]
 _ANY_SIGN = (9, 99, 98, 97, 88, 77, 99.9, 999.9, 9999.9, 99.99, 999.99, 777, 7777, *_LONG)
 CODES = np.array([-1, -7, -8, *_ANY_SIGN, *(-code for code in _ANY_SIGN)], dtype=np.float64)
-# Different values from which the spread of a column says what is far.
+# Minimum number of distinct values for detecting outliers by a column's spread.
 SPREAD = 8
 # Share of zeros from which a column is a sparse amount, such as a capital loss.
 _SPARSE = 0.8
@@ -94,7 +94,7 @@ def say_codes(frame: Frame, columns: Collection[str]) -> list[str]:
 
 
 def _may_be_far(block: FloatArray, ends: FloatArray) -> FloatArray:
-    """Return which columns have a code, or a wide gap, at an end; a quick look at all of them."""
+    """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap."""
     some, (low, high) = sample(block), ends.T[:, :, None]
     inner = np.where((some > low) & (some < high), some, np.nan)
     first, last = np.fmin.reduce(inner, axis=1), np.fmax.reduce(inner, axis=1)

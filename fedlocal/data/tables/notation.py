@@ -29,7 +29,7 @@ class Notation:
 
     @classmethod
     def of(cls, missing: Any = (), conversions: Any = (), units: Any = ()) -> "Notation":
-        """Return the notation that settings, or the fields of a stored one, give.
+        """Build a notation from the user's settings or from stored fields.
 
         Raises:
             ValueError: A conversion that cannot be read.
@@ -69,7 +69,7 @@ class Notation:
         texts: Collection[str] = (),
         names: Collection[Any] = (),
     ) -> Sheet:
-        """Return a table without codes and with converted units in these columns.
+        """Mask the missing-value codes and convert the units in these columns of a table.
 
         Args:
             sheet: The table; it may lack some of the columns.
@@ -106,6 +106,7 @@ class Notation:
         )
 
     def _finds(self, sheet: Sheet, columns: Collection[str]) -> bool:
+        """Return whether this notation's single code or conversion matches any cell."""
         if self.missing:
             return self.applied(sheet, columns).frame is not sheet.frame
         return has_unit(sheet, conversion(self.conversions[0]), columns)

@@ -14,7 +14,7 @@ from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.escaping import csv_cell
 
-# Clients that are printed one by one, and lines of one kind.
+# Maximum numbers of individually printed clients, and of printed lines per kind.
 EACH, LINES = 10, 12
 # Kinds of lines: a number of rows or groups, those of a class, a sum, and cells without a value.
 COUNT, CLASS, SUM, MISSING = "count", "class", "sum", "missing"
@@ -40,7 +40,7 @@ class Overview(NamedTuple):
 
     @property
     def _rows(self) -> FloatArray:
-        """Number of rows; shares of none are undefined."""
+        """Row counts, with NaN for zero so that shares of no rows are undefined."""
         return np.where(self.counts[ROWS], self.counts[ROWS], np.nan)
 
     def _values(self) -> dict[tuple[str, str], FloatArray]:
@@ -86,6 +86,7 @@ class Overview(NamedTuple):
         return shown
 
     def _cells(self, kind: str, values: FloatArray, clients: int) -> list[str]:
+        """Format a statistic for all rows, and for each client or the two extreme clients."""
         shares = values / self._rows if kind == CLASS else values
         places: Iterable[int] = range(1 + clients)
         if clients > EACH:

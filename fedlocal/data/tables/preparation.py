@@ -91,7 +91,7 @@ class Preparation:
         return self.encoded(self.adopted(self.sheet_of(frame)).frame)
 
     def sheet_of(self, frame: Frame) -> Sheet:
-        """Return a user's frame as the table of a file."""
+        """Wrap a user's data frame as a `Sheet`."""
         return given_sheet(frame, {column.name for column in self.columns} - {*self.texts})
 
     def adopted(self, sheet: Sheet, *others: str) -> Sheet:
@@ -208,13 +208,13 @@ def _units_in(stored: Mapping[str, Any]) -> dict[str, str]:
 
 
 def say_left_out(reasons: Mapping[str, str]) -> list[str]:
-    """Return the line on what is left out and why, if anything is."""
+    """Return a log line that lists the excluded columns and rows with reasons; [] for none."""
     named = [f"{name} ({reason})" for name, reason in reasons.items()]
     return [f"left out: {listed(named, REASONS)}"] if named else []
 
 
 def learnt_for(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
-    """Return what rows reveal to preprocessing fitted on them; see `Dataset.learnt`."""
+    """List the statistics that the preprocessing takes from the rows; see `Dataset.learnt`."""
     scaled = any(isinstance(each, Number) and each.scale != 1 for each in columns)
     said = {
         "means, deviations and medians of numbers": scaled,
@@ -237,7 +237,7 @@ def read_preparation(path: Path) -> Preparation:
 
 
 def preparation_in(path: Path, stored: Mapping[str, Any]) -> Preparation:
-    """Return the preprocessing that is the content of this file; see `read_preparation`."""
+    """Parse the preprocessing from a file's JSON content; see `read_preparation`."""
     with parsing(path, "the preparation of a table"):
         check_format(path, stored["format"])
         if "rows" in stored:

@@ -75,7 +75,7 @@ class Public:
     def prepares(
         self, path: Path, names: Sequence[str], free: Sequence[str], indicators: bool = False
     ) -> Preparation:
-        """Return the preprocessing of a table, for which no row is read.
+        """Build a table's preprocessing from public knowledge, without reading its rows.
 
         Args:
             path: The table.

@@ -73,6 +73,7 @@ def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Pu
 
 
 def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build a dict from JSON pairs; raise ValueError for a duplicate key."""
     found: dict[str, Any] = {}
     for name, value in pairs:
         if name in found:
@@ -84,7 +85,7 @@ def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _of_other_data(name: str, content: Mapping[str, Any]) -> Public:
     """Return the preprocessing that a run or a deployment has stored, as public knowledge."""
     made = preparation_in(Path(name), content)
-    # What the other rows lacked says nothing of these.
+    # Reset the diagnostics, which describe the other table's rows.
     columns = tuple(
         replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
         for each in made.columns
@@ -125,6 +126,7 @@ def _column(place: str, name: str, spec: Any) -> Kind | None:
 
 
 def _target(name: str, given: Any, task: str) -> Target:
+    """Parse the file's `target` entry into classes or a regression scale."""
     stated = _named(name, "target", given)
     if len(stated) != 1:
         raise ValueError(f"{name}: target must name one column, got {listed(stated) or 'none'}")
@@ -182,7 +184,7 @@ def _is_quoted_range(given: Any) -> bool:
 
 
 def _texts(place: str, given: Any, advice: str) -> list[str | None]:
-    """Return different values as text, None for a missing one."""
+    """Parse a list of distinct categories as text; None stands for a missing value."""
     plain = isinstance(given, list | tuple) and all(
         each is None or isinstance(each, str | int | float) for each in given
     )

@@ -148,7 +148,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
 
 
 def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles) -> Roles:
-    """Return the roles with the names that the table has, and with a target."""
+    """Resolve the roles to the table's column names, and infer the target if none is given."""
     given = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
     found: dict[str, Any] = {
         key: find_column(columns, name, key) for key, name in given.items() if name is not None

@@ -56,7 +56,7 @@ def name_of(file: Path) -> str:
 
 
 def with_shared_owners(sheets: Sequence[Sheet]) -> list[Sheet]:
-    """Record in their layouts which files of a folder have one name, and so one client."""
+    """Assign files with the same name to one client, recorded in their layouts."""
     names = with_twins([clean_text(name_of(sheet.path)) for sheet in sheets])
     counts = Counter(names)
     if shared := [name for name, count in counts.items() if count > 1]:
@@ -159,7 +159,7 @@ def located(sheets: Sequence[Sheet]) -> Iterator[None]:
 
 
 def given_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
-    """Return a user's frame as the table of a file; its `numbers` may be texts with a unit."""
+    """Wrap a user's data frame as a `Sheet`; its `numbers` columns may be text with a unit."""
     frame, wanted = frame.rename(columns=str), {name.casefold() for name in numbers}
     texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
     read = {name: clean(frame[name], ".") for name in texts if name.casefold() in wanted}

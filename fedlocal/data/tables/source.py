@@ -85,6 +85,7 @@ class Source:
         return [with_owner(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 
     def _sheets(self, path: Path, roles: Roles, place: str = "") -> list[Sheet]:
+        """Read each file at `path`; `place` prefixes the keys of their stored layouts."""
         named: dict[str, Any] = {"target": roles.target, "client": roles.client, "keep": roles.keep}
         layouts = {} if self.stored is None else self.stored.layouts
         files = files_of(path)

@@ -54,7 +54,7 @@ def ties_of(rows: Rows) -> Ties | None:
 def at_random(
     labels: IntArray | None, owners: IntArray, ties: Ties | None, fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
-    """Return training and test examples of each class and client; each client keeps one to train.
+    """Split at random, stratified by class and client; each client keeps a training example.
 
     Args:
         labels: Class of each example, [n]; None if labels must not affect the split.
@@ -77,7 +77,7 @@ def at_random(
 def by_date(
     rows: Rows, ties: Ties, fraction: float, start: str | float | None
 ) -> tuple[IntArray, IntArray]:
-    """Return the examples before a time, and those of the groups that begin from then on.
+    """Split at a cutoff time: train on earlier rows, and test on groups that begin from it on.
 
     Args:
         rows: The examples.

@@ -11,7 +11,7 @@ from fedlocal.data.tables.columns import BadCell, Column, codes_of, listed, numb
 # Names of a target column, in order of preference.
 TARGETS = ("target", "label", "class", "y")
 TASKS = ("auto", "classes", "numbers")
-# Whole numbers with more different values are numbers to predict, and no classes.
+# An integer target with more distinct values is treated as regression.
 MOST_CLASSES = 20
 
 
@@ -47,7 +47,7 @@ class Target:
         if self.classes is not None:
             return self
         values = numbers_of(column)
-        # Rounding gives equal numbers a deviation.
+        # Rounding errors can give a constant column a nonzero standard deviation.
         if (values == values[0]).all():
             return Target(self.name, None, float(values[0]))
         return Target(self.name, None, float(values.mean()), float(values.std()))

@@ -93,7 +93,7 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
 
 
 def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
-    """Return whether a conversion finds numbers in one of these columns."""
+    """Return whether any of these columns has numbers in the conversion's source unit."""
     names = [name for name in meant(columns, rule.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
     units = (_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names)
@@ -170,6 +170,7 @@ def common_unit(
 
 
 def _advice(name: str, source: str, unit: str) -> str:
+    """Suggest the `dataset.units` setting that converts a column between two units."""
     source, unit = (unit, source) if not unit else (source, unit)
     equation = " ".join(f"1 {source} = FACTOR {unit}".split())
     return f"to convert, set 'dataset.units=[\"{name}: {equation}\"]'"

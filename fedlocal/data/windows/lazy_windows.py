@@ -131,12 +131,12 @@ class LazyWindows(TensorWithoutMemory):
         return range(first // width, (first + extent) // width + 1) if self.numel() else range(0)
 
     def _laid_over(self, rows: Tensor, first: int = 0) -> Tensor:
-        """Return this view of a tensor that holds the rows of the table from `first` on."""
+        """Apply this view's layout to `rows`, which holds the table's rows from `first` on."""
         offset = self.storage_offset() - first * self._table.width
         return rows.as_strided(self.shape, self.stride(), offset)
 
     def _shared(self) -> Tensor:
-        """Return this view as an ordinary one of the loaded table."""
+        """Load the table, and return this view as an ordinary tensor that shares its memory."""
         return self._laid_over(self._table.load())
 
     def _is_copied(self) -> bool:
@@ -191,6 +191,7 @@ def _is_rows(index: Any) -> bool:
 
 
 def _empty(table: WindowTable) -> Tensor:
+    """Return a meta tensor with the table's shape."""
     return torch.empty((len(table.source), table.width), dtype=torch.int64, device="meta")
 
 

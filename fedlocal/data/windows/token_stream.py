@@ -62,6 +62,7 @@ class TokenStream:
         return self._scanned()
 
     def _scanned(self) -> Scan:
+        """Compute the digest and each block's token range in one pass."""
         digest, lows, highs = hashlib.sha256(self.tokens.dtype.str.encode()), [], []
         for start in range(0, len(self.tokens), BLOCK):
             block = self.tokens[start : start + BLOCK]
@@ -96,7 +97,7 @@ class MappedStream(TokenStream):
     def __init__(
         self, mapped: np.memmap[Any, Any], most: int | None, path: Path, stamp: Stamp
     ) -> None:
-        """Take the first `most` tokens of the map of a file that had this stamp before."""
+        """Wrap the first `most` mapped tokens; `stamp` was taken before the file was mapped."""
         super().__init__(np.asarray(mapped)[:most])
         self._map: Any = mapped.base
         self._path, self._stamp = path, stamp
@@ -146,7 +147,7 @@ def mapped_stream(
 
 
 def _wait_for_next_tick(stamp: Stamp) -> None:
-    """Wait until a further write would give a file that was just written another stamp."""
+    """Wait out the file system's time resolution, so that any later write changes the stamp."""
     tick = _TICK if stamp.changed % 10**9 else _COARSE_TICK
     if abs(age := (time.time_ns() - stamp.changed) / 1e9) < tick:
         time.sleep(tick - age)

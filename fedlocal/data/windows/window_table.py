@@ -46,6 +46,7 @@ class WindowTable:
         return READ_WINDOWS(self._handle, rows, columns.start, columns.stop)
 
     def _gathered(self, rows: Tensor, columns: range) -> Tensor:
+        """Read the indexed rows eagerly, from the loaded table or else from the source."""
         if self.loaded is not None:
             first = columns.start - self.columns.start
             return self.loaded.narrow(1, first, len(columns))[rows]
@@ -110,16 +111,18 @@ def _read_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor
 
 
 def _shape_of_windows(handle: Tensor, rows: Tensor, first: int, stop: int) -> Tensor:
+    """Return an empty output; this is the fake kernel of `READ_WINDOWS`."""
     return rows.new_empty((*rows.shape, stop - first))
 
 
 def _windows_of_many(
     info: Any, dims: Sequence[int | None], handle: Tensor, rows: Tensor, first: int, stop: int
 ) -> tuple[Tensor, int]:
+    """Read windows for a batch of index tensors; this is the vmap rule of `READ_WINDOWS`."""
     return READ_WINDOWS(handle, rows.movedim(dims[1] or 0, 0), first, stop), 0
 
 
-# The read is an operation of its own, which torch's compiler calls and does not look into.
+# The read is a custom operator, so it is opaque to torch's compiler.
 _LIBRARY = torch.library.Library("fedlocal", "FRAGMENT")
 _LIBRARY.define("read_windows(Tensor handle, Tensor rows, int first, int stop) -> Tensor")
 _LIBRARY.impl("read_windows", _read_windows, "CompositeExplicitAutograd")

@@ -136,7 +136,7 @@ def read_local(
         )
     targets, count, found = encode_targets(path, y, names, num_classes)
     preparation = replace(made, target=Target(made.target.name, found))
-    # Its checks are those of any dataset: finite numbers, lengths, indices below num_classes.
+    # `Dataset` validates the rest: finite numbers, lengths, indices below num_classes.
     return Dataset(
         str(path), x, targets, None, None, count, preparation=preparation, learnt=(), set_aside=()
     )

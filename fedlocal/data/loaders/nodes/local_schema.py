@@ -89,7 +89,7 @@ def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[N
 
 
 def _can_number(stated: Sequence[Numbering], y: Tensor | None, num_classes: int | None) -> bool:
-    """Return False if a set evidently computes its labels in another way than it states."""
+    """Return False if the labels or the class count contradict the stated class numberings."""
     numbers = {number for one in stated for number in one.numbers.values()}
     labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
     # A model with one logit has two classes.
@@ -131,7 +131,7 @@ def _list_columns(given: Any, data: Dataset) -> list[list[str]]:
 
 
 def _select_names(columns: Sequence[Any]) -> list[str]:
-    """Return no names for a single column, which has no order, or for mere positions."""
+    """Return column names as strings; [] for a single column or for positional labels."""
     are_named = len(columns) > 1 and any(isinstance(name, str | tuple) for name in columns)
     return [*map(str, columns)] if are_named else []
 

@@ -189,6 +189,7 @@ def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
 
 
 def _target(path: Path, names: list[str]) -> str:
+    """Choose the target column: the one named y or label, or else the last one."""
     if len(names) < 2:
         raise ValueError(
             f"{path}: a target and an input are needed, but the columns are only: {listed(names)}"

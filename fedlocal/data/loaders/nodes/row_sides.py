@@ -34,7 +34,7 @@ _MATCHES = (
 
 
 class UnknownSides(Exception):
-    """The rows cannot keep their sides. The text is a constant that quotes no data."""
+    """The rows cannot keep their train/test assignment. The constant message quotes no data."""
 
 
 def create_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
@@ -49,7 +49,7 @@ def create_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
 def assign_sides(
     record: NDArray[Any], keys: NDArray[Any], ties: Ties | None, is_function: bool
 ) -> tuple[IntArray, NDArray[Any]]:
-    """Return the side of each present row, and the record that holds once the run uses them.
+    """Assign each row to `TRAIN`, `TEST` or `UNUSED`; return the sides and the updated record.
 
     Args:
         record: The rows that the run has known.
@@ -90,7 +90,7 @@ def assign_sides(
 
 
 def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
-    """Return the entry of each row, or -1. Equal rows get their entries in order, one each."""
+    """Return each row's index in the record, or -1; duplicates match one to one, in order."""
     entries = np.full(len(keys), -1)
     for names in _MATCHES:
         free = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]

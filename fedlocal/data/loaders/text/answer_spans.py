@@ -58,7 +58,7 @@ def _parts(content: str) -> tuple[str, str, str, str]:
 def _all_at_once(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
-    """Find the answers of a template that copies their text, apart from trimming it."""
+    """Locate all answers together; None unless the template copies them, except for trimming."""
     hidden, owners = list[str](), list[int]()
 
     def hide(part: str, at: int) -> str:
@@ -108,7 +108,7 @@ def _lead(before: str, before_bare: str) -> int:
 def _alone(
     render: Callable[[Messages], str], messages: Messages, at: int, text: str
 ) -> Span | None:
-    """Find one answer as the part of the text that changes with it."""
+    """Locate one answer by rendering the conversation with a placeholder in its place."""
     marked = [*messages]
     marked[at] = {"role": "assistant", "content": _OPEN + _CLOSE}
     before, *after = render(marked).split(_OPEN + _CLOSE)

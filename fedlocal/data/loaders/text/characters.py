@@ -267,5 +267,6 @@ def _windows(codes: Tensor, sequence_length: int, stride: int) -> Tensor:
 
 
 def _examples(parts: list[Tensor]) -> tuple[Tensor, Tensor]:
+    """Concatenate windows, and split them into contexts and next-character targets."""
     windows = torch.cat(parts) if len(parts) > 1 else parts[0]
     return windows[:, :-1], windows[:, -1].contiguous()

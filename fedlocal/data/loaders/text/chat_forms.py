@@ -95,6 +95,7 @@ class FormReader:
         return turns
 
     def _of_instruction(self, place: str, record: Any, rest: dict[str, Any]) -> list[Turn]:
+        """Convert an instruction/output record to turns, removing the used keys from `rest`."""
         asked, answered = self._key(rest, "instruction"), self._key(rest, "output")
         if not answered:
             raise FileRefused(
@@ -112,6 +113,7 @@ class FormReader:
         return [*prompt, _plain("assistant", self._text(place, rest, "output"))]
 
     def _turn(self, place: str, given: Any) -> Turn:
+        """Parse and validate one message."""
         rest = {**given} if isinstance(given, dict) else {}
         if not (self._key(rest, "role") and self._key(rest, "content")):
             raise FileRefused(
@@ -138,6 +140,7 @@ class FormReader:
         return min(present, key=lambda key: rest[key] is None, default="")
 
     def _take(self, rest: dict[str, Any], field: str) -> Any:
+        """Remove and return the value of a field; None if it is absent."""
         return rest.pop(self._key(rest, field), None)
 
     def _text(self, place: str, rest: dict[str, Any], field: str) -> str:
@@ -172,6 +175,7 @@ def _are_messages(value: Any) -> bool:
 
 
 def _role(place: str, given: Any) -> str:
+    """Map a role or its alias to one of `ROLES`; raise FileRefused for an unknown role."""
     role = _OTHER_ROLES.get(name := str(given).lower(), name)
     if role not in ROLES:
         raise FileRefused(

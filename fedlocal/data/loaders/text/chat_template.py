@@ -48,7 +48,7 @@ class Chat:
     ends: frozenset[int]
 
     def text(self, messages: list[dict[str, str]]) -> str:
-        """Return the messages as the model reads them."""
+        """Render the messages with the chat template."""
         template = self.template
         return self.tokenizer.apply_chat_template(messages, chat_template=template, tokenize=False)
 
@@ -103,6 +103,7 @@ class Chat:
         return range(first, last + 1)
 
     def _refusal(self, example: Conversation, what: str) -> FileRefused:
+        """Build the error for a conversation that the template cannot render correctly."""
         return FileRefused(f"{example.place}: {self.name} {what}; {_OTHER}")
 
 
@@ -171,6 +172,7 @@ def _plain(name: str, tokenizer: Any) -> str:
 
 def _check_roles(chat: Chat) -> None:
     def said(*roles: str) -> str:
+        """Render a question and an answer under these roles."""
         pairs = zip(roles, ("Question", "Answer"), strict=True)
         return chat.text([{"role": role, "content": text} for role, text in pairs])
 

@@ -137,7 +137,7 @@ def _read(
     reading: int,
     label: str | None,
 ) -> tuple[list[Conversation], list[Conversation]]:
-    """Return the examples of both files."""
+    """Read the training conversations, and the test conversations if a test file is given."""
     file = existing_file(path, "instructions", _CONTENT)
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")

@@ -17,7 +17,7 @@ log = get_logger(__name__)
 
 # Texts of programs and people for a missing number; the errors of spreadsheets begin with #.
 _MISSING = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)
-# Classes of one example that are named in a line each.
+# Single-example classes get one warning each if there are at most this many.
 _NAMED = 3
 
 
@@ -35,7 +35,7 @@ def is_whole(cell: str) -> bool:
 
 
 def whole(cell: str) -> str:
-    """Return the digits of a whole number from 0 on, however it is written; else nothing.
+    """Return the digits of a non-negative integer in any notation; "" for other cells.
 
     >>> whole(" 2 "), whole("2.0"), whole("2.000e+00"), whole("2.5"), whole("two")
     ('2', '2', '2', '', '')

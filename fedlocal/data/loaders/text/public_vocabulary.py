@@ -42,6 +42,7 @@ def public_characters(path: str | Path, name: str) -> str:
 
 
 def _file(path: str | Path, name: str) -> Path:
+    """Return the expanded path of the public text, which must exist."""
     return existing_file(
         path, name, "a public text with the words and characters of the vocabulary,"
     )

@@ -14,7 +14,7 @@ from fedlocal.utils.run_layout import VOCABULARY
 
 @dataclass(frozen=True)
 class Vocabulary:
-    """What token and class indices mean. A field is empty if it does not apply or is unknown.
+    """The meaning of token and class indices. Unknown or inapplicable fields are empty.
 
     Attributes:
         characters: The character of each token.

@@ -170,7 +170,7 @@ def _renumbered(
 
 
 def _examples(path: Path, rows: list[Row], column: str, reading: int, first: bool) -> list[Row]:
-    """Return the rows of a file that are examples; the first file is the one to train on."""
+    """Drop unlabeled rows and check the labels; `first` marks the training file."""
     if reading > 2:
         rows = labelled(path, rows, column)
     if not rows:

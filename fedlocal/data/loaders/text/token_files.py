@@ -63,6 +63,7 @@ def read_streams(
 
 
 def _bytes(path: Path, reads_json: bool) -> bytes:
+    """Read a file's bytes, or with `reads_json` the texts of its JSON records as UTF-8."""
     if reads_json and (text := json_texts(path)) is not None:
         return text.encode()
     content = read_bytes(path)

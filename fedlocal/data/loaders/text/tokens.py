@@ -37,7 +37,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# A larger number is no token of a file that names no vocabulary.
+# Upper bound on token ids if the vocabulary size is unknown.
 _MOST_TOKENS = 1 << 21
 # Bytes that a run takes for each window: its owner, and its place in the partition.
 _WINDOW_BYTES = 32
@@ -164,7 +164,7 @@ def tokens(
 def _readable(
     files: SplitFiles, needed: SplitFiles, read: Callable[[list[Path]], object]
 ) -> SplitFiles:
-    """Return the files without those that were only found by their names and cannot be read."""
+    """Drop unreadable validation and test files with a warning, except those in `needed`."""
 
     def is_kept(file: Path) -> bool:
         try:
@@ -236,6 +236,7 @@ def _ends_apart(spans: Sequence[Span], fraction: float) -> tuple[list[Span], lis
 
 
 def _windows(spans: Sequence[Span], context: int, size: int | None) -> WindowSource:
+    """Validate the spans, and return their windows."""
     for span in spans:
         _check(span, context, size)
     return WindowSource(tuple(spans), context)
@@ -262,6 +263,7 @@ def evenly_spaced(count: int, most: int | None) -> slice | list[int]:
 
 
 def _check(span: Span, context: int, size: int | None) -> None:
+    """Raise ValueError if a span is too short for a window, or has a token out of range."""
     name, stream = span.name, span.tokens
     if len(stream) <= context:
         raise ValueError(

@@ -117,12 +117,12 @@ class Texts:
             )
 
     def _arrays(self) -> tuple[NDArray[np.int32], IntArray]:
-        """Return the words of all texts, and the end of each text in them after a first 0."""
+        """Return the concatenated word indices of all texts, and the texts' offsets, [n + 1]."""
         return np.frombuffer(self._words, np.int32), np.frombuffer(self._ends, np.int64)
 
 
 def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice: str = "") -> None:
-    """State a large share of unknown words in the results of `Texts.tokens`."""
+    """Warn if a large share of the tokens from `Texts.tokens` is unknown."""
     sets = {"the training texts": train, "the test texts": test}
     parts = {name: x[x != PADDING].numpy() for name, x in sets.items() if x is not None}
     advice = advice or "lower dataset.min_count or raise dataset.max_words"
@@ -156,6 +156,7 @@ def _have_escapes(texts: Collection[str]) -> bool:
 
 
 def _unescaped(found: re.Match[str]) -> str:
+    """Decode a Unicode or apostrophe escape; any other escape becomes a space."""
     code = found[1]
     return chr(int(code[1:], 16)) if len(code) > 1 else code if code == "'" else " "
 
@@ -182,7 +183,7 @@ def words_of(text: str, reading: int = 3) -> list[str]:
 
 
 def parts_of(word: str, known: Collection[str]) -> list[str]:
-    """Split a word without a vector before those of its endings that have a vector.
+    """Split known suffixes, such as n't, off a word that is not in `known`.
 
     >>> [parts_of(word, {"n't", "'s", "it's"}) for word in ("doesn't", "ann's", "it's", "we'll")]
     [['does', "n't"], ['ann', "'s"], ["it's"], ["we'll"]]
@@ -277,6 +278,7 @@ def _read_text(path: Path, limit: int, packed: bool) -> tuple[list[str], NDArray
 
 
 def _finite(path: Path, vectors: NDArray[np.floating]) -> NDArray[np.float32]:
+    """Cast vectors to float32; raise ValueError if the result has NaN or inf."""
     with np.errstate(over="ignore"):
         narrow = vectors.astype(np.float32)
     if not np.isfinite(narrow).all():

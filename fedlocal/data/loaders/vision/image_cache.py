@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-# By content, whatever the name ends in. Pillow would run another program for PostScript.
+# Allowed formats, detected by content. For PostScript, Pillow would run an external program.
 _FORMATS = ("BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 
-# Red, green and blue, 0..255. An empty one leaves transparent pixels the color that they hide.
+# Red, green and blue, 0..255. An empty tuple discards the alpha channel.
 Colour = tuple[int, int, int] | tuple[()]
 
 
@@ -164,6 +164,7 @@ def _decode(
     background: Colour | None = None,
 ) -> None:
     def one(row: int) -> str:
+        """Decode one file into `images`, and return its Pillow mode."""
         try:
             image, mode = read_rgb(files[row], background)
         except ValueError as error:

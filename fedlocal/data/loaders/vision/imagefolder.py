@@ -133,6 +133,7 @@ class _Listing(NamedTuple):
     clients: list[str]
 
     def rows(self, rows: NDArray[np.int64]) -> "_Listing":
+        """Return the listing of the selected images."""
         files = [self.files[row] for row in rows]
         return self._replace(files=files, y=self.y[rows], client_ids=self.client_ids[rows])
 
@@ -196,6 +197,7 @@ def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
 
 
 def _places(names: list[str], among: list[str]) -> NDArray[np.int64]:
+    """Return the index of each name in `among`."""
     place = {name: i for i, name in enumerate(among)}
     return np.array([place[name] for name in names], dtype=np.int64)
 
@@ -300,7 +302,7 @@ def check_case(names: list[str], where: str) -> None:
 
 
 def hidden(path: Path) -> bool:
-    """Whether a file or folder is kept by a program for itself and is not data."""
+    """Return whether a path is hidden or is system metadata, such as `__MACOSX`."""
     return path.name.startswith(".") or path.name in ("__MACOSX", "Thumbs.db", "desktop.ini")
 
 

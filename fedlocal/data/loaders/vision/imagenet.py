@@ -168,6 +168,7 @@ def _annotated(name: str, folder: Path) -> list[tuple[Path, str]]:
 
 
 def _indices(name: str, classes: list[str], listed: list[tuple[Path, str]]) -> Tensor:
+    """Return each image's class index; raise ValueError for a class that train/ lacks."""
     index = {wnid: i for i, wnid in enumerate(classes)}
     unknown = next((pair for pair in listed if pair[1] not in index), None)
     if unknown is not None:

@@ -95,7 +95,7 @@ def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
 def _standardized(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
     """Standardize images of an unknown scale; leave other inputs unchanged, with a warning.
 
-    Two released recipes now set "standard", and they must still accept any inputs.
+    Two released recipes set "standard", and they must accept any inputs.
     """
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
@@ -154,6 +154,7 @@ def _parsed(normalize: object) -> Pixels | None:
 
 
 def _numbers(key: str, given: object) -> tuple[float, ...]:
+    """Parse a mean or std setting into a non-empty tuple of finite floats."""
     values = [*given] if isinstance(given, Sequence) else [given]
     numbers = [float(v) for v in values if isinstance(v, Real) and not isinstance(v, bool)]
     if not values or len(numbers) < len(values) or not all(map(isfinite, numbers)):

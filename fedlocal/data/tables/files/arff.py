@@ -35,11 +35,12 @@ def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
 
 
 def _lines(file: BinaryIO, size: int = -1) -> list[str]:
+    """Read the lines in the first `size` bytes as Latin-1, transcoding wide encodings to UTF-8."""
     file.seek(0)
     content = file.read(size)
     mark, encoding = find_encoding(content)
     content = content[mark:]
     if encoding != "utf-8":
         content = content.decode(encoding, "replace").encode()
-    # Any byte is a character there, and the reader of CSV tells UTF-8 from cp1252.
+    # Latin-1 preserves every byte; the CSV reader later tells UTF-8 from cp1252.
     return [line.decode("latin-1") for line in content.splitlines()]

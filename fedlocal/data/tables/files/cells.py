@@ -47,7 +47,7 @@ _TRUTH = {"true": True, "false": False}
 
 
 def is_number(cell: str, decimal: str) -> bool:
-    """Whether a cell is a number with this decimal sign; its thousands may be grouped.
+    """Return whether a cell is a number with this decimal sign; thousands may be grouped.
 
     >>> [is_number(cell, ".") for cell in ("-1.5e3", "1,234.5", "12,34", "20_29", "")]
     [True, True, False, False, False]
@@ -66,7 +66,7 @@ def is_missing(cell: str) -> bool:
 
 
 def is_truth(cell: str) -> bool:
-    """Whether a cell is true or false, in any capitals."""
+    """Return whether a cell is "true" or "false", ignoring case."""
     return cell.lower() in _TRUTH
 
 
@@ -106,7 +106,7 @@ def clean(column: Any, decimal: str | None) -> tuple[Any, str]:
 
 
 def as_text(column: Any) -> Any:
-    """Return a column as text in NFC without outer spaces, whatever it means."""
+    """Convert a column of any type to stripped text in NFC."""
     import pandas as pd
 
     codes, values = pd.factorize(column)
@@ -118,7 +118,7 @@ def as_text(column: Any) -> Any:
 
 
 def _texts(cells: list[str], codes: Any, column: Any) -> Any:
-    """Return the cell of each code, see `with_twins`."""
+    """Rebuild a text column from factorized cells and codes; see `with_twins`."""
     import pandas as pd
 
     meant = with_twins(cells)
@@ -134,7 +134,7 @@ def with_twins(cells: list[str]) -> list[str]:
 
 
 def meaning(cell: str) -> str | float:
-    """Return what a cell means by itself: a number, a truth value, or its text.
+    """Parse a single cell into a number, "true" or "false", or normalized text.
 
     >>> [meaning(cell) for cell in ("1.0", "01", "TRUE", "Bern")]
     [1.0, 1, 'true', 'Bern']
@@ -183,12 +183,13 @@ def _as_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
         )
     sign = decimal if decimal in signs else signs[0]
     numbers = [_value(cell, sign) for cell in plain]
-    # Longer ones are codes, which rounding would merge.
+    # Larger integers are identifiers, which float64 rounding would merge.
     exact = all(not isinstance(number, int) or abs(number) <= LARGEST for number in numbers)
     return numbers if exact else None
 
 
 def _value(cell: str, decimal: str) -> float | int | None:
+    """Parse a cell as a number with this decimal sign; None if it is not a number."""
     if not (match := _NUMBERS[decimal].fullmatch(cell)):
         return None
     rest = match["rest"]

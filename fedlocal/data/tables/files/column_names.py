@@ -49,7 +49,7 @@ def _names_rows(first: Any) -> bool:
 
 
 def unique(given: Iterable[str]) -> list[str]:
-    """Return unique names in NFC on one line each."""
+    """Normalize column names to single-line NFC, and number empty and duplicate names."""
     plain = (" ".join(unicodedata.normalize("NFC", name).split()) for name in given)
     names = [name or f"column {place}" for place, name in enumerate(plain, start=1)]
     taken, seen, counts = set(names), set[str](), Counter[str]()

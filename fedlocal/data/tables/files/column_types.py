@@ -18,7 +18,7 @@ _FORMS = {
 
 
 def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple[Any, Units]:
-    """Return columns of float64, int64, bool or text, as `texts` are, and the units in cells."""
+    """Infer float64, int64, bool or text columns; return frame and units. `texts` stay text."""
     import numpy as np
     import pandas as pd
 
@@ -42,7 +42,7 @@ def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple
 
 
 def floats_of(frame: Any) -> Iterator[tuple[Any, Any]]:
-    """Give names, [k], and values, [n, k], of the columns of floats, a million cells at a time."""
+    """Yield the float columns' names, [k], and values, [n, k], a million cells at a time."""
     floats, step = frame.select_dtypes("float64"), 1 + (1 << 20) // (len(frame) + 1)
     for start in range(0, floats.shape[1] if len(frame) else 0, step):
         some = floats.iloc[:, start : start + step]
@@ -58,14 +58,14 @@ def with_whole_numbers(frame: Any) -> Any:
 
     found = []
     for names, values in floats_of(frame):
-        # A look at the first ones spares fractions the time.
+        # Check the first rows first, to skip fractional columns quickly.
         if whole(values[:100]).any() and (are := whole(values)).any():
             found.append(pd.DataFrame(values[:, are].astype("int64"), frame.index, names[are]))
     return _replaced(frame, found)
 
 
 def _replaced(frame: Any, parts: list[Any]) -> Any:
-    """Return a frame with other columns of the same names; setting each takes quadratic time."""
+    """Replace columns by those of `parts` at once; setting each one takes quadratic time."""
     import pandas as pd
 
     if not parts:
@@ -83,7 +83,7 @@ def odd_cells(frame: Any, decimal: str, lines: Callable[[list[int]], list[int]])
 
 def _odd(column: Any, decimal: str) -> Any:
     """Return the non-numeric cells, if most cells are numbers or all of these stand for numbers."""
-    # A look at the first ones spares columns of text the time.
+    # Check the first rows first, to skip text columns quickly.
     for some in ((present := column.dropna()).head(1000), present):
         others = [cell for cell in some.unique() if not is_number(cell, decimal)]
         odd = some[some.isin(others)]
@@ -93,6 +93,7 @@ def _odd(column: Any, decimal: str) -> Any:
 
 
 def _advice(cell: str) -> str:
+    """Return the fix for a number-like cell, such as `<5`; "" for other cells."""
     return next((advice for form, advice in _FORMS.items() if re.fullmatch(form, cell)), "")
 
 

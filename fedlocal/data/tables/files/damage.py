@@ -21,7 +21,7 @@ _CUT_OFF = "if the file is cut off here, copy it again, else "
 
 @contextmanager
 def text_of(source: Source, layout: Layout) -> Iterator[TextIO]:
-    """Give the lines from the first example on."""
+    """Open the table as a text stream that starts at the first example."""
     source.file.seek(layout.start)
     text = io.TextIOWrapper(source.file, layout.encoding, newline="")
     try:
@@ -31,13 +31,13 @@ def text_of(source: Source, layout: Layout) -> Iterator[TextIO]:
 
 
 def parts_of(source: Source, layout: Layout) -> Iterator[bytes]:
-    """Return the bytes from the first example on."""
+    """Iterate over the table's bytes in 1 MiB blocks, starting at the first example."""
     source.file.seek(layout.start)
     return iter(partial(source.file.read, 1 << 20), b"")
 
 
 def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
-    """Return the lines of the file at which rows begin; these count from 0, without blank lines."""
+    """Return each row's first line number in the file; `rows` count non-blank rows from 0."""
     with text_of(source, layout) as text:
         starts = (row.line for row in split(text, layout.separator) if row.cells)
         found = [*islice(starts, max(rows, default=-1) + 1)]
@@ -45,7 +45,7 @@ def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]
 
 
 def are_regular(source: Source, layout: Layout, width: int) -> bool:
-    """Whether all rows clearly have equally many cells, counting separators outside quotes."""
+    """Return whether all rows clearly have equal widths, counting separators outside quotes."""
     import numpy as np
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):

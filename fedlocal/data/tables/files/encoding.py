@@ -10,7 +10,7 @@ from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
 # Encodings other than UTF-8 and UTF-16: western Windows, Excel on a Mac, eastern Windows.
 _LIKELY = ("cp1252", "mac_roman", "cp1250", "cp1251")
-# What no western language writes: letters of other encodings as they look in cp1252.
+# Mojibake: text of other encodings decoded as cp1252, in patterns that no western language has.
 _OTHER = re.compile(
     # Greek, Cyrillic, Hebrew, Arabic, Chinese.
     r"[^\x00-\x7f\xa0]{3}|(?<![a-z])[à-ÿ]{2}(?![a-z])"
@@ -47,7 +47,7 @@ def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str,
     file.seek(0)
     sample = file.read(SAMPLE_BYTES)
     mark, encoding = find_encoding(sample, given)
-    # Any byte is a character there.
+    # Latin-1 decodes any byte.
     text = sample[mark:].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
     raw = sample.decode("latin-1")
     kinds = [kind for form, kind in _KINDS.items() if re.match(form, text) or re.match(form, raw)]
@@ -105,6 +105,7 @@ def _readings(line: bytes) -> str:
 
 
 def _decodes(line: bytes, encoding: str) -> bool:
+    """Return whether a line is valid in this encoding."""
     try:
         line.decode(encoding)
     except UnicodeDecodeError:

@@ -121,6 +121,7 @@ def _parquet(path: Path, given: Choices) -> Sheet:
 
 
 def _text(source: Source, given: Choices) -> Sheet:
+    """Read a text table, falling back to cp1252 if decoding fails."""
     mark, encoding, text = first_text(source.path, source.file, given.get("encoding"))
     try:
         try:
@@ -172,7 +173,7 @@ def _parsed(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[i
 
 
 def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
-    """Return the sheet with its columns' types; `lines` returns those of rows, by their index."""
+    """Infer the sheet's column types; `lines` maps row indices to line numbers."""
     names, decimal = sheet.frame.columns.tolist(), sheet.layout["decimal"]
     kept = codes | {names[place] for place in places_of(names, *given["texts"], patterns=True)}
     frame, units = typed(sheet.path, sheet.frame, decimal, kept)
@@ -184,5 +185,6 @@ def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
 
 
 def _line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:
+    """Reopen the file, and return the line number at which a row begins."""
     with unpacked(path, sheet) as source:
         return lines_of(source, layout, [rows[row]])[0]

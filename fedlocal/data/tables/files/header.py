@@ -92,18 +92,18 @@ def _has_header(row: Row, rows: list[Row]) -> bool | None:
             numbers = sum(map(is_numeric, column)) / len(column)
             certain += numbers == 1
             examples += numbers < MOSTLY and cell in column
-            # Among numbers, or among few values that come again and again.
+            # A name is text above numbers, or a new value above a few repeated values.
             few = len(set(column)) <= len(column) / 2
             names += numbers >= MOSTLY or (cell not in column and few)
     # As pandas writes an array with a named column beside it. A name may also be a value.
     if (certain and (count > 1 or (texts and certain >= examples))) or not (rows or examples):
         return True
-    # Few numbers may be those of an example all the same.
+    # A short run of consecutive numbers may also be an example.
     return None if 1 < count <= 4 or bool(names) == bool(examples) else names > 0
 
 
 def _has_units(rows: list[Row]) -> bool:
-    """Whether the first row holds units: no numbers, and bracketed or above two numeric columns.
+    """Return whether row 0 has units: no numbers, and bracketed or above two numeric columns.
 
     A date, a time of day, `<5` or a value of its column is no unit: that row is an example.
     """
@@ -128,6 +128,7 @@ def unit_in(cell: str) -> str:
 
 
 def _present(rows: list[list[str]], place: int) -> list[str]:
+    """Return the non-missing cells of the column at index `place`."""
     return [cells[place] for cells in rows if place < len(cells) and not is_missing(cells[place])]
 
 

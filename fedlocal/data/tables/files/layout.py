@@ -83,7 +83,7 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
 
 
 def _first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], bool]:
-    """Return the lines of the sample, and whether these are all."""
+    """Read a sample of leading lines; also return whether it covers the whole file."""
     file.seek(mark)
     sample, whole = b"", False
     while not whole and (len(sample) < SAMPLE or max(map(sample.count, b"\r\n")) < LINES):

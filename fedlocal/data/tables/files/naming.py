@@ -31,16 +31,16 @@ def as_parsed(column: Any) -> Any:
     import pandas as pd
 
     try:
-        # A look at the first ones spares columns of text the time.
+        # Try the first rows first, so that text columns fail quickly.
         numbers: Any = [pd.to_numeric(some) for some in (column.head(100), column)][-1]
     except ValueError:
         return column
-    # Rounding would merge longer ones.
+    # Keep large numbers as text, since float64 rounding would merge them.
     return column if numbers.abs().max() >= LARGEST else numbers
 
 
 def are_codes(column: Any) -> bool:
-    """Whether different texts are one number: 01234 and 1234, or 7E1 and 70.
+    """Return whether distinct texts parse to the same number: 01234 and 1234, or 7E1 and 70.
 
     Programs write 1.0 for 1 where a cell was missing once.
     """

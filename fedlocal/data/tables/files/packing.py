@@ -17,13 +17,13 @@ from fedlocal.utils.reading import FileRefused, check_size, parsing, regular_fil
 
 
 class Source(NamedTuple):
-    """Text of a table."""
+    """An open, unpacked table file, with the mapping to its original line numbers."""
 
     path: Path
     file: BinaryIO
     note: str = ""  # what it is packed in
     fixed: Mapping[str, Any] = {}  # choices of the layout that the packing settles
-    line: Callable[[int], int] = int  # gives the file's line, or sheet's row, for one of the text
+    line: Callable[[int], int] = int  # maps a text line to the file's line or the sheet's row
 
     def refused(self, line: int, cause: str) -> FileRefused:
         """Return the error about a line of the text."""
@@ -68,6 +68,7 @@ def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
 
 
 def _text(path: Path, file: Any) -> Source:
+    """Wrap an open text file as a `Source`, converting ARFF to CSV."""
     if (found := arff_as_csv(path, file)) is None:
         return Source(path, file)
     text, above = found

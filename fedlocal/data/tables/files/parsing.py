@@ -59,11 +59,12 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
 
 
 def _largest(values: Any) -> Any:
+    """Return the largest absolute value of each column, ignoring NaN."""
     return np.fmax(np.fmax.reduce(values), -np.fmin.reduce(values))
 
 
 def _is_rounded(column: Any) -> bool:
-    """Whether missing cells or chunked parsing have turned long integers into floats."""
+    """Return whether missing cells or chunked parsing have turned long integers into floats."""
     long = column.abs().between(LARGEST, float("inf"), "left").any()
     return long and (column.hasnans or (column % 1 == 0).all())
 

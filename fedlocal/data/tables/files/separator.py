@@ -10,7 +10,7 @@ from fedlocal.data.tables.files.cells import is_numeric
 
 # In the order of preference where several would do. A space stands for any run of white space.
 SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
-# Lines that decide, and the cells at either end of a long row that do.
+# Sample sizes for detection: lines, and cells at either end of a long row.
 LINES, ENDS = 100, 100
 
 
@@ -23,11 +23,12 @@ class Row(NamedTuple):
 
     @property
     def filled(self) -> int:
+        """Number of non-empty cells."""
         return len(self.cells) - self.cells.count("")
 
     @property
     def some(self) -> list[str]:
-        """Cells by which a layout is guessed."""
+        """The first and last `ENDS` cells, from which the layout is inferred."""
         return self.cells[:ENDS] + self.cells[ENDS:][-ENDS:]
 
     def __str__(self) -> str:
@@ -97,7 +98,7 @@ def _leading(rows: list[Row]) -> int:
 
 
 def _regularity(rows: list[Row]) -> tuple[float, float]:
-    """Return the share of rows with the commonest number of cells, and that of numbers."""
+    """Return the share of rows with the most common width, and the share of numeric cells."""
     filled = [row for row in rows if any(row.cells)]
     if not filled or (width := usual(filled)) == 1:
         return 0, 0

@@ -57,7 +57,7 @@ def _scaling(column: Kind) -> tuple[Any, ...]:
 
 
 def read_outline(text: str) -> dict[str, Any]:
-    """Return what `outline` has written; nothing for "".
+    """Parse and validate the JSON of `outline`; return {} for "".
 
     Raises:
         ValueError: The text is not an outline.
@@ -97,7 +97,7 @@ def _read_machine(name: str, text: str) -> _Machine:
 
 
 def check_alike(outlines: Mapping[str, str]) -> None:
-    """Refuse the last machine if it and another would give a model different numbers for a patient.
+    """Reject the last machine if it would encode an example differently from an earlier one.
 
     Args:
         outlines: See `outline`, by the machines' names for messages.

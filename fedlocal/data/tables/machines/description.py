@@ -169,7 +169,7 @@ def _compute_statistics(column: Column, who: Column, least: int, classes: bool) 
         values = sorted(map(str, holders.index[holders >= least]))
         others = len(counts) - len(values)
         about |= {"kind": CLASSES if classes else TEXTS, "values": values, "unnamed": others}
-        # The rows of a class that is not named would be the rest.
+        # Counts would reveal the size of an unlisted class by subtraction.
         return about | ({"counts": counts[values].tolist()} if classes and not others else {})
     values = numbers_of(known)
     constant = bool((values == values[0]).all())
@@ -177,13 +177,13 @@ def _compute_statistics(column: Column, who: Column, least: int, classes: bool) 
     return {
         **about,
         "kind": NUMBERS,
-        # Rounding gives equal numbers a deviation.
+        # Rounding errors can give a constant column a nonzero standard deviation.
         "mean": float(values[0] if constant else values.mean()),
         "std": 0.0 if constant else float(values.std()),
         "median": float(np.median(values)),
         "truth": is_bool_dtype(column),
         "unique": bool(whole and column.is_unique),
-        # Its ends are no extremes from ten rows on.
+        # With ten rows or more, the range omits the smallest and the largest row.
         "usual": span_of(values) if who.nunique() >= 2 * max(least, LEAST) else None,
     }
 

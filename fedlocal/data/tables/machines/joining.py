@@ -175,7 +175,7 @@ def _joined_target(name: str, parts: Parts) -> Target:
 
 
 def _joined(name: str, parts: Parts, rows: int) -> Fitted:
-    """Return how a column becomes inputs, or the reason why it cannot."""
+    """Merge a column's descriptions into a preprocessing rule, or a reason to exclude it."""
     kind = _kind(name, parts)
     missing = rows - sum(part["known"] for part in parts.values())
     if kind == TEXTS:
