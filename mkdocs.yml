@@ -11,6 +11,7 @@ exclude_docs: |
   reference_pages.py
   experiments/*.py
   experiments/papers
+  experiments/topics
   experiments/results
   quickstart.ipynb
 hooks: [docs/hooks.py]
