@@ -120,7 +120,7 @@ def launch(runtime: str, folder: Path) -> None:
 
 def print_errors(runtime: str, folder: Path) -> None:
     """Print the measured and the predicted mean round of each unseen case."""
-    from fedlocal.report.analysis.retimed import retime
+    from fedlocal.report.analysis.retimed import retime_runs
     from fedlocal.report.runs import read_runs
 
     path = folder / "clock.json"
@@ -128,7 +128,7 @@ def print_errors(runtime: str, folder: Path) -> None:
     print("\n| case | Mbit/s | measured | predicted | error |\n|---|---:|---:|---:|---:|")
     for case, run in zip(UNSEEN[runtime], read_runs([folder / "unseen"]), strict=True):
         bandwidth = None if case.mbit == FITTED_MBIT else case.mbit * 1e6 / 8
-        (retimed,) = retime([run], {"path": str(path), "bandwidth_bytes": bandwidth}).runs
+        (retimed,) = retime_runs([run], {"path": str(path), "bandwidth_bytes": bandwidth}).runs
         file = run.folder / STOPWATCH
         ends = json.loads(file.read_text()) if runtime == "distributed" else run.history
         measured = average_rounds(ends, "wall_seconds")

@@ -24,7 +24,7 @@ import tomli_w
 from flower_same_draws import FOLDER
 from flower_stand_ins import environment, write_all
 
-from fedlocal.flower.isolation import private_environment
+from fedlocal.flower.isolation import build_isolated_env
 
 IN_PROCESS = "from fedlocal.flower.user_app.app_command import main; main()"
 ENGINE = """\
@@ -181,7 +181,7 @@ def main() -> None:
     with TemporaryDirectory(prefix="examples") as base:
         home = Path(base)
         write_all(home)
-        env = private_environment(home) | environment(home)
+        env = build_isolated_env(home) | environment(home)
         env |= {"OMP_NUM_THREADS": "1", "WANDB_MODE": "disabled", "CUDA_VISIBLE_DEVICES": ""}
         print("| example | interface | clients | in process | engine | messages |", flush=True)
         print("|---|---|---|---|---|---|", flush=True)

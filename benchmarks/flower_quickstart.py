@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 from flower_examples import ENGINE, IN_PROCESS, Example, compare, prepare, run
 from flower_stand_ins import environment, write_all
 
-from fedlocal.flower.isolation import private_environment
+from fedlocal.flower.isolation import build_isolated_env
 
 NAME = "quickstart-pytorch"
 PAGE = Path(__file__).with_suffix(".md")
@@ -44,7 +44,7 @@ def main() -> None:
     with TemporaryDirectory(prefix="quickstart") as base:
         home = Path(base)
         write_all(home)
-        env = private_environment(home) | environment(home)
+        env = build_isolated_env(home) | environment(home)
         env |= {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         print("| method | in process | engine | SuperNodes, TLS | engine | SuperNodes |")
         print("|---|---|---|---|---|---|", flush=True)

@@ -19,7 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.flower.app_bundle import announce_end
-from fedlocal.flower.inprocess_node import own_randomness
+from fedlocal.flower.inprocess_node import isolate_random_state
 
 # Environment variable: the folder of the files.
 FOLDER = "FLOWER_EXAMPLES_MESSAGES"
@@ -39,7 +39,9 @@ class SameClient(ClientApp):
             found = MetricRecord({"partition": partition})
             return Message(RecordDict({"which": found}), reply_to=message)
         received = _numbers(message.content)
-        with own_randomness(partition, crc32(f"{about.message_type} {about.group_id}".encode())):
+        with isolate_random_state(
+            partition, crc32(f"{about.message_type} {about.group_id}".encode())
+        ):
             reply = self._app(message, context)
         with open(Path(os.environ[FOLDER], str(partition)), "a", encoding="utf-8") as file:
             file.write(f"{received} {_numbers(reply.content)}\n")
@@ -54,7 +56,7 @@ class SameServer(ServerApp):
         self._app = app
 
     def __call__(self, grid: Grid, context: Context) -> None:
-        with announce_end(), own_randomness(0):
+        with announce_end(), isolate_random_state(0):
             self._app(OrderedGrid(grid), context)
 
 

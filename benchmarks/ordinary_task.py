@@ -42,7 +42,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import fedlocal
 from benchmarks.timing import about, heading, interleaved, line, ratios
 from fedlocal.data import digits
-from fedlocal.flower.isolation import RAY_START, private_environment
+from fedlocal.flower.isolation import RAY_START, build_isolated_env
 from partitions.dirichlet import dirichlet
 from strategies.fedavg import fedavg
 
@@ -284,7 +284,7 @@ def main() -> None:
     programs, first = {}, {}
     # Ray's sockets need a short path.
     with TemporaryDirectory(prefix="fl-", dir="/tmp") as home, ExitStack() as stack:
-        os.environ |= private_environment(Path(home))
+        os.environ |= build_isolated_env(Path(home))
         sys.path.insert(0, RAY_START)
         given = starts(
             options.fraction, options.rounds + 1, options.flower, options.peer, Path(home)

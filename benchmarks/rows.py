@@ -18,7 +18,7 @@ from fedlocal.objective import Loss
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.runtime_interface import Runtime
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.strategy import Strategy
@@ -49,7 +49,7 @@ def ours(
 ) -> OneRound:
     """Return a round of a strategy in a runtime, with ledger and clock."""
     sim = simulation(cell, make(LR, cell.steps), runtime, loss)
-    state = initial_state(sim)
+    state = init_run_state(sim)
 
     def one_round() -> None:
         nonlocal state

@@ -21,10 +21,10 @@ from fedlocal.config.compose import compose
 from fedlocal.flower.client_app import app
 from fedlocal.flower.inprocess import InProcessGrid
 from fedlocal.flower.secure.site_keys import write_throwaway_keys
-from fedlocal.flower.server.masked_population import with_masks
+from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.remote_population import FlowerNodes
-from fedlocal.flower.server.run_start import create_registry, meet_sites
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.flower.server.run_start import create_registry, wait_for_sites
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 
 SITES = 3
@@ -38,10 +38,10 @@ def rounds(width: int, masked: bool, keys: str) -> Iterator[tuple[float, int, in
     )
     job, grid = build(compose(line).cfg), InProcessGrid(app, SITES, {"keys": keys})
     with grid.running():
-        meet_sites(job, registry := create_registry(job, line, grid, 600), None)
+        wait_for_sites(job, registry := create_registry(job, line, grid, 600), None)
     sim = replace(job.simulation, population=FlowerNodes(registry))
-    sim = with_masks(sim, registry) if masked else sim
-    state = initial_state(sim)
+    sim = add_secure_aggregation(sim, registry) if masked else sim
+    state = init_run_state(sim)
     while True:
         began = process_time()
         with grid.running():

@@ -37,7 +37,7 @@ class StackedLauncher(LocalLauncher):
 
     def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
         from fedlocal.cli.stacked_sweep import train_stacked
-        from fedlocal.utils.determinism import cudnn_mode
+        from fedlocal.utils.determinism import use_cudnn_mode
         from fedlocal.utils.interrupt import defer_signals
 
         if held is None:
@@ -45,19 +45,19 @@ class StackedLauncher(LocalLauncher):
                 return self._run(jobs, held)
         setup_globals()
         # The flags belong to the process: a job that ends must leave them to the running jobs.
-        with cudnn_mode(self._deterministic):
+        with use_cudnn_mode(self._deterministic):
             return train_stacked([partial(self._job, *job, held) for job in jobs])
 
     @property
     def _deterministic(self) -> bool | None:
         """The setting of the sweep; a job with another one runs by itself, without taking turns."""
         assert self.config is not None
-        from fedlocal.config.keys import deterministic_of
+        from fedlocal.config.keys import read_deterministic_flag
 
-        return deterministic_of(self.config)
+        return read_deterministic_flag(self.config)
 
     def _job(self, number: int, overrides: Sequence[str], held: list[int]) -> JobReturn:
-        from fedlocal.cli.hydra_job import attempt
+        from fedlocal.cli.hydra_job import prepare_guarded_job
 
         assert self.hydra_context is not None and self.config is not None
         loader, callbacks = self.hydra_context.config_loader, self.hydra_context.callbacks
@@ -71,7 +71,9 @@ class StackedLauncher(LocalLauncher):
         def prepare(cfg: DictConfig) -> Any:
             assert self.task_function is not None
             callbacks.on_job_start(config=config, task_function=self.task_function)
-            return attempt(cfg, [], held, stacked=cfg.deterministic is self._deterministic)
+            return prepare_guarded_job(
+                cfg, [], held, stacked=cfg.deterministic is self._deterministic
+            )
 
         # It only prepares the job: Hydra's configuration is one for all, and would be that of
         # another job after a wait. Without callbacks, which it would call now, not at the end.

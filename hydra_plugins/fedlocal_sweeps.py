@@ -134,9 +134,9 @@ class GridSweeper(BasicSweeper):
         from fedlocal.cli.sweep_keys import KeyRouter
         from fedlocal.cli.sweep_ranges import round_ranges
         from fedlocal.cli.sweep_size import check_sweep_size
-        from fedlocal.config.arguments import targets_of_own
+        from fedlocal.config.arguments import route_custom_targets
         from fedlocal.config.early_warnings import COMMAND_WARNINGS
-        from fedlocal.config.per_strategy import is_users_variable, without_other_methods
+        from fedlocal.config.per_strategy import has_per_strategy_reference, route_strategy_settings
         from fedlocal.utils.escaping import visible
         from fedlocal.utils.run_warnings import LOGGED
 
@@ -147,7 +147,7 @@ class GridSweeper(BasicSweeper):
         folder = Path(self.config.hydra.sweep.dir)
         is_numbered = sweep["subdir"] == "${hydra.job.num}"
         kept = list_kept_overrides(folder, is_numbered)
-        jobs = targets_of_own(round_ranges(jobs, overrides, kept))
+        jobs = route_custom_targets(round_ranges(jobs, overrides, kept))
         typed = {one.get_key_element() for one in overrides[len(self.params) :]}
         router = KeyRouter(self.config, self._load, self._list_planned_jobs(overrides), typed)
         jobs, skipped = router.route(jobs)
@@ -159,8 +159,8 @@ class GridSweeper(BasicSweeper):
             jobs = [[x for x in job if x.lower() != BASELINES] for job in jobs]
             jobs, notes = add_baselines(jobs, self.config, self._composed)
         lines, unused = list[str](), list[str]()
-        if not is_users_variable(OmegaConf.to_container(self.config)):
-            jobs, unused = without_other_methods(jobs)
+        if not has_per_strategy_reference(OmegaConf.to_container(self.config)):
+            jobs, unused = route_strategy_settings(jobs)
             COMMAND_WARNINGS.extend(dict.fromkeys(unused, LOGGED))
         # Folders that the user names stay as they are named.
         if is_numbered:
@@ -175,7 +175,7 @@ class GridSweeper(BasicSweeper):
 
     def _list_planned_jobs(self, overrides: Any) -> list[list[str]]:
         """Return a job for each combination of options in the experiment's own grid."""
-        from fedlocal.cli.sweep_keys import selects_option
+        from fedlocal.cli.sweep_keys import can_select_option
 
         # Hydra puts the command line after the grid.
         count = len(self.params)
@@ -184,10 +184,10 @@ class GridSweeper(BasicSweeper):
         axes = list[list[str]]()
         for one in (*experiment, *overrides[:count]):
             is_option = one.is_choice_sweep() or not one.is_sweep_override()
-            if one.key_or_group in typed and not (is_option and selects_option(one.input_line)):
+            if one.key_or_group in typed and not (is_option and can_select_option(one.input_line)):
                 continue
             values = [value for (value,) in BasicSweeper.split_arguments([one], None)[0]]
-            axes.append(values if any(map(selects_option, values)) else values[:1])
+            axes.append(values if any(map(can_select_option, values)) else values[:1])
         return [[*job] for job in product(*axes)]
 
     def _load(self, job: Sequence[str]) -> DictConfig:
@@ -205,8 +205,8 @@ class GridSweeper(BasicSweeper):
 
         A mistake is thus reported before the first job, which may take hours.
         """
-        from fedlocal.config.errors import ConfigError, one_line
-        from fedlocal.jobs.job_names import own_settings
+        from fedlocal.config.errors import ConfigError, format_error_line
+        from fedlocal.jobs.job_names import format_varying_settings
 
         assert self.config is not None
         for overrides in batch:
@@ -215,9 +215,9 @@ class GridSweeper(BasicSweeper):
                 try:
                     super().validate_batch_is_legal([overrides])
                 except (HydraException, OmegaConfBaseException) as error:
-                    own = own_settings(self.config.hydra.sweep.dir, _apart(overrides)[1])
+                    own = format_varying_settings(self.config.hydra.sweep.dir, _apart(overrides)[1])
                     place = f"{own}: " if own else ""
-                    raise ConfigError(f"{place}{one_line(error)}") from error
+                    raise ConfigError(f"{place}{format_error_line(error)}") from error
                 self._checked.update(settings)
         while self._lines:
             print(self._lines.pop(0), flush=True)
@@ -255,12 +255,12 @@ class LocalLauncher(BasicLauncher):
         from fedlocal.cli.libraries import import_libraries
 
         import_libraries()
-        from fedlocal.config.data import shared_datasets
+        from fedlocal.config.data import share_datasets
 
         jobs = [*enumerate(job_overrides, initial_job_idx)]
         size = self._size(len(jobs))
         parts = [jobs[first : first + size] for first in range(0, len(jobs), size)]
-        with shared_datasets():
+        with share_datasets():
             if self.n_jobs == 1:
                 done = [self._run(part) for part in parts]
             else:
@@ -285,10 +285,10 @@ class LocalLauncher(BasicLauncher):
     def _run(self, jobs: Sequence[Job], held: list[int] | None = None) -> list[JobReturn]:
         """Run jobs together; `held` are the signals held back in a process of their own."""
         if held is not None:
-            from fedlocal.cli.hydra_job import attempt
+            from fedlocal.cli.hydra_job import prepare_guarded_job
 
             # Exit codes of a sweep's jobs are in its folder.
-            self.task_function = lambda cfg: attempt(cfg, [], held)()
+            self.task_function = lambda cfg: prepare_guarded_job(cfg, [], held)()
         ((number, overrides),) = jobs
         try:
             return [*super().launch([overrides], number)]
@@ -297,16 +297,16 @@ class LocalLauncher(BasicLauncher):
 
     def refused(self, job: Job, error: Exception) -> JobReturn:
         """Skip a job that cannot be composed, although each of its settings is valid alone."""
-        from fedlocal.config.errors import one_line
-        from fedlocal.config.known_keys import top_level
+        from fedlocal.config.errors import format_error_line
+        from fedlocal.config.known_keys import read_top_level_names
 
         assert self.config is not None
         drawn = {one.partition("=")[0] for one in job[1] if one not in _task(self.config)}
         # Another option of a group may have the key that this one lacks.
-        if job[0] == 0 and self.n_jobs == 1 and drawn.isdisjoint(top_level()[1]):
+        if job[0] == 0 and self.n_jobs == 1 and drawn.isdisjoint(read_top_level_names()[1]):
             # No setting has been checked: this is a search, and no later job would be better.
             raise error
-        return self._left_out(job, 2, one_line(error))
+        return self._left_out(job, 2, format_error_line(error))
 
     def _lost(self, parts: Sequence[Sequence[Job]], index: int, code: int) -> list[JobReturn]:
         reason = f"its process ended with code {code}"
@@ -315,10 +315,10 @@ class LocalLauncher(BasicLauncher):
         return [self._left_out(job, 1, reason) for job in parts[index]]
 
     def _left_out(self, job: Job, code: int, reason: str) -> JobReturn:
-        from fedlocal.cli.failures import drop_job
+        from fedlocal.cli.failures import record_failed_job
 
         assert self.config is not None
         folder, overrides = _apart(job[1])
         number = job[0] if folder is None else folder
-        drop_job(self.config.hydra.sweep.dir, number, overrides, code, reason)
+        record_failed_job(self.config.hydra.sweep.dir, number, overrides, code, reason)
         return JobReturn(status=JobStatus.COMPLETED)

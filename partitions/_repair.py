@@ -41,13 +41,13 @@ def repair(
     if not missing.any():
         return Partition.from_owners(owners, num_clients)
     kept = level_down(sizes, len(owners) - missing.sum())
-    moved = _surplus(owners, sizes, kept, rng)
+    moved = _draw_surplus_examples(owners, sizes, kept, rng)
     owners = owners.copy()
     owners[rng.permutation(moved)] = np.repeat(np.arange(num_clients), missing)
     return Partition.from_owners(owners, num_clients)
 
 
-def _surplus(
+def _draw_surplus_examples(
     owners: IntArray, sizes: IntArray, kept: IntArray, rng: np.random.Generator
 ) -> IntArray:
     """Draw the examples to remove, so that clients shrink from `sizes` [K] to `kept` [K]."""

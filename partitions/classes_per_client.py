@@ -54,7 +54,7 @@ def classes_per_client(
     column, rng = check_arguments(labels, num_clients, seed)
     check_at_least("classes", classes, 1)
     codes, class_sizes = encode_classes(column)
-    holds = _choose(class_sizes, num_clients, classes, rng)
+    holds = _assign_classes(class_sizes, num_clients, classes, rng)
     counts = np.zeros_like(holds, dtype=np.int64)
     for label, size in enumerate(class_sizes):
         holders = rng.permutation(np.flatnonzero(holds[label]))
@@ -66,13 +66,13 @@ def classes_per_client(
             "partition.classes=%d cannot be kept: the clients hold %s classes, because %s",
             classes,
             held.min() if held.min() == held.max() else f"{held.min()} to {held.max()}",
-            _explain_other_count(holds, classes, min_size),
+            _explain_class_mismatch(holds, classes, min_size),
         )
     return partition
 
 
-def _explain_other_count(holds: NDArray[np.bool_], classes: int, min_size: int) -> str:
-    """Return why clients do not hold `classes` classes, given the choice of `_choose`, [C, K]."""
+def _explain_class_mismatch(holds: NDArray[np.bool_], classes: int, min_size: int) -> str:
+    """Return why clients do not hold `classes` classes under an assignment [C, K]."""
     num_classes, num_clients = holds.shape
     if classes > num_classes:
         return f"the data have only {num_classes}"
@@ -86,7 +86,7 @@ def _explain_other_count(holds: NDArray[np.bool_], classes: int, min_size: int) 
     return f"small clients are filled up to min_size={min_size}; set partition.min_size=1"
 
 
-def _choose(
+def _assign_classes(
     class_sizes: IntArray, num_clients: int, classes: int, rng: np.random.Generator
 ) -> NDArray[np.bool_]:
     """Draw which clients hold which classes, [C, K]."""

@@ -47,14 +47,16 @@ def natural(client_ids: ArrayLike, num_clients: int, seed: int, min_size: int = 
             f"{len(id_sizes)} ids; use fewer clients or a scheme that splits by label:"
             f" num_clients={len(id_sizes)} gives each id a client"
         )
-    client_of_id = client_numbers(num_clients)[_group(id_sizes, num_clients, rng)]
+    client_of_id = client_numbers(num_clients)[_assign_ids_to_clients(id_sizes, num_clients, rng)]
     owners = np.empty(len(column), dtype=client_of_id.dtype)
     for part in blocks(len(column)):
         owners[part] = client_of_id[ids.searchsorted(column[part])]
     return Partition.from_owners(owners, num_clients)
 
 
-def _group(id_sizes: IntArray, num_clients: int, rng: np.random.Generator) -> IntArray:
+def _assign_ids_to_clients(
+    id_sizes: IntArray, num_clients: int, rng: np.random.Generator
+) -> IntArray:
     """Return the client of each id; each id, largest first, goes to the smallest client so far."""
     shuffled = rng.permutation(len(id_sizes))
     largest_first = shuffled[np.argsort(-id_sizes[shuffled], kind="stable")]

@@ -95,7 +95,7 @@ class Partition(tuple[IntArray, ...]):
         [0, 4, 7]
         """
         groups = tuple(map(tuple, chunks))
-        return cls(_unite(groups), groups)
+        return cls(_merge_client_chunks(groups), groups)
 
     @classmethod
     def of(cls, given: object, num_clients: int, num_examples: int) -> Partition:
@@ -126,7 +126,7 @@ class Partition(tuple[IntArray, ...]):
                 f"the scheme returned a {type(given).__name__}; it must return one array of"
                 " indices per client, as a list or a partitions.Partition"
             )
-        _check_fits(split, num_clients, num_examples)
+        _check_clients_and_indices(split, num_clients, num_examples)
         return split
 
 
@@ -167,7 +167,7 @@ def _sort_indices(indices: ArrayLike, client: int) -> IntArray:
     return values.astype(np.int64)
 
 
-def _check_fits(split: Partition, num_clients: int, num_examples: int) -> None:
+def _check_clients_and_indices(split: Partition, num_clients: int, num_examples: int) -> None:
     if len(split) != num_clients:
         raise ValueError(
             f"the scheme returned {len(split)} clients, but num_clients={num_clients}; it must"
@@ -185,7 +185,7 @@ def _check_fits(split: Partition, num_clients: int, num_examples: int) -> None:
             )
 
 
-def _unite(clients: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
+def _merge_client_chunks(clients: tuple[tuple[IntArray, ...], ...]) -> Iterator[IntArray]:
     """Yield the sorted union of each client's groups, which are disjoint.
 
     Small unions are sorted. Sorting large ones would take longer than the whole scheme. Consecutive

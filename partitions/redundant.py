@@ -84,13 +84,15 @@ def redundant(
     rng = np.random.default_rng([seed, 1])
     # 0.29 * 100 is less than 29 in floating point; mu < 1 must not be rounded up to 1.
     copies = min(int(mu * num_clients + 1e-9), num_clients - 1)
-    extra = _extra(own, mu, copies)
+    extra = _count_extra_examples(own, mu, copies)
     clients = [_take(own, client, extra, rng) for client in range(num_clients)]
-    levelled = _level_copies(clients, own, copies, rng)
-    return Partition.from_chunks(_merge_small(groups, total, num_clients) for groups in levelled)
+    levelled = _balance_copies(clients, own, copies, rng)
+    return Partition.from_chunks(
+        _merge_small_last_chunk(groups, total, num_clients) for groups in levelled
+    )
 
 
-def _extra(own: Partition, mu: float, copies: int) -> int:
+def _count_extra_examples(own: Partition, mu: float, copies: int) -> int:
     """Return the number of extra examples per client, before capping at those it does not own."""
     sizes = np.array([len(chunk) for chunk in own], dtype=np.int64)
     total = int(sizes.sum())
@@ -112,7 +114,7 @@ def _take(own: Partition, client: int, extra: int, rng: np.random.Generator) -> 
     return held
 
 
-def _level_copies(
+def _balance_copies(
     clients: list[list[IntArray]], own: Partition, copies: int, rng: np.random.Generator
 ) -> list[list[IntArray]]:
     """Exchange copies until every example has at least `copies`.
@@ -173,7 +175,7 @@ def _exchange(
     return [groups[0], *kept, np.flatnonzero(held)]
 
 
-def _merge_small(groups: list[IntArray], total: int, num_clients: int) -> list[IntArray]:
+def _merge_small_last_chunk(groups: list[IntArray], total: int, num_clients: int) -> list[IntArray]:
     """Return the groups, with a small last one merged into the previous one.
 
     A mini-batch holds examples from every chunk: a chunk of one would be in every mini-batch.

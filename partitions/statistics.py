@@ -42,7 +42,7 @@ def label_histogram(partition: Partition, labels: ArrayLike) -> IntArray:
     """
     column = np.asarray(labels)
     values, _ = count_distinct(column)
-    extent = _extent(partition)
+    extent = _infer_dataset_size(partition)
     if extent > len(column):
         raise ValueError(
             f"the partition needs at least {extent} labels, got {len(column)}; "
@@ -84,7 +84,7 @@ def overlap_matrix(partition: Partition) -> IntArray:
     [[3, 1], [1, 2]]
     """
     # Only examples with several holders matter; without overlap there are none.
-    holders = _holders(partition)
+    holders = _count_holders(partition)
     several = holders > 1
     if not several.any():
         return np.diag(sizes(partition))
@@ -139,12 +139,12 @@ def multiplicity(partition: Partition) -> IntArray:
     >>> multiplicity(Partition([[0, 1, 2], [2, 3]])).tolist()
     [1, 1, 2, 1]
     """
-    return _holders(partition).astype(np.int64)
+    return _count_holders(partition).astype(np.int64)
 
 
-def _holders(partition: Partition) -> NDArray[Any]:
+def _count_holders(partition: Partition) -> NDArray[Any]:
     """Return the `multiplicity` in a small unsigned type."""
-    holders = np.zeros(_extent(partition), dtype=np.min_scalar_type(len(partition)))
+    holders = np.zeros(_infer_dataset_size(partition), dtype=np.min_scalar_type(len(partition)))
     for _, held in _examples(partition):
         np.add.at(holders, held, holders.dtype.type(1))
     return holders
@@ -159,13 +159,13 @@ def credit(partition: Partition) -> NDArray[np.float64]:
     >>> credit(Partition([[0, 1, 2], [2, 3]])).tolist()
     [2.5, 1.5]
     """
-    holders = _holders(partition)
+    holders = _count_holders(partition)
     if holders.max(initial=0) <= 1:
         return sizes(partition).astype(np.float64)
     return np.array([np.divide(1, holders[held], dtype=float).sum() for held in partition])
 
 
-def _extent(partition: Partition) -> int:
+def _infer_dataset_size(partition: Partition) -> int:
     """Return the largest example index plus 1, or 0 if the partition is empty."""
     return 1 + int(max(map(itemgetter(-1), filter(len, partition)), default=-1))
 

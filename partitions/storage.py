@@ -32,10 +32,10 @@ def digest(partition: Partition) -> str:
     >>> digest(Partition([[0], [1]])) == digest(Partition([[1], [0]]))
     False
     """
-    chunk_counts, chunk_sizes = _structure(partition)
+    chunk_counts, chunk_sizes = _measure_chunks(partition)
     num_clients = np.array([len(partition)], dtype=np.int64)
     hasher = hashlib.sha256()
-    for array in (num_clients, chunk_counts, chunk_sizes, *_all_chunks(partition)):
+    for array in (num_clients, chunk_counts, chunk_sizes, *_list_chunks(partition)):
         hasher.update(np.ascontiguousarray(array, "<i8").data)
     return hasher.hexdigest()
 
@@ -52,16 +52,16 @@ def save_npz(
             `label_histogram`, `earth_movers_distance` and `overlap_matrix`. The last is omitted if
             more than 1000 clients share nothing, since it would be large and diagonal.
     """
-    chunk_counts, chunk_sizes = _structure(partition)
+    chunk_counts, chunk_sizes = _measure_chunks(partition)
     statistics = {} if labels is None else _statistics(partition, labels)
-    indices = np.concatenate([np.empty(0, dtype=np.int64), *_all_chunks(partition)])
+    indices = np.concatenate([np.empty(0, dtype=np.int64), *_list_chunks(partition)])
     with open(path, "wb") as file:
         np.savez(
             file,
             format=np.array(FORMAT),
             indices=indices,
-            chunk_offsets=_offsets(chunk_sizes),
-            client_offsets=_offsets(chunk_counts),
+            chunk_offsets=_compute_offsets(chunk_sizes),
+            client_offsets=_compute_offsets(chunk_counts),
             **statistics,
         )
 
@@ -100,16 +100,16 @@ def _statistics(partition: Partition, labels: ArrayLike) -> dict[str, Any]:
     return statistics | {"overlap_matrix": overlap_matrix(partition)}
 
 
-def _all_chunks(partition: Partition) -> list[IntArray]:
+def _list_chunks(partition: Partition) -> list[IntArray]:
     return [chunk for chunks in partition.chunks for chunk in chunks]
 
 
-def _structure(partition: Partition) -> tuple[IntArray, IntArray]:
+def _measure_chunks(partition: Partition) -> tuple[IntArray, IntArray]:
     """Return the number of chunks of each client, and of examples of each chunk."""
     chunk_counts = [len(chunks) for chunks in partition.chunks]
-    chunk_sizes = [len(chunk) for chunk in _all_chunks(partition)]
+    chunk_sizes = [len(chunk) for chunk in _list_chunks(partition)]
     return np.array(chunk_counts, dtype=np.int64), np.array(chunk_sizes, dtype=np.int64)
 
 
-def _offsets(lengths: IntArray) -> IntArray:
+def _compute_offsets(lengths: IntArray) -> IntArray:
     return np.concatenate([np.zeros(1, dtype=np.int64), np.cumsum(lengths)])

@@ -31,7 +31,7 @@ from fedlocal.slots.inner.sgd import check_momentum, check_without
 from fedlocal.slots.mixing import WeightedMean
 from fedlocal.slots.period import BySpeed, Grace
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 
 from .diloco import diloco
 
@@ -86,7 +86,7 @@ class DelayedNesterov(OuterOptimiser):
         check_momentum("outer_momentum", self.momentum)
         check_number("activation", self.activation, least=0)
         if self.size is not None:
-            check_whole("buffer_size", self.size, 1, "; null (None) takes K")
+            check_integer("buffer_size", self.size, 1, "; null (None) takes K")
 
     def init(self, anchor: Tensor) -> DelayedState:
         summed = anchor.new_zeros((), dtype=torch.int64)

@@ -30,15 +30,15 @@ from fedlocal.slots.capabilities import LocalRound
 from fedlocal.slots.compress import ScaledSign
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
-from fedlocal.slots.mixing.gossip import gossip_link
+from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.mixing.graph import GraphLike, pull
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_rule
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
 from fedlocal.slots.mixing.on_graph import (
     EncodedOnGraph,
-    as_direction,
-    check_constant,
     check_gossip_step,
-    uniforms,
+    check_static_graph,
+    draw_shared_uniforms,
+    recover_direction,
 )
 from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.period import period_of
@@ -93,9 +93,9 @@ class CompressedTracking(EncodedOnGraph):
         return (self.compressor.layout(size),) * 2
 
     def init(self, x: Tensor, num_clients: int) -> Tracked:
-        check_constant(self.graph, num_clients, "beer")
+        check_static_graph(self.graph, num_clients, "beer")
         check_graph(self.graph, num_clients, symmetric=True, nonnegative=True)
-        if _is_optional(self.layout(len(x))):
+        if _has_optional_field(self.layout(len(x))):
             raise ValueError(
                 f"{self.compressor} skips messages; give beer the compressor that it wraps"
             )
@@ -107,8 +107,8 @@ class CompressedTracking(EncodedOnGraph):
         self, state: Tracked, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Tracked]:
         t, size = info.round_index, self.compressor.noise_size(models.shape[1])
-        noise = uniforms((2, len(models), size), info, models)
-        trackers = as_direction(changes, info.lr) + state.correction
+        noise = draw_shared_uniforms((2, len(models), size), info, models)
+        trackers = recover_direction(changes, info.lr) + state.correction
         move = pull(self.graph, t, state.models.values, self.step) - info.lr * trackers
         of_models = self._sent(state.models, models + move, noise[0])
         of_trackers = self._sent(state.trackers, trackers, noise[1])
@@ -171,7 +171,7 @@ class TrackingOnClients(OnClients):
         return PerClient(state.correction)
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
-        tracker = as_direction(local.trained - local.start, local.lr) + local.control.value
+        tracker = recover_direction(local.trained - local.start, local.lr) + local.control.value
         model = local.start + (local.incoming - local.lr * tracker)
         return torch.stack([model, tracker]), NodeMemory(model)
 
@@ -186,8 +186,8 @@ class TrackingOnClients(OnClients):
         return replies - anchor, Tracked(Copies(models, ()), Copies(trackers, ()), correction)
 
 
-def _is_optional(layout: Tree) -> bool:
-    inside = isinstance(layout, tuple) and any(map(_is_optional, layout))
+def _has_optional_field(layout: Tree) -> bool:
+    inside = isinstance(layout, tuple) and any(map(_has_optional_field, layout))
     return inside or isinstance(layout, OptionalField)
 
 
@@ -220,6 +220,6 @@ def beer(
     strategy = Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(1),
-        mixing=CompressedTracking(as_graph(graph), gossip_step, gossip_link(uplink)),
+        mixing=CompressedTracking(as_graph(graph), gossip_step, build_gossip_compressor(uplink)),
     )
-    return place_rule(strategy, TrackingOnClients, on_clients)
+    return place_gossip_rule(strategy, TrackingOnClients, on_clients)

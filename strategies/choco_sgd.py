@@ -27,7 +27,12 @@ from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress import ScaledSign
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph
-from fedlocal.slots.mixing.gossip import CompressedGossip, Order, gossip_link, gossip_step_of
+from fedlocal.slots.mixing.gossip import (
+    CompressedGossip,
+    Order,
+    build_gossip_compressor,
+    resolve_gossip_step,
+)
 from fedlocal.slots.mixing.gossip_step import ChocoStep, GossipStep
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
@@ -69,10 +74,10 @@ def choco_sgd(
         nesterov: Whether the clients use Nesterov momentum.
         weight_decay: Weight decay of the clients' optimizer.
     """
-    step = gossip_step_of(gossip_step, ChocoStep, compressor)
+    step = resolve_gossip_step(gossip_step, ChocoStep, compressor)
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),
-        uplink=gossip_link(compressor),
+        uplink=build_gossip_compressor(compressor),
         mixing=CompressedGossip(as_graph(graph), step, order),
     )

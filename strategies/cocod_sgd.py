@@ -36,7 +36,7 @@ from fedlocal.slots import (
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import OwnModels
-from fedlocal.slots.mixing.gossip import gossip_link
+from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import Tree, weighted_mean
@@ -100,7 +100,7 @@ def cocod_sgd(
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),
-        uplink=gossip_link(uplink),
+        uplink=build_gossip_compressor(uplink),
         mixing=MeanOfStarts(),
         timing=Timing.OVERLAPPED,
     )

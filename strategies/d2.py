@@ -26,7 +26,7 @@ from fedlocal.slots import Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph, check_graph
 from fedlocal.slots.mixing.graph import GraphLike, pull, spread
-from fedlocal.slots.mixing.on_graph import OnGraph, check_constant
+from fedlocal.slots.mixing.on_graph import OnGraph, check_static_graph
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -60,7 +60,7 @@ class ExactDiffusion(OnGraph):
         return super().describe(num_clients) + lazy
 
     def init(self, x: Tensor, num_clients: int) -> Diffused:
-        check_constant(self.graph, num_clients, "d2")
+        check_static_graph(self.graph, num_clients, "d2")
         check_graph(self.graph, num_clients, symmetric=True)
         return Diffused(x.new_zeros(num_clients, len(x)))
 

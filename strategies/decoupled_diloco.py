@@ -114,12 +114,12 @@ class LengthAndDirection(MeanByTokens):
         layers = torch.tensor([name in self.spec.embeddings for name in self.spec.names])
         embedded = layers.repeat_interleave(torch.tensor(self.spec.sizes)).to(received.device)
         others = received.masked_fill(embedded, 0)
-        direction = _unit(weighted_mean(_unit(others), weights))
+        direction = _normalize_rows(weighted_mean(_normalize_rows(others), weights))
         merged = (weights @ length(others)) * direction
         return torch.where(embedded, weighted_mean(received, weights), merged)
 
 
-def _unit(rows: Tensor) -> Tensor:
+def _normalize_rows(rows: Tensor) -> Tensor:
     """Return the rows [..., P] with length 1; a row of zeros stays zero."""
     lengths = length(rows).unsqueeze(-1)
     return rows / torch.where(lengths > 0, lengths, 1.0)

@@ -30,10 +30,10 @@ from torch import Tensor
 from fedlocal.slots import Compressor, Mixing, Rate, ReadsSums, Round
 from fedlocal.slots.compress import DCT, ChunkedTopK, decayed_feedback
 from fedlocal.slots.compress.base import Identity
-from fedlocal.slots.compress.chunks import coefficients_of, from_coefficients
+from fedlocal.slots.compress.chunks import invert_dct, recover_coefficients
 from fedlocal.slots.inner.base import SGD, check_weight_decay
 from fedlocal.slots.inner.sgd import check_without
-from fedlocal.slots.mixing.senders import MeanOver, check_mean_over, mean_over_senders
+from fedlocal.slots.mixing.senders import MeanOver, average_over_senders, check_mean_over
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
@@ -81,8 +81,8 @@ class SignOfSendersMean(SignOfMean):
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        sent = torch.stack([coefficients_of(self.transform, row) for row in received])
-        mean = from_coefficients(self.transform, mean_over_senders(sent, info.weights))
+        sent = torch.stack([recover_coefficients(self.transform, row) for row in received])
+        mean = invert_dct(self.transform, average_over_senders(sent, info.weights))
         return self._move(mean, anchor, info), state
 
 

@@ -32,7 +32,7 @@ from fedlocal.slots.inner.sgd import check_without
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 
 
 def des_loc(
@@ -68,8 +68,8 @@ def des_loc(
     """
     reason = "Adam's momentum is the first of betas. Set betas instead"
     check_without("des_loc", reason, momentum=momentum, nesterov=nesterov)
-    check_whole("first_every", first_every, 1, "; it counts rounds, and the paper uses 3")
-    check_whole("second_every", second_every, 1, "; it counts rounds, and the paper uses 6")
+    check_integer("first_every", first_every, 1, "; it counts rounds, and the paper uses 3")
+    check_integer("second_every", second_every, 1, "; it counts rounds, and the paper uses 6")
     adam = decaying(AdamW(lr, "keep", (betas[0], betas[1]), eps, weight_decay), decayed)
     # The step count is averaged with the second moment, whose bias lasts longer.
     inner = Desynced(adam, (first_every, second_every, second_every))

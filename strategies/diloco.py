@@ -20,7 +20,7 @@ from fedlocal.slots.inner.adamw import AdamW, Decayed, decaying
 from fedlocal.slots.inner.base import Buffers
 from fedlocal.slots.inner.sgd import check_without
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.outer.scheduled import outer_sgd
+from fedlocal.slots.outer.scheduled import build_outer_sgd
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -72,5 +72,5 @@ def diloco(
         uplink=uplink,
         downlink=downlink,
         mixing=WeightedMean(weights),
-        outer=outer_sgd(outer_lr, outer_momentum, nesterov=outer_momentum != 0),
+        outer=build_outer_sgd(outer_lr, outer_momentum, nesterov=outer_momentum != 0),
     )

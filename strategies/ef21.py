@@ -20,8 +20,12 @@ its momentum instead of its gradient, which averages out the noise of small batc
 
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import Contractive, TopK
-from fedlocal.slots.compress.shifted import Shifted, without_feedback
-from fedlocal.slots.compress.whole_first import FirstMessage, WholeFirstUplink, is_whole
+from fedlocal.slots.compress.shifted import Shifted, strip_error_feedback
+from fedlocal.slots.compress.whole_first import (
+    FirstMessage,
+    WholeFirstUplink,
+    is_first_uncompressed,
+)
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing.shifted_mean import ShiftedMean
 from fedlocal.slots.period import ConstantPeriod
@@ -52,7 +56,7 @@ def ef21(
             sends the first gradient uncompressed, so that the estimate starts as the exact
             gradient.
     """
-    shifted = WholeFirstUplink if is_whole(first_message) else Shifted
-    link = shifted(Contractive(without_feedback(uplink)), 1.0)
+    shifted = WholeFirstUplink if is_first_uncompressed(first_message) else Shifted
+    link = shifted(Contractive(strip_error_feedback(uplink)), 1.0)
     inner = sgd(lr, "keep", momentum, nesterov, weight_decay)
     return Strategy(inner, ConstantPeriod(1), uplink=link, mixing=ShiftedMean(link))

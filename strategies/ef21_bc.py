@@ -21,8 +21,12 @@ from dataclasses import replace
 
 from fedlocal.slots import Compressor, Rate
 from fedlocal.slots.compress import Contractive, TopK
-from fedlocal.slots.compress.shifted import ShiftedBroadcast, without_feedback
-from fedlocal.slots.compress.whole_first import FirstMessage, WholeFirstBroadcast, is_whole
+from fedlocal.slots.compress.shifted import ShiftedBroadcast, strip_error_feedback
+from fedlocal.slots.compress.whole_first import (
+    FirstMessage,
+    WholeFirstBroadcast,
+    is_first_uncompressed,
+)
 from fedlocal.slots.strategy import Strategy
 
 from .ef21 import ef21
@@ -52,7 +56,7 @@ def ef21_bc(
         first_message: "compressed" compresses the first gradient like every later message. "whole"
             sends the first gradient uncompressed in both directions, as the authors' code does.
     """
-    shifted = WholeFirstBroadcast if is_whole(first_message) else ShiftedBroadcast
-    link = shifted(Contractive(without_feedback(downlink)), 1.0)
+    shifted = WholeFirstBroadcast if is_first_uncompressed(first_message) else ShiftedBroadcast
+    link = shifted(Contractive(strip_error_feedback(downlink)), 1.0)
     one_way = ef21(lr, uplink, momentum, nesterov, weight_decay, first_message)
     return replace(one_way, downlink=link)

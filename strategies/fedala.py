@@ -36,7 +36,7 @@ from fedlocal.slots import Companion, Period, Rate
 from fedlocal.slots.capabilities import DrawBatches, LearnsOnReceipt
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 from .fedavg import fedavg
@@ -78,8 +78,8 @@ class LearnedStart(Companion):
     def __post_init__(self) -> None:
         """Raise ValueError for a number outside its range."""
         check_number("weight_lr", self.lr, "; 0 is FedAvg, the paper uses 1", least=0)
-        check_whole("weight_steps", self.steps, 0)
-        check_whole("last_tensors", self.last_tensors, 0, "; 0 mixes all layers")
+        check_integer("weight_steps", self.steps, 0)
+        check_integer("last_tensors", self.last_tensors, 0, "; 0 mixes all layers")
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, first=sum(spec.sizes[: -self.last_tensors or 0]))

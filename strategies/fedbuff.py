@@ -29,7 +29,7 @@ from fedlocal.slots.inner import sgd
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree
 
 
@@ -52,7 +52,7 @@ class BufferedMean(Mixing):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless size is a positive whole number."""
-        check_whole("buffer_size", self.size, 1)
+        check_integer("buffer_size", self.size, 1)
 
     @property
     def requires(self) -> frozenset[Guarantee]:

@@ -27,7 +27,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, View
 from fedlocal.slots.correction import SharpnessAware, with_decay
-from fedlocal.slots.correction.sharpness import perturbed_gradient, unit
+from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, unit
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.period import period_of
@@ -66,7 +66,7 @@ class GloballySharpnessAware(SharpnessAware):
         return LastReceived(x)
 
     def correct(self, grad: Tensor, x: Tensor, state: LastReceived, view: View) -> Tensor:
-        return perturbed_gradient(view, x, self.rho * unit(state.last - view.start))
+        return compute_perturbed_gradient(view, x, self.rho * unit(state.last - view.start))
 
     def end(
         self,

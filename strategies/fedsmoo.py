@@ -25,7 +25,7 @@ from torch import Tensor
 
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round, View
 from fedlocal.slots.correction import Chain, SharpnessAware, with_decay
-from fedlocal.slots.correction.sharpness import perturbed_gradient, unit
+from fedlocal.slots.correction.sharpness import compute_perturbed_gradient, unit
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.base import add_weight_decay
 from fedlocal.slots.period import period_of
@@ -87,7 +87,7 @@ class JointlySharpnessAware(SharpnessAware, ReadsSums):
     ) -> tuple[Tensor, Disagreement]:
         grad, shared = add_weight_decay(grad, x, view.weight_decay), view.control.shared
         way = self.rho * unit(grad - state.dual - shared)
-        return perturbed_gradient(view, x, way), Disagreement(state.dual + way - shared)
+        return compute_perturbed_gradient(view, x, way), Disagreement(state.dual + way - shared)
 
     def end(
         self,

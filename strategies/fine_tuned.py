@@ -15,7 +15,7 @@ from torch import Tensor
 from fedlocal.slots import Companion, Period, Rate
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree
 
 from .fedavg import fedavg
@@ -33,7 +33,7 @@ class Tuned(Companion):
 
     def __post_init__(self) -> None:
         """Raise ValueError for a number outside its range."""
-        check_whole("tuning_steps", self.steps, 0, "; 0 evaluates the shared model")
+        check_integer("tuning_steps", self.steps, 0, "; 0 evaluates the shared model")
         if self.lr is not None:
             check_number("own_lr", self.lr, above=0)
 

@@ -47,13 +47,13 @@ class BestFactors(MeanOfProducts):
             weights = torch.cat([weights, weights.new_full((1,), 1 - info.scale)])
         moved, before, after = map(self.spec.named, (move, anchor[0], models))
         for _, a, b, *_ in self.spec.adapters:
-            best = _best_factors(after[a], weights[:, None, None] * after[b])
+            best = _fit_low_rank_factors(after[a], weights[:, None, None] * after[b])
             for name, factor in zip((a, b), best, strict=True):
                 moved[name].copy_((factor - before[name]) / info.scale)
         return move[None], state
 
 
-def _best_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
+def _fit_low_rank_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
     """Return A and B of rank r for the sum of b [S, outputs, r] @ a [S, r, inputs].
 
     Two QR decompositions leave a core of at most S r rows, however wide the layer is.

@@ -35,9 +35,9 @@ from fedlocal.slots.mixing import Weights
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_aliases
-from fedlocal.vectors.lora import Adapter, tied_names
+from fedlocal.vectors.lora import Adapter, find_tied_names
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree, weighted_mean
 
@@ -55,7 +55,7 @@ class NewAdapters(Adapters):
     def __post_init__(self) -> None:
         """Raise ValueError unless ranks are whole numbers >= 1."""
         for rank in self.ranks:
-            check_whole("each of ranks", rank, 1)
+            check_integer("each of ranks", rank, 1)
 
     @property
     def requires(self) -> frozenset[Guarantee]:
@@ -64,7 +64,7 @@ class NewAdapters(Adapters):
         return frozenset({Guarantee.BARRIER, *links})
 
     def prepare(self, model: nn.Module) -> tuple[Adapter, ...]:
-        adapters, tied = super().prepare(model), tied_names(model)
+        adapters, tied = super().prepare(model), find_tied_names(model)
         for adapter in adapters:
             if adapter.base in tied or (base := model.get_parameter(adapter.base)).requires_grad:
                 raise ValueError(

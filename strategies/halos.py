@@ -39,7 +39,7 @@ from fedlocal.slots.mixing.regions import AsynchronousRegions
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.period import BySpeed
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 
 from .async_diloco import DelayedNesterov, DelayedState
 from .diloco import diloco
@@ -102,7 +102,9 @@ class MergedOnArrival(AsynchronousRegions):
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         super().__post_init__()
-        check_whole("global_every", self.every, 1, "; it counts the updates of a region's clients")
+        check_integer(
+            "global_every", self.every, 1, "; it counts the updates of a region's clients"
+        )
         check_number("merge", self.merge)
         if not 0 <= self.merge <= 1:
             raise ValueError(f"merge must be in [0, 1], got {self.merge}; 1 takes the global model")
@@ -145,10 +147,10 @@ class MergedOnArrival(AsynchronousRegions):
         return merged, state.having(region, merged=merged, updates=torch.zeros_like(server.updates))
 
 
-def _optimiser(level: str, lr: float, momentum: float, buffer: int) -> DelayedNesterov:
+def _build_server_optimizer(level: str, lr: float, momentum: float, buffer: int) -> DelayedNesterov:
     check_number(f"{level}_lr", lr, above=0)
     check_momentum(f"{level}_momentum", momentum)
-    check_whole(f"{level}_buffer", buffer, 1, "; 1 is plain Nesterov momentum")
+    check_integer(f"{level}_buffer", buffer, 1, "; 1 is plain Nesterov momentum")
     return DelayedNesterov(lr * buffer, momentum, buffer)
 
 
@@ -213,8 +215,8 @@ def halos(
         cast(Any, regions),
         every=global_every,
         merge=merge,
-        inside=_optimiser("region", region_lr, region_momentum, region_buffer),
-        across=_optimiser("outer", outer_lr, outer_momentum, outer_buffer),
+        inside=_build_server_optimizer("region", region_lr, region_momentum, region_buffer),
+        across=_build_server_optimizer("outer", outer_lr, outer_momentum, outer_buffer),
     )
     steps = BySpeed(whole.period) if by_speed else whole.period
     return replace(whole, period=steps, mixing=mixing, outer=OuterSGD(), timing=Timing.ASYNCHRONOUS)

@@ -31,7 +31,7 @@ from fedlocal.slots import Period, Rate, ReadsSums, Round
 from fedlocal.slots.mixing import WeightedMean, Weights
 from fedlocal.slots.mixing.regions import InRegions, MixesRegions
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import weighted_sums
 
 from .fedavg import fedavg
@@ -64,7 +64,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
     def __post_init__(self) -> None:
         """Raise ValueError for a number of rounds below 1."""
         super().__post_init__()
-        check_whole("global_every", self.every, 1, "; 1 is FedAvg")
+        check_integer("global_every", self.every, 1, "; 1 is FedAvg")
 
     def weigh(self, counts: Tensor, steps: Tensor) -> Tensor:
         return self.mean.weigh(counts, steps)
@@ -81,7 +81,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
         return state.model if len(state.rows) > 1 else anchor[0]
 
     def sum_weights(self, state: Shares, clients: Tensor, info: Round) -> tuple[Tensor, ...]:
-        return _by_region(state, clients, info).unbind()
+        return _split_weights_by_region(state, clients, info).unbind()
 
     def mix(
         self, state: Shares, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
@@ -92,7 +92,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
     def mix_regions(
         self, state: Shares, models: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Shares]:
-        inside = _by_region(state, clients, info)
+        inside = _split_weights_by_region(state, clients, info)
         totals = inside.sum(1)
         moves = weighted_sums(received, inside / torch.where(totals > 0, totals, 1.0)[:, None])
         state = state._replace(weights=state.weights + totals, rounds=state.rounds + 1)
@@ -104,7 +104,7 @@ class MeansOfRegions(InRegions, MixesRegions, ReadsSums):
         return moves, state._replace(weights=torch.zeros_like(totals), model=of_first_client)
 
 
-def _by_region(state: Shares, clients: Tensor, info: Round) -> Tensor:
+def _split_weights_by_region(state: Shares, clients: Tensor, info: Round) -> Tensor:
     """Return each sampled client's weight per region, [G, S]; 0 outside the client's region."""
     return (state.regions[clients] == state.regions[state.rows][:, None]) * info.weights
 

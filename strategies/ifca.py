@@ -26,10 +26,10 @@ from torch import Tensor
 from fedlocal.slots import Guarantee, Period, Rate, ReadsSums, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import WeightedMean, Weights
-from fedlocal.slots.mixing.groups import groups_by_direction
+from fedlocal.slots.mixing.groups import cluster_by_direction
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import weighted_sums
 
@@ -59,7 +59,7 @@ class ClusterMeans(WeightedMean, ReadsSums):
     def __post_init__(self) -> None:
         """Raise ValueError for fewer than one cluster, or a spread that is not positive."""
         super().__post_init__()
-        check_whole("clusters", self.clusters, 1, "; 1 is FedAvg")
+        check_integer("clusters", self.clusters, 1, "; 1 is FedAvg")
         if self.spread is not None:
             advice = (
                 "; models that start equal stay equal, and null clusters the first round's updates"
@@ -125,7 +125,7 @@ class ClusterMeans(WeightedMean, ReadsSums):
             return super().mix(state, anchor, received, clients, info)
         choices = info.choices
         if self.spread is None and bool((state.last < 0).all()):
-            choices = groups_by_direction(received, self.clusters)
+            choices = cluster_by_direction(received, self.clusters)
         weights = _members(choices, len(anchor)) * info.weights
         shares = weights / weights.sum(1, keepdim=True).clamp(min=torch.finfo(weights.dtype).tiny)
         moves = weighted_sums(received, shares)

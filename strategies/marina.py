@@ -34,7 +34,7 @@ from torch import Tensor
 
 from fedlocal.slots import Compressor, Correction, Field, Guarantee, Rate, ReadsSums, Round, View
 from fedlocal.slots.compress import QSGD, OptionalField
-from fedlocal.slots.compress.shifted import ShiftState, check_share, unbiased
+from fedlocal.slots.compress.shifted import ShiftState, check_optional_fraction, unbiased
 from fedlocal.slots.compress.steered import Order, Steered
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.inner.sgd import check_without
@@ -159,7 +159,7 @@ def marina(
         weight_decay: Weight decay of the clients' optimizer.
     """
     check_without("marina", "diana supports momentum", momentum=momentum, nesterov=nesterov)
-    check_share("probability", probability)
+    check_optional_fraction("probability", probability)
     link = FullOrCompressed(unbiased("marina", uplink), 1.0)
     return Strategy(
         inner=sgd(lr, "reset", weight_decay=weight_decay),

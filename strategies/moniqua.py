@@ -25,18 +25,23 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.slots import Compressor, Field, Rate, Round
 from fedlocal.slots.capabilities import LocalRound, SharesNoise
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, sparse_matrix_of
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_rule
-from fedlocal.slots.mixing.on_graph import MESSAGES, EncodedOnGraph, check_gossip_step, uniforms
+from fedlocal.slots.mixing.graph import GraphLike, get_sparse_matrix
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
+from fedlocal.slots.mixing.on_graph import (
+    MESSAGES,
+    EncodedOnGraph,
+    check_gossip_step,
+    draw_shared_uniforms,
+)
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import Tree
@@ -65,7 +70,7 @@ class ModuloGossip(EncodedOnGraph):
         if self.rounding not in get_args(Rounding):
             raise ValueError(f"rounding must be stochastic or nearest, got {self.rounding!r}")
         least = 1 if self.rounding == "nearest" else 2
-        check_whole("bits", self.bits, least, "; one bit needs rounding=nearest")
+        check_integer("bits", self.bits, least, "; one bit needs rounding=nearest")
         if self.bits > MOST_BITS:
             raise ValueError(f"bits must be at most {MOST_BITS}, got {self.bits}; or use d_psgd")
 
@@ -86,14 +91,18 @@ class ModuloGossip(EncodedOnGraph):
         self, state: Tree, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
         levels, span = 2**self.bits, self.span
-        up = 0.5 if self.rounding == "nearest" else uniforms(models.shape[1:], info, models)
+        up = (
+            0.5
+            if self.rounding == "nearest"
+            else draw_shared_uniforms(models.shape[1:], info, models)
+        )
         sent = torch.floor(models * (levels / span) + up).remainder(levels) * (span / levels)
         move = changes.clone()
         for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, models)):
             own = models[i]
             # Each x-hat less the node's own model.
-            read = _centred(sent[nodes] - own, span)
-            move[i] += self.step * (weights @ (read - _centred(sent[i] - own, span)))
+            read = _apply_centered_modulo(sent[nodes] - own, span)
+            move[i] += self.step * (weights @ (read - _apply_centered_modulo(sent[i] - own, span)))
             if ((own + read - models[nodes]).abs() > span / 2).any():
                 warn(
                     f"neighbors differ by more than theta={self.theta} and misread each other's"
@@ -143,7 +152,9 @@ class ModuloOnClients(OnClients):
         return self.rule.init(x, num_clients)
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
-        return widen(local.start) * (2**self.rule.bits / self.rule.span), NodeMemory(local.trained)
+        return widen_to_float32(local.start) * (2**self.rule.bits / self.rule.span), NodeMemory(
+            local.trained
+        )
 
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
@@ -152,7 +163,7 @@ class ModuloOnClients(OnClients):
         sent = received[clients.argsort()]
         replies = torch.empty_like(anchor)
         for i, (nodes, weights) in enumerate(_list_neighbors(self.graph, info, sent)):
-            differences = _centred(sent[nodes] - sent[i], levels)
+            differences = _apply_centered_modulo(sent[nodes] - sent[i], levels)
             replies[i] = self.rule.step * self.rule.span / levels * (weights @ differences)
             # The server cannot see a difference beyond the range, so it warns earlier.
             if differences.abs().max() > levels / 4:
@@ -166,14 +177,14 @@ class ModuloOnClients(OnClients):
 
 def _list_neighbors(graph: Graph, info: Round, rows: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield each client's neighbors and their weights; `rows` [K, P] gives dtype and device."""
-    matrix = sparse_matrix_of(graph, info.round_index, len(rows))
+    matrix = get_sparse_matrix(graph, info.round_index, len(rows))
     nodes = torch.from_numpy(matrix.indices).to(rows.device, torch.int64)
     weights = torch.from_numpy(matrix.data).to(rows)
     for first, last in pairwise(matrix.indptr):
         yield nodes[first:last], weights[first:last]
 
 
-def _centred(values: Tensor, span: float) -> Tensor:
+def _apply_centered_modulo(values: Tensor, span: float) -> Tensor:
     """Return the values modulo span, in [-span / 2, span / 2)."""
     return values - span * torch.floor(values / span + 0.5)
 
@@ -212,4 +223,4 @@ def moniqua(
         period=period_of(1),
         mixing=ModuloGossip(as_graph(graph), theta, bits, rounding, gossip_step),
     )
-    return place_rule(strategy, ModuloOnClients, on_clients)
+    return place_gossip_rule(strategy, ModuloOnClients, on_clients)

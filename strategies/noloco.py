@@ -28,8 +28,8 @@ from fedlocal.slots.compress import Identity, Triggered
 from fedlocal.slots.inner.adamw import Decayed
 from fedlocal.slots.inner.sgd import check_momentum, check_without
 from fedlocal.slots.mixing import RandomPairs, check_graph
-from fedlocal.slots.mixing.graph import links_of, pull
-from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_rule
+from fedlocal.slots.mixing.graph import build_adjacency, pull
+from fedlocal.slots.mixing.on_clients import NodeMemory, OnClients, place_gossip_rule
 from fedlocal.slots.mixing.on_graph import OnGraph
 from fedlocal.slots.mixing.own_controls import PerClient
 from fedlocal.slots.outer import OuterSGD
@@ -91,7 +91,7 @@ class MomentumOnClients(OnClients):
         return NodeMemory(x, torch.zeros_like(x))
 
     def compute_controls(self, state: Tree, anchor: Tensor, round_index: int) -> PerClient:
-        has_partner = links_of(self.graph, round_index, len(anchor)).sum(1) > 0
+        has_partner = build_adjacency(self.graph, round_index, len(anchor)).sum(1) > 0
         return PerClient(torch.as_tensor(has_partner).to(anchor).unsqueeze(1))
 
     def compute_message(self, memory: NodeMemory, local: LocalRound) -> tuple[Tensor, NodeMemory]:
@@ -149,4 +149,4 @@ def noloco(
     whole = diloco(lr, period, weight_decay=weight_decay, betas=betas, decayed=decayed)
     mixing = GossipMomentum(RandomPairs(seed), outer_lr, outer_momentum, pull)
     strategy = replace(whole, mixing=mixing, outer=OuterSGD())
-    return place_rule(strategy, MomentumOnClients, on_clients)
+    return place_gossip_rule(strategy, MomentumOnClients, on_clients)

@@ -35,7 +35,7 @@ from fedlocal.slots import Compressor, Period, Rate, Round, SendsStartModel, Swi
 from fedlocal.slots.compress.base import Identity
 from fedlocal.slots.inner.sgd import check_momentum, sgd
 from fedlocal.slots.mixing import OwnModels
-from fedlocal.slots.mixing.gossip import gossip_link
+from fedlocal.slots.mixing.gossip import build_gossip_compressor
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.checks import check_number
@@ -138,7 +138,7 @@ def overlap_local_sgd(
     return Strategy(
         inner=sgd(lr, "keep", local_momentum, nesterov and local_momentum != 0, weight_decay),
         period=period_of(period),
-        uplink=gossip_link(uplink),
+        uplink=build_gossip_compressor(uplink),
         mixing=LateAnchor(alpha, momentum),
         timing=Timing.OVERLAPPED,
     )

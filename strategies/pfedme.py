@@ -33,7 +33,7 @@ from fedlocal.slots import Companion, Period, Rate, View
 from fedlocal.slots.mixing import Weights
 from fedlocal.slots.outer import OuterSGD
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 
 from .fedavg import fedavg
 
@@ -55,7 +55,7 @@ class NearbyModel(Companion):
     def __post_init__(self) -> None:
         """Raise ValueError for a number outside its range, and steps that cannot converge."""
         check_number("pull", self.pull, "; the paper uses 15", above=0)
-        check_whole("own_steps", self.steps, 1)
+        check_integer("own_steps", self.steps, 1)
         if self.lr is None:
             return
         check_number("own_lr", self.lr, above=0)

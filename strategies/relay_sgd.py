@@ -29,8 +29,8 @@ from torch import Tensor
 from fedlocal.slots import Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, as_graph, check_graph
-from fedlocal.slots.mixing.graph import GraphLike, links_of, product
-from fedlocal.slots.mixing.on_graph import OnGraph, check_constant
+from fedlocal.slots.mixing.graph import GraphLike, build_adjacency, product
+from fedlocal.slots.mixing.on_graph import OnGraph, check_static_graph
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -61,13 +61,13 @@ class RelaySum(OnGraph):
     """
 
     def describe(self, num_clients: int) -> str:
-        most = links_of(self.graph, 0, num_clients).sum(1).max()
+        most = build_adjacency(self.graph, 0, num_clients).sum(1).max()
         return f"{self.graph} of {num_clients}: sums are relayed, a client talks to at most {most}"
 
     def init(self, x: Tensor, num_clients: int) -> Relayed:
-        check_constant(self.graph, num_clients, "relay_sgd")
+        check_static_graph(self.graph, num_clients, "relay_sgd")
         check_graph(self.graph, num_clients, symmetric=True)
-        senders, _ = _ways(self.graph, num_clients)
+        senders, _ = _build_message_routes(self.graph, num_clients)
         if len(senders) != 2 * (num_clients - 1):
             raise ValueError(
                 f"graph={self.graph} has a cycle, around which a relayed model would count again"
@@ -78,7 +78,7 @@ class RelaySum(OnGraph):
     def move(
         self, state: Relayed, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Relayed]:
-        senders, inbox = _ways(self.graph, len(models))
+        senders, inbox = _build_message_routes(self.graph, len(models))
         before = models - state.start
         own = before + changes
         known = (own + product(inbox, state.messages))[senders.to(models.device)]
@@ -88,11 +88,11 @@ class RelaySum(OnGraph):
 
 
 @lru_cache(maxsize=4)
-def _ways(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_array"]:
+def _build_message_routes(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_array"]:
     """Return the senders [M] of the M messages, and the receivers' incidence matrix [K, M]."""
     from scipy.sparse import csr_array
 
-    one, other = links_of(graph, 0, num_clients).nonzero()
+    one, other = build_adjacency(graph, 0, num_clients).nonzero()
     pairs = one[one < other], other[one < other]
     senders, receivers = np.concatenate(pairs), np.concatenate(pairs[::-1])
     entries = np.ones(len(senders)), (receivers, np.arange(len(senders)))

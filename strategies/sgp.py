@@ -26,7 +26,7 @@ from torch import Tensor
 from fedlocal.slots import Guarantee, Period, Rate, Round
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import Graph, OwnModels, as_graph, check_graph, describe
-from fedlocal.slots.mixing.graph import GraphLike, links_of, product, sparse_matrix_of
+from fedlocal.slots.mixing.graph import GraphLike, build_adjacency, get_sparse_matrix, product
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 
@@ -64,7 +64,7 @@ class PushSum(OwnModels):
         return describe(self.graph, num_clients)
 
     def links(self, round_index: int, num_clients: int) -> "Links":
-        return links_of(self.graph, round_index, num_clients)
+        return build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:
         return x.repeat(num_clients, 1)
@@ -73,7 +73,7 @@ class PushSum(OwnModels):
         check_graph(self.graph, num_clients, rows=False, nonnegative=True)
         turns = range(self.graph.rounds(num_clients))
         if not all(
-            (sparse_matrix_of(self.graph, t, num_clients).diagonal() > 0).all() for t in turns
+            (get_sparse_matrix(self.graph, t, num_clients).diagonal() > 0).all() for t in turns
         ):
             raise ValueError(
                 f"graph={self.graph}: a node that keeps no share of its own model may lose all its"
@@ -84,7 +84,7 @@ class PushSum(OwnModels):
     def mix(
         self, state: PushSumState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, PushSumState]:
-        shares = sparse_matrix_of(self.graph, info.round_index, len(anchor))
+        shares = get_sparse_matrix(self.graph, info.round_index, len(anchor))
         numerators = product(shares, state.numerators.index_add(0, clients, received))
         weights = product(shares, state.weights[:, None])[:, 0]
         return numerators / weights.unsqueeze(1) - anchor, PushSumState(numerators, weights)

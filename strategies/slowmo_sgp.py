@@ -30,7 +30,7 @@ from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.mixing.on_graph import OnGraph
 from fedlocal.slots.outer import OuterOptimiser, SlowMomentum
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 from .sgp import PushSum, PushSumState, sgp
@@ -66,7 +66,7 @@ class AveragedPushSum(OnGraph):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless the period is a whole number >= 1."""
-        check_whole("period", self.period, 1)
+        check_integer("period", self.period, 1)
 
     def bind(self, spec: ParamSpec) -> Self:
         return replace(self, outer=self.outer.bind(spec))

@@ -23,7 +23,11 @@ from fedlocal.slots import Compressor, Period, Rate
 from fedlocal.slots.compress import QuantisedTopK, ScaledSign, TopK, Triggered
 from fedlocal.slots.inner import sgd
 from fedlocal.slots.mixing import as_graph
-from fedlocal.slots.mixing.gossip import CompressedGossip, gossip_link, gossip_step_of
+from fedlocal.slots.mixing.gossip import (
+    CompressedGossip,
+    build_gossip_compressor,
+    resolve_gossip_step,
+)
 from fedlocal.slots.mixing.gossip_step import GossipStep, SparqStep
 from fedlocal.slots.mixing.graph import GraphLike
 from fedlocal.slots.period import period_of
@@ -63,10 +67,10 @@ def sparq_sgd(
         momentum: Momentum of the clients' SGD.
         nesterov: Whether the clients use Nesterov momentum.
     """
-    step = gossip_step_of(gossip_step, SparqStep, compressor)
+    step = resolve_gossip_step(gossip_step, SparqStep, compressor)
     return Strategy(
         inner=sgd(lr, "keep", momentum, nesterov, weight_decay),
         period=period_of(period),
-        uplink=Triggered(gossip_link(compressor), threshold, threshold_exponent),
+        uplink=Triggered(build_gossip_compressor(compressor), threshold, threshold_exponent),
         mixing=CompressedGossip(as_graph(graph), step),
     )

@@ -13,9 +13,9 @@ from seed_values import summarize_seeds
 from tuning import at_best
 from verdicts import Outcome, judge_finding
 
-from fedlocal.report.analysis.series import AXES, COSTS, last_value, metrics_of, series
+from fedlocal.report.analysis.series import AXES, COSTS, collect_metric_names, last_value, series
 from fedlocal.report.runs import FinishedRun, Group, read_runs
-from fedlocal.report.selection.groups import groups_of, varied_settings
+from fedlocal.report.selection.groups import group_runs, list_varied_settings
 
 HERE = Path(__file__).resolve().parent
 AXIS = {axis.key: axis for axis in AXES}
@@ -37,14 +37,14 @@ def collect(folder: Path) -> pd.DataFrame:
     """
     experiment = EXPERIMENTS[folder.name]
     runs = read_runs([folder])
-    groups = groups_of(runs)
-    measured = {*metrics_of(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
+    groups = group_runs(runs)
+    measured = {*collect_metric_names(groups), *COSTS, *TO_TARGET} - {experiment.tuned}
     wanted = dict.fromkeys([*experiment.columns, *experiment.kept, experiment.also])
     metrics = [metric for metric in wanted if metric in measured]
     # The same data may have another place on each machine.
     places = {argument.partition("=")[0] for argument in experiment.arguments.split()}
     check_command(folder.name, {key for group in groups for key in group.settings} - places)
-    keys = [key for key in varied_settings(groups) if key not in places]
+    keys = [key for key in list_varied_settings(groups) if key not in places]
     rows = []
     for group in groups:
         settings = {key: group.settings.get(key) or ABSENT for key in keys}

@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 from seed_values import parse_seeds, summarize_seeds
 
-from fedlocal.report.figures.axes import mark_values, set_scale
+from fedlocal.report.figures.axes import set_scale, set_value_ticks
 from fedlocal.report.figures.lines import PALETTE
 from fedlocal.report.printing import PLAIN
 
@@ -91,7 +91,7 @@ def draw_growth(results: pd.DataFrame, path: Path, label: str, steps: int | None
         plot.plot(sizes, bound, ":", color=color, label=f"{name}, bound: slope {bounds[strategy]}")
     plot.set(xlabel=label, ylabel="fewest rounds", xscale="log")
     set_scale(plot, "y", [*measured["mean"], *ceiling], wide=1, inches=3)
-    mark_values(plot, sizes, inches=6)
+    set_value_ticks(plot, sizes, inches=6)
     plot.grid(alpha=0.3)
     figure.legend(loc="outside lower center", ncols=2, frameon=False)
     # The same results give the same file.

@@ -122,6 +122,6 @@ _ALL = frozenset(
 )
 
 
-def is_added(key: str) -> bool:
+def is_added_key(key: str) -> bool:
     """Return whether a key, such as `model.padding`, was added after its option's release."""
     return key in _ALL

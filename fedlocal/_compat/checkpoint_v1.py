@@ -25,11 +25,15 @@ def read_pickled(path: Path) -> Any:
     """Return the content of a checkpoint of format 1 as `checkpoint.to_plain` would give it."""
     names = torch.serialization.get_unsafe_globals_in_checkpoint(path)
     allowed = [
-        (_numpy(name) if name.startswith(NUMPY) else _stand_in(name), name) for name in names
+        (
+            _resolve_numpy_global(name) if name.startswith(NUMPY) else _make_stand_in_class(name),
+            name,
+        )
+        for name in names
     ]
-    with torch.serialization.safe_globals([*allowed, *map(type, _dtypes())]):
+    with torch.serialization.safe_globals([*allowed, *map(type, _list_allowed_dtypes())]):
         saved = torch.load(path, map_location="cpu", weights_only=True)
-    return _plain(saved)
+    return _to_plain(saved)
 
 
 class _StandIn(tuple[Any, ...]):
@@ -41,11 +45,11 @@ class _StandIn(tuple[Any, ...]):
         return super().__new__(cls, values)
 
 
-def _stand_in(path: str) -> type[_StandIn]:
+def _make_stand_in_class(path: str) -> type[_StandIn]:
     return type(path.rpartition(".")[2], (_StandIn,), {"path": path})
 
 
-def _numpy(name: str) -> Any:
+def _resolve_numpy_global(name: str) -> Any:
     found: Any = {"numpy.ndarray": np.ndarray, "numpy.dtype": np.dtype}.get(name)
     if found is None and name.endswith(".multiarray._reconstruct"):
         found = np.zeros(0).__reduce__()[0]
@@ -56,22 +60,22 @@ def _numpy(name: str) -> Any:
     return found
 
 
-def _dtypes() -> list[np.dtype[Any]]:
+def _list_allowed_dtypes() -> list[np.dtype[Any]]:
     """Return one dtype of each kind: numpy gives every kind a class of its own."""
     return [np.dtype(kind) for kind in ("?", "i8", "i4", "f8", "f4", "U1")]
 
 
-def _plain(value: Any) -> Any:
+def _to_plain(value: Any) -> Any:
     if isinstance(value, _StandIn):
         if value.path == TABLE:
-            return ["clients", [_plain(vars(value)[key]) for key in TABLE_FIELDS]]
+            return ["clients", [_to_plain(vars(value)[key]) for key in TABLE_FIELDS]]
         module, _, name = value.path.rpartition(".")
-        return [f"{module}:{name}", [_plain(each) for each in value]]
+        return [f"{module}:{name}", [_to_plain(each) for each in value]]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_plain(each) for each in value]]
+        return [kind, [_to_plain(each) for each in value]]
     if isinstance(value, dict):
-        return ["dict", {key: _plain(each) for key, each in value.items()}]
+        return ["dict", {key: _to_plain(each) for key, each in value.items()}]
     if isinstance(value, np.ndarray):
         return ["array", torch.from_numpy(value)]
     return value.item() if isinstance(value, np.generic) else value

@@ -83,7 +83,7 @@ class FormerLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         """See `importlib.abc.Loader`."""
-        vars(module)["__getattr__"] = _forwarded(module.__name__)
+        vars(module)["__getattr__"] = _make_module_getattr(module.__name__)
 
 
 class ExtendedLoader(SourceFileLoader):
@@ -93,7 +93,7 @@ class ExtendedLoader(SourceFileLoader):
         """See `importlib.abc.Loader`."""
         super().exec_module(module)
         space = vars(module)
-        space["__getattr__"] = _forwarded(module.__name__, space.get("__getattr__"))
+        space["__getattr__"] = _make_module_getattr(module.__name__, space.get("__getattr__"))
         for name, members in MEMBERS.items():
             kind = space.get(name.rpartition(".")[2])
             # A user's own package may have the name of ours.
@@ -101,11 +101,11 @@ class ExtendedLoader(SourceFileLoader):
                 for former, present in members.items():
                     setattr(kind, former, FormerMember(former, present))
                 if hasattr(kind, "_fields"):
-                    _take_arguments(kind, "__new__", members)
+                    _accept_legacy_arguments(kind, "__new__", members)
         for name, arguments in ARGUMENTS.items():
             home, kind, method = name.rsplit(".", 2)
             if home == module.__name__:
-                _take_arguments(space[kind], method, arguments)
+                _accept_legacy_arguments(space[kind], method, arguments)
 
 
 class FormerMember:
@@ -122,7 +122,7 @@ class FormerMember:
             return getattr(super(own[-1], instance), self._present)
         _warn(f"{owner.__name__}.{self._former}", self._present)
         if "." in self._present:
-            return _method(_find(self._present), instance)
+            return _method(_import_object(self._present), instance)
         return getattr(owner if instance is None else instance, self._present)
 
 
@@ -138,7 +138,9 @@ def adopt_overrides(kind: type) -> None:
                     setattr(kind, present, vars(kind)[former])
 
 
-def _forwarded(module: str, own: Callable[[str], Any] | None = None) -> Callable[[str], Any]:
+def _make_module_getattr(
+    module: str, own: Callable[[str], Any] | None = None
+) -> Callable[[str], Any]:
     """Return the `__getattr__` of a module that has legacy names.
 
     Args:
@@ -156,7 +158,7 @@ def _forwarded(module: str, own: Callable[[str], Any] | None = None) -> Callable
             # `inspect` reads this of all modules, also in the middle of an import of torch.
             path = Path(__file__).parents[2].joinpath(*present.split("."))
             return str(path / "__init__.py" if path.is_dir() else path.with_suffix(".py"))
-        if not (present := present_name(former)) or (found := _find(present)) is None:
+        if not (present := present_name(former)) or (found := _import_object(present)) is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}", name=name)
         if not name.startswith("__"):
             changed = former if former in NAMES else module
@@ -183,7 +185,7 @@ def _spec(name: str) -> ModuleSpec | None:
         return None
 
 
-def _find(name: str) -> Any:
+def _import_object(name: str) -> Any:
     """Return the object of a dotted name, or None; a function wins over a module of its name."""
     module, _, last = name.rpartition(".")
     found = getattr(import_module(module), last, None)
@@ -203,7 +205,7 @@ def _method(function: Callable[..., Any], instance: Any) -> Callable[..., Any]:
     return call
 
 
-def _take_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
+def _accept_legacy_arguments(kind: type, method: str, names: Mapping[str, str]) -> None:
     """Let a method also take its arguments under their legacy names."""
     raw = vars(kind)[method]
     function = getattr(raw, "__func__", raw)

@@ -63,7 +63,7 @@ class LaterFields:
         setattr(kind, _RESTORED, {name: getattr(self.base, name) for name in restored})
         for name in sorted(taken):
             is_new = not any(self.is_taken(parent, name) for parent in kind.__bases__)
-            if is_new and not _is_computed(kind, name):
+            if is_new and not _is_descriptor(kind, name):
                 log.warning(
                     "%(kind)s defines and reads %(name)s, so %(base)s ignores its value in a new"
                     " run. For both classes to use it, as in fedlocal 0.5, remove it from the class"
@@ -74,7 +74,9 @@ class LaterFields:
                 setattr(kind, name, _ProtectedMember(vars(kind)[name], getattr(self.base, name)))
         if taken.intersection(annotated[1:]):
             # A dataclass takes the order of its arguments from its most distant base.
-            first = [one.name for one in fields(kind) if one.name not in _list_later(self.base)]
+            first = [
+                one.name for one in fields(kind) if one.name not in _list_later_fields(self.base)
+            ]
             order = [(name, object) for name in dict.fromkeys([*first, *annotated])]
             kind.__bases__ += (make_dataclass("FieldOrder", order, frozen=True),)
 
@@ -124,7 +126,7 @@ def _find_taken_names(later: LaterFields, kind: type) -> frozenset[str]:
     return frozenset(
         name
         for name in _find_redeclared_names(later, kind)
-        if any(_reads(one, name) or _is_computed(one, name) for one in subclasses)
+        if any(_reads_attribute(one, name) or _is_descriptor(one, name) for one in subclasses)
     )
 
 
@@ -134,13 +136,13 @@ def _find_redeclared_names(later: LaterFields, kind: type) -> frozenset[str]:
     computing = [one for one in subclasses if vars(one).keys() & {*later.methods}]
     return frozenset(
         name
-        for name in _list_later(later.base)
-        if any(_defines(one, name) for one in subclasses)
-        and any(_defines(one, name) or _names(one, name) for one in computing)
+        for name in _list_later_fields(later.base)
+        if any(_defines_name(one, name) for one in subclasses)
+        and any(_defines_name(one, name) or _names(one, name) for one in computing)
     )
 
 
-def _list_later(base: type) -> list[str]:
+def _list_later_fields(base: type) -> list[str]:
     return [one.name for one in fields(base) if one.kw_only]
 
 
@@ -148,11 +150,11 @@ def _list_subclasses(base: type, kind: type) -> list[type]:
     return [one for one in kind.__mro__ if one not in base.__mro__]
 
 
-def _defines(kind: type, name: str) -> bool:
+def _defines_name(kind: type, name: str) -> bool:
     return name in vars(kind) or name in list_declared_fields(kind)
 
 
-def _is_computed(kind: type, name: str) -> bool:
+def _is_descriptor(kind: type, name: str) -> bool:
     return hasattr(vars(kind).get(name), "__get__") and name not in list_declared_fields(kind)
 
 
@@ -162,23 +164,23 @@ def _names(kind: type, name: str) -> bool:
     return any(name in one.__code__.co_names for one in methods)
 
 
-def _reads(kind: type, name: str) -> bool:
+def _reads_attribute(kind: type, name: str) -> bool:
     """Return whether a class mentions an attribute anywhere, or a function that it calls does."""
     members = (one for key, one in vars(kind).items() if key not in _GENERATED)
     functions = (unwrap(getattr(one, "fget", getattr(one, "func", one))) for one in members)
     for method in filter(isfunction, functions):
-        words = {*_list_words(method.__code__)}
+        words = {*_list_names_and_strings(method.__code__)}
         called = filter(isfunction, map(method.__globals__.get, words))
         own = (one for one in called if not str(one.__module__).startswith("fedlocal."))
-        if name in words or any(name in _list_words(one.__code__) for one in own):
+        if name in words or any(name in _list_names_and_strings(one.__code__) for one in own):
             return True
     return False
 
 
-def _list_words(code: CodeType) -> Iterator[str]:
+def _list_names_and_strings(code: CodeType) -> Iterator[str]:
     """Yield the names and strings in a function, including its lambdas and comprehensions."""
     for one in (*code.co_names, *code.co_consts):
         if isinstance(one, CodeType):
-            yield from _list_words(one)
+            yield from _list_names_and_strings(one)
         elif isinstance(one, str):
             yield one

@@ -67,7 +67,7 @@ def ours(component: T) -> T:
 @cache
 def later_members(kind: type) -> frozenset[str]:
     """Return the names that the base classes of a component gained later."""
-    bases = _bases(kind)
+    bases = _list_released_bases(kind)
     known = {name for base in bases for name in (*_first(base), *_former(base))}
     return frozenset(n for base in bases for n in vars(base) if n[0] != "_" and n not in known)
 
@@ -75,21 +75,21 @@ def later_members(kind: type) -> frozenset[str]:
 @cache
 def meant(kind: type, name: str) -> Any:
     """Return the class's version of a base-class member, skipping unrelated uses of its name."""
-    first = _first_of(kind, name)
+    first = _get_base_member(kind, name)
     return next(
         vars(base)[name]
         for base in kind.__mro__
-        if name in vars(base) and not _is_field(base, name) and is_meant(vars(base)[name], first)
+        if name in vars(base) and not _is_field(base, name) and is_override(vars(base)[name], first)
     )
 
 
-def doubts_on_names(component: Any) -> Iterator[str]:
+def list_name_clash_warnings(component: Any) -> Iterator[str]:
     """Yield a warning for each clashing user member that may have been intended as an override."""
     kind = type(component)
     for name in () if _is_plain(kind) else sorted(later_members(kind)):
-        own, first = getattr_static(kind, name), _first_of(kind, name)
+        own, first = getattr_static(kind, name), _get_base_member(kind, name)
         if isfunction(first):
-            if is_meant(own, first, by_name=False) and not is_meant(own, first):
+            if is_override(own, first, by_name=False) and not is_override(own, first):
                 call = ", ".join([*signature(first).parameters][1:])
                 yield (
                     f"{kind.__name__}: {name} is treated as a helper of this class, not as an"
@@ -102,7 +102,7 @@ def doubts_on_names(component: Any) -> Iterator[str]:
             )
 
 
-def is_meant(value: Any, first: Any, by_name: bool = True) -> bool:
+def is_override(value: Any, first: Any, by_name: bool = True) -> bool:
     """Return whether a definition overrides the base class's member, or only shares its name.
 
     A method is an override if it accepts the same call. Any other member is an override if it is a
@@ -114,7 +114,7 @@ def is_meant(value: Any, first: Any, by_name: bool = True) -> bool:
         by_name: Whether a method must have the name of an argument in common, too.
     """
     if isfunction(first):
-        return _takes_call(value, [*signature(first).parameters][1:], by_name)
+        return _accepts_arguments(value, [*signature(first).parameters][1:], by_name)
     if hasattr(value, "__get__"):
         return not callable(value)
     wanted = first.fget.__annotations__.get("return") if hasattr(first, "fget") else type(first)
@@ -125,7 +125,7 @@ def is_meant(value: Any, first: Any, by_name: bool = True) -> bool:
         return True
 
 
-def _takes_call(value: Any, wanted: list[str], by_name: bool) -> bool:
+def _accepts_arguments(value: Any, wanted: list[str], by_name: bool) -> bool:
     if not callable(value):
         return False
     try:
@@ -141,14 +141,14 @@ def _takes_call(value: Any, wanted: list[str], by_name: bool) -> bool:
 def defines(kind: type, name: str, first: Any, by_name: bool = True) -> bool:
     """Return whether a new class itself overrides the base class's member of a name.
 
-    See `is_meant` for the arguments.
+    See `is_override` for the arguments.
     """
     own = vars(kind)
     is_member = name in own and name not in list_declared_fields(kind)
-    return is_member and is_meant(own[name], first, by_name)
+    return is_member and is_override(own[name], first, by_name)
 
 
-def free_names(kind: type) -> None:
+def allow_clashing_fields(kind: type) -> None:
     """Let a new class and its subclasses have fields named like later base-class members.
 
     Otherwise a field without a default would take the base class's member as its default, and a
@@ -157,7 +157,7 @@ def free_names(kind: type) -> None:
     for name in later_members(kind) & vars(kind).keys():
         if isinstance(found := vars(kind)[name], property):
             setattr(kind, name, replaceable(found.fget))
-    others = later_members(kind).union(*map(_former, _bases(kind)))
+    others = later_members(kind).union(*map(_former, _list_released_bases(kind)))
     for name in others.intersection(list_declared_fields(kind)) - vars(kind).keys():
         setattr(kind, name, field())
 
@@ -171,15 +171,17 @@ def _is_plain(kind: type) -> bool:
     return not own and signature(kind).parameters.keys() == {each.name for each in fields(kind)}
 
 
-def _first_of(kind: type, name: str) -> Any:
-    return next(vars(base)[name] for base in reversed(_bases(kind)) if name in vars(base))
+def _get_base_member(kind: type, name: str) -> Any:
+    return next(
+        vars(base)[name] for base in reversed(_list_released_bases(kind)) if name in vars(base)
+    )
 
 
 def _is_field(kind: type, name: str) -> bool:
     return is_dataclass(kind) and any(each.name == name for each in fields(kind))
 
 
-def _bases(kind: type) -> list[type]:
+def _list_released_bases(kind: type) -> list[type]:
     return [base for base in kind.__mro__ if _path(base) in FIRST_MEMBERS]
 
 

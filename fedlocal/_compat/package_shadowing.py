@@ -32,11 +32,11 @@ class OwnPackages(MetaPathFinder):
     ) -> ModuleSpec | None:
         """See `importlib.abc.MetaPathFinder`."""
         first, *inside = name.split(".")
-        own = users_own(first) if first in PACKAGES else None
+        own = find_shadowing_module(first) if first in PACKAGES else None
         if own is None or (inside and PathFinder.find_spec(name, path)):
             return self._below_ours(name, first, inside)
         if inside:
-            return _second_name(name, f"fedlocal.{name}")
+            return _make_alias_spec(name, f"fedlocal.{name}")
         if isinstance(own.loader, SourceFileLoader):
             own.loader = WithOurs(own.loader.name, own.loader.path)
         return own
@@ -45,8 +45,8 @@ class OwnPackages(MetaPathFinder):
         """Return the spec of a bundled module imported as `fedlocal.<package>`, or None."""
         if first != "fedlocal" or not inside or inside[0] not in PACKAGES:
             return None
-        if users_own(inside[0]) is None:
-            return _second_name(name, ".".join(inside))
+        if find_shadowing_module(inside[0]) is None:
+            return _make_alias_spec(name, ".".join(inside))
         if len(inside) > 1:
             # In the folder of the package, which the next finder searches.
             return None
@@ -56,7 +56,7 @@ class OwnPackages(MetaPathFinder):
         )
 
 
-def _second_name(name: str, known: str) -> ModuleSpec | None:
+def _make_alias_spec(name: str, known: str) -> ModuleSpec | None:
     return ModuleSpec(name, SameModule(known)) if find_spec(known) else None
 
 
@@ -96,7 +96,7 @@ class SameModule(Loader):
         module.__spec__ = self._spec
 
 
-def users_own(name: str) -> ModuleSpec | None:
+def find_shadowing_module(name: str) -> ModuleSpec | None:
     """Return the location of a user's module that is named like our package, or None."""
     if name in sys.modules:
         spec = sys.modules[name].__spec__
@@ -115,27 +115,27 @@ def users_own(name: str) -> ModuleSpec | None:
     return None if home == HOME or (home / "fedlocal/utils").is_dir() else spec
 
 
-def full_name(target: str) -> str:
+def qualify_target(target: str) -> str:
     """Prefix a built-in `_target_` with `fedlocal.` if a user's module shadows its package.
 
-    >>> full_name("strategies.fedavg")
+    >>> qualify_target("strategies.fedavg")
     'strategies.fedavg'
     """
     package, _, name = target.partition(".")
-    if package not in PACKAGES or users_own(package) is None:
+    if package not in PACKAGES or find_shadowing_module(package) is None:
         return target
     ours = hasattr(import_module(f"fedlocal.{package}"), name.partition(".")[0])
     return f"fedlocal.{target}" if ours else target
 
 
-def with_full_names(config: Any) -> Any:
-    """Return a plain configuration with `full_name` applied to each `_target_`."""
+def qualify_targets(config: Any) -> Any:
+    """Return a plain configuration with `qualify_target` applied to each `_target_`."""
     if isinstance(config, list):
-        return [with_full_names(each) for each in config]
+        return [qualify_targets(each) for each in config]
     if not isinstance(config, dict):
         return config
     return {
-        key: full_name(value) if key == "_target_" else with_full_names(value)
+        key: qualify_target(value) if key == "_target_" else qualify_targets(value)
         for key, value in config.items()
     }
 

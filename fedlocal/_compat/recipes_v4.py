@@ -12,39 +12,41 @@ LEGACY_KEY = "_recipes_"
 LEGACY = f"+{LEGACY_KEY}=legacy"
 
 
-def as_legacy(override: str) -> str:
+def to_legacy_override(override: str) -> str:
     """Return an override that selects the earlier versions of the recipes that it names.
 
-    >>> as_legacy("experiment=pfl_cifar10"), as_legacy("name=pfl_cifar10")
+    >>> to_legacy_override("experiment=pfl_cifar10"), to_legacy_override("name=pfl_cifar10")
     ('experiment=legacy/pfl_cifar10', 'name=pfl_cifar10')
     """
-    return _REPAIRED.sub(r"legacy/\1", override) if is_experiment(override) else override
+    return _REPAIRED.sub(r"legacy/\1", override) if is_experiment_override(override) else override
 
 
 def restore_selection(override: str, release: tuple[int, ...]) -> str:
     """Translate a stored override so that it selects the same recipe as in its release."""
     repaired_in = (0, 6) if override.endswith("=stich_speedup") else (0, 5)
-    return as_legacy(override) if release < repaired_in else override
+    return to_legacy_override(override) if release < repaired_in else override
 
 
-def as_legacy_file(path: str) -> str:
+def to_legacy_path(path: str) -> str:
     """Return the file of a repaired recipe's earlier version; any other file as it is.
 
-    >>> as_legacy_file("experiment/pfl_cifar10")
+    >>> to_legacy_path("experiment/pfl_cifar10")
     'experiment/legacy/pfl_cifar10'
     """
     return re.sub(rf"^/?experiment/{_NAMES}(\.yaml)?$", r"experiment/legacy/\1", path)
 
 
-def selects_legacy(override: str) -> bool:
+def is_legacy_override(override: str) -> bool:
     """Return whether an override selects a recipe as it was up to 0.4.
 
-    >>> [selects_legacy(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
+    >>> [is_legacy_override(f"experiment=legacy/fl_simulator_cifar10{end}") for end in ("", "_v5")]
     [True, False]
     """
-    return is_experiment(override) and re.search(rf"legacy/{_NAMES}\b", override) is not None
+    return (
+        is_experiment_override(override) and re.search(rf"legacy/{_NAMES}\b", override) is not None
+    )
 
 
-def is_experiment(override: str) -> bool:
+def is_experiment_override(override: str) -> bool:
     """Return whether an override selects an experiment."""
     return override.lstrip("+").startswith("experiment=")

@@ -24,14 +24,14 @@ def check_batch_needs(
     if is_built_in and isinstance(data.batch_sizes, tuple):
         _check_unequal_sizes(method)
     if is_built_in and isinstance(data.clients, LoaderClients):
-        _check_draws(method, data.clients, data.batch_sizes)
+        _check_loader_sampling(method, data.clients, data.batch_sizes)
     if method.batch_order == "replacement" and isinstance(data.clients, LoaderClients):
         _check_replacement(data.clients)
     if problem.forward is None and not data.is_collated:
         return
     attack = environment.attack
     needs = {f"attack={type(attack).__name__}": isinstance(attack, DataAttack)}
-    needs |= _list_needs(method, data) if is_built_in else {}
+    needs |= _list_pair_only_settings(method, data) if is_built_in else {}
     if given := [name for name, is_given in needs.items() if is_given]:
         cause = "forward reads its batches" if problem.forward else "its batches have another form"
         raise ValueError(
@@ -40,7 +40,7 @@ def check_batch_needs(
         )
 
 
-def check_context(task: Task, loss: Loss) -> None:
+def check_loss_labels(task: Task, loss: Loss) -> None:
     """Raise ValueError if a loss may read counts of labels that the run does not have."""
     if takes_context(loss) and not task.has_labels:
         raise ValueError(
@@ -49,7 +49,7 @@ def check_context(task: Task, loss: Loss) -> None:
         )
 
 
-def _list_needs(method: Algorithm, data: RunData) -> dict[str, bool]:
+def _list_pair_only_settings(method: Algorithm, data: RunData) -> dict[str, bool]:
     """Map each setting that needs plain pairs (x, y) to whether the run uses it."""
     hooks, mixing = Hooks(method.complete), type(method.complete.mixing).__name__
     return {
@@ -84,7 +84,9 @@ def _check_replacement(clients: LoaderClients) -> None:
             )
 
 
-def _check_draws(method: Algorithm, clients: LoaderClients, batch_size: BatchSize) -> None:
+def _check_loader_sampling(
+    method: Algorithm, clients: LoaderClients, batch_size: BatchSize
+) -> None:
     strategy = method.complete
     name = type(strategy.correction if strategy.companion is None else strategy.companion).__name__
     is_private = isinstance(method.privacy, ExamplePrivacy)

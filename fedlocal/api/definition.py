@@ -36,7 +36,7 @@ from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots import Companion, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_seed, check_types, check_whole
+from fedlocal.utils.checks import check_integer, check_seed, check_types
 
 
 @dataclass(frozen=True, eq=False)
@@ -73,7 +73,7 @@ class Problem:
             isinstance(self.forward, type | nn.Module) or not callable(self.forward)
         ):
             raise ValueError(f"forward must be a function (model, batch), got {self.forward!r:.60}")
-        check_whole("workers", self.workers, 0, "; 0 reads in the main process")
+        check_integer("workers", self.workers, 0, "; 0 reads in the main process")
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,7 +98,7 @@ class Algorithm:
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
         if not isinstance(self.strategy, Strategy | OwnMethod):
-            raise ValueError(_no_strategy(self.strategy))
+            raise ValueError(_explain_invalid_strategy(self.strategy))
         if isinstance(self.companion, Strategy):
             raise ValueError(
                 "companion is a whole method; pass only its personalized-model component, for"
@@ -110,9 +110,9 @@ class Algorithm:
             privacy=(self.privacy, Privacy),
             companion=(self.companion, Companion),
         )
-        check_whole("rounds", self.rounds, 1)
+        check_integer("rounds", self.rounds, 1)
         if self.max_steps is not None:
-            check_whole("max_steps", self.max_steps, 1)
+            check_integer("max_steps", self.max_steps, 1)
         check_batch_size(self.batch_size)
         check_batch_order(self.batch_order)
         check_seed(self.seed)
@@ -220,7 +220,7 @@ class Observation:
         )
 
 
-def _no_strategy(value: Any) -> str:
+def _explain_invalid_strategy(value: Any) -> str:
     if isinstance(value, type) and issubclass(value, OwnMethod):
         return f"strategy is the class {value.__name__}; write {value.__name__}(lr=0.1)"
     if callable(value) and hasattr(value, "__name__"):

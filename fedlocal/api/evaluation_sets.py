@@ -7,14 +7,14 @@ from torch import Tensor
 from fedlocal.api.run_data import RunData
 from fedlocal.data.arrays import place_like
 from fedlocal.data.clients import Clients
-from fedlocal.data.examples import check_single, examples, place_examples
+from fedlocal.data.examples import check_single_set, examples, place_examples
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import Source
 from fedlocal.data.memory_check import explain_full_device
 from fedlocal.objective import BuiltObjective, check_test
 from fedlocal.rounds.evaluations.scoring import Examples
-from fedlocal.rounds.extensions.server_training import split_root
+from fedlocal.rounds.extensions.server_training import split_root_dataset
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -51,7 +51,7 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
     client_test = None if held_out is None else _place_client_test(held_out, pool, built)
     validation = _place_set(data.validation, pool, built, "validation")
     if isinstance(root, int):
-        root, validation = split_root(root, validation, seed)
+        root, validation = split_root_dataset(root, validation, seed)
     else:
         root = _place_set(root, pool, built, "root")
     return EvaluationSets(_place_set(data.test, pool, built, "test"), validation, client_test, root)
@@ -96,7 +96,7 @@ def _place_set(test: Any, pool: Clients, built: BuiltObjective, name: str) -> Ex
     if test is None:
         return None
     x, y = built.objective.x, built.objective.y
-    check_single(test, x, name)
+    check_single_set(test, x, name)
     inputs, targets = place_examples(*examples(test, name, pool.pixels), x, y, name)
     check_test(built, inputs, targets, name)
     return Examples(inputs, targets)

@@ -11,7 +11,7 @@ from fedlocal.data.windows.lazy_windows import LazyWindows
 from fedlocal.objective import Objective
 from fedlocal.objective.checks.accumulation_check import why_not_accumulated
 from fedlocal.objective.checks.trial_memory import limit_gradient_trial, run_check
-from fedlocal.objective.steps.accumulation import is_split
+from fedlocal.objective.steps.accumulation import needs_micro_batches
 from fedlocal.objective.steps.target_weights import has_known_weights
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
 from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE
@@ -31,7 +31,9 @@ _TRIAL_WINDOWS = 4
 _LARGE_INPUTS = 1 << 20
 
 
-def fit_to_batches(runtime: Any, objective: Objective, pool: Clients, batch_size: BatchSize) -> Any:
+def fit_runtime_to_batches(
+    runtime: Any, objective: Objective, pool: Clients, batch_size: BatchSize
+) -> Any:
     """Return the runtime with groups that fit into memory, if the images of a step are large.
 
     Otherwise a short run of a small model would take many clients' images at once. On a CPU, such
@@ -41,13 +43,15 @@ def fit_to_batches(runtime: Any, objective: Objective, pool: Clients, batch_size
     if objective.x.dim() < 4 or 4 * numbers < _LARGE_INPUTS:
         return runtime
     if isinstance(runtime, Distributed):
-        return replace(runtime, inner=fit_to_batches(runtime.inner, objective, pool, batch_size))
+        return replace(
+            runtime, inner=fit_runtime_to_batches(runtime.inner, objective, pool, batch_size)
+        )
     if type(runtime) is not Vmapped or runtime.executor != "auto":
         return runtime
     return replace(runtime, executor="sequential" if objective.x.is_cpu else "chunked")
 
 
-def with_large_batches_split(sim: Simulation) -> Simulation:
+def split_large_batches(sim: Simulation) -> Simulation:
     """Return the run with gradient accumulation for batches that grow with its token file.
 
     Raises:
@@ -59,11 +63,11 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
     context, vocabulary = objective.y.shape[1], int(objective.y.max()) + 1
     size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
     windows = int(sim.clients.sizes.max())
-    if not is_split(windows, size):
+    if not needs_micro_batches(windows, size):
         return sim
-    if not (cause := _cause_of_large_batches(sim, is_split(EXAMPLES_AT_ONCE, size))):
+    if not (cause := _find_large_batch_cause(sim, needs_micro_batches(EXAMPLES_AT_ONCE, size))):
         return sim
-    if not (reason := _why_not_split(sim)):
+    if not (reason := _find_split_obstacle(sim)):
         return replace(sim, objective=replace(objective, micro_batch=size))
     needed = _BYTES_PER_LOGIT * windows * context * vocabulary
     message = (
@@ -78,7 +82,7 @@ def with_large_batches_split(sim: Simulation) -> Simulation:
     return sim
 
 
-def _cause_of_large_batches(sim: Simulation, has_large_chunks: bool) -> str:
+def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     """Return the setting or computation that causes large batches; "" if there is none.
 
     Args:
@@ -96,7 +100,7 @@ def _cause_of_large_batches(sim: Simulation, has_large_chunks: bool) -> str:
     return "a full gradient" if has_large_chunks or is_one_part or not sim.pads else ""
 
 
-def _why_not_split(sim: Simulation) -> str:
+def _find_split_obstacle(sim: Simulation) -> str:
     objective = sim.objective
     if objective.task is not None:
         return "forward gets whole batches"

@@ -7,8 +7,8 @@ from torch import nn
 
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.methods.hooks import HOOKS
-from fedlocal.methods.method import Method, overrides, sends_updates
-from fedlocal.methods.protocol import changes_updates
+from fedlocal.methods.method import Method, has_model_replies, overrides
+from fedlocal.methods.protocol import is_update_attack
 from fedlocal.objective.context_argument import takes_context
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.runtime import Distributed, runtime_of
@@ -119,7 +119,7 @@ def _list_given_settings(
 ) -> Iterator[str]:
     options, steps, guard = problem.options, algorithm.steps, environment.guard
     evaluate, attack = observation.evaluate, environment.attack
-    lacks_updates = not (sends_updates(method) and isinstance(problem.model, nn.Module))
+    lacks_updates = not (has_model_replies(method) and isinstance(problem.model, nn.Module))
     given = dict.fromkeys(algorithm.protocol.refused, True) | {
         "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
         "privacy": algorithm.privacy is not None,
@@ -133,7 +133,7 @@ def _list_given_settings(
         "model.l2": options.l2,
         "loss with a context": callable(problem.loss) and takes_context(problem.loss),
         "deadline": (environment.deadline or Deadline()).seconds is not None,
-        "attack": lacks_updates and changes_updates(attack),
+        "attack": lacks_updates and is_update_attack(attack),
         "extensions": environment.extensions,
         "spill": environment.spill is not None,
         "guard=clip": guard is not None and guard.mode == "clip",

@@ -14,12 +14,16 @@ from fedlocal.api.batch_needs import check_batch_needs
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.api.evaluation_sets import place_sources
 from fedlocal.api.method_checks import check_method, check_settings_apply
-from fedlocal.api.method_protocol import add_poison, complete_protocol, create_link
-from fedlocal.api.model_warnings import warn_of_ignored_hooks, warn_of_lost_modes, warn_of_unused_l2
+from fedlocal.api.method_protocol import apply_data_attack, complete_protocol, create_link
+from fedlocal.api.model_warnings import (
+    warn_of_ignored_hooks,
+    warn_of_lost_eval_mode,
+    warn_of_unused_l2,
+)
 from fedlocal.api.run_checks import bind_fitted_clock, check_clock
 from fedlocal.api.run_data import open_data
 from fedlocal.api.scoring_trial import ScoringTrial
-from fedlocal.api.task_trial import find_like, try_task
+from fedlocal.api.task_trial import create_template_tensor, try_task
 from fedlocal.data.arrays import as_tensor, place_like
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.collated import CollatedInputs
@@ -35,13 +39,13 @@ from fedlocal.objective.checks.micro_batch_check import ACCUMULATION_CHECK, chec
 from fedlocal.objective.checks.set_sample import select_batch
 from fedlocal.objective.checks.trial_examples import select_diverse_batch
 from fedlocal.objective.checks.trial_memory import run_check
-from fedlocal.objective.dense_targets import dense_targets
-from fedlocal.objective.network.model import as_dtype, check_model, freeze, place_model
+from fedlocal.objective.dense_targets import detect_dense_targets
+from fedlocal.objective.network.model import check_model, freeze, parse_dtype, place_model
 from fedlocal.objective.network.quantized import is_quantized
 from fedlocal.rounds.attacks import Attack, DataAttack
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.cost_budget import COST_FIELDS
-from fedlocal.rounds.evaluations.client_scores import evaluated_clients
+from fedlocal.rounds.evaluations.client_scores import select_evaluated_clients
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
 from fedlocal.rounds.evaluations.scoring import Evaluate, select_train_rows
 from fedlocal.rounds.extensions.attack import find_honest_rows, select_honest
@@ -50,7 +54,7 @@ from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest, Mode, choose_mode
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.slots.period import period_of
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.device import pick_device
 from fedlocal.utils.model_size import check_model_fits
 from fedlocal.vectors.global_rng import seed_globals
@@ -77,17 +81,17 @@ def prepare_method(
     check_method(method)
     check_settings_apply(method, problem, algorithm, environment, observation)
     if method.epochs is None:
-        check_whole("period (H)", method.period, 1)
+        check_integer("period (H)", method.period, 1)
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
-    first = create_model(as_dtype(environment.dtype), 0)
-    like = find_like(first, pick_device(environment.device))
+    first = create_model(parse_dtype(environment.dtype), 0)
+    like = create_template_tensor(first, pick_device(environment.device))
     warn_of_unused_l2(first)
     warn_of_ignored_hooks(first, problem.forward, method)
     data = open_data(problem, algorithm, observation, isinstance(environment.attack, DataAttack))
     check_batch_needs(problem, algorithm, environment, data)
     clients, evaluate = data.clients, data.evaluate
     protocol = complete_protocol(algorithm, environment, clients)
-    evaluated = evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
+    evaluated = select_evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
     sources = place_sources(data, like, has_columns=problem.loss is None and not problem.forward)
     source = sources["clients"]
     sets = {
@@ -98,14 +102,14 @@ def prepare_method(
     is_shared = isinstance(problem.model, nn.Module)
     has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
     if not has_hooks:
-        warn_of_lost_modes(first, lambda: create_model(like.dtype, 0).train())
+        warn_of_lost_eval_mode(first, lambda: create_model(like.dtype, 0).train())
     task, loss = try_task(first, sources, data, problem, observation, has_hooks, is_method=True)
     task = replace(task, micro_batches=algorithm.steps.accumulate)
     augment = algorithm.steps.augment
     sim = MethodSimulation(
         method=method,
         model=first if is_shared else None,
-        create_model=partial(create_model, as_dtype(environment.dtype)),
+        create_model=partial(create_model, parse_dtype(environment.dtype)),
         like=like,
         loss=loss,
         data=TrainingData(
@@ -146,7 +150,7 @@ def prepare_method(
     sim.faults.share(len(clients))
     check_clock(sim.clock, len(clients))
     sim = bind_fitted_clock(sim)
-    return _resolve_goal(add_poison(sim), observation.checkpoint or Checkpointing())
+    return _resolve_goal(apply_data_attack(sim), observation.checkpoint or Checkpointing())
 
 
 def _check_accumulation(sim: MethodSimulation) -> None:
@@ -180,7 +184,7 @@ def _create_model(
     """Return a new initial model of a client; equal architectures get equal weights."""
     model: Any = problem.model
     if callable(model) and not isinstance(model, nn.Module | type):
-        _check_takes_id(model)
+        _check_model_factory(model)
         with seed_globals(seed % (1 << 32)):
             torch.default_generator.manual_seed(seed)
             model = model(client)
@@ -199,7 +203,7 @@ def _create_model(
     return placed
 
 
-def _check_takes_id(function: Callable[..., Any]) -> None:
+def _check_model_factory(function: Callable[..., Any]) -> None:
     try:
         signature(function).bind(0)
     except TypeError as error:
@@ -221,7 +225,7 @@ def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets 
         )
     augment.check(sample[0])
     targets = sample[1] if isinstance(source.x, CollatedInputs) else source.y
-    return dense_targets(augment, sample[0].shape[1:], targets, loss)
+    return detect_dense_targets(augment, sample[0].shape[1:], targets, loss)
 
 
 def _select_train_set(

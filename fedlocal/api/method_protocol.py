@@ -13,11 +13,11 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.batches import Poison
 from fedlocal.methods.method import Method, overrides
-from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, changes_updates
+from fedlocal.methods.protocol import OPTIMIZERS, RunProtocol, is_update_attack
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.rounds.attacks import DataAttack
-from fedlocal.rounds.extensions.attack import attack_among, poison_examples
+from fedlocal.rounds.extensions.attack import poison_examples, resolve_attack
 from fedlocal.slots import Compressor, InnerOptimiser, Rate
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.correction import decay_of
@@ -48,7 +48,11 @@ def apply_components(
         )
     if isinstance(method, Strategy):
         is_given = inner is not None or uplink is not None
-        return replace(algorithm, strategy=_equip(method, given, uplink)) if is_given else algorithm
+        return (
+            replace(algorithm, strategy=_replace_components(method, given, uplink))
+            if is_given
+            else algorithm
+        )
     protocol = RunProtocol(uplink=uplink or Identity())
     if type(mean := algorithm.mixing) is WeightedMean and not overrides(method, "aggregate"):
         protocol, algorithm = (
@@ -56,9 +60,9 @@ def apply_components(
             replace(algorithm, mixing=None),
         )
     if inner is not None:
-        _warn_of_two_rates(method.lr, given.lr)
+        _warn_of_lr_conflict(method.lr, given.lr)
         rate, method = given.lr if isinstance(given.lr, Rate) else None, copy(method)
-        method.lr = _find_base_rate(given.lr) or method.lr
+        method.lr = _find_base_lr(given.lr) or method.lr
         protocol = replace(protocol, inner=replace(given, lr=1.0, buffers="reset"), rate=rate)
     return replace(algorithm, strategy=method, protocol=protocol)
 
@@ -75,7 +79,7 @@ def complete_protocol(
         availability=environment.availability or given.availability,
     )
     fedavg = _compose_fedavg(protocol)
-    attack = attack_among(environment.attack, clients, fedavg, algorithm.seed)
+    attack = resolve_attack(environment.attack, clients, fedavg, algorithm.seed)
     check_cohorts(Hooks(fedavg), count, algorithm.participation, attack)
     protocol.availability.check(fedavg, count)
     return replace(protocol, attack=attack)
@@ -85,14 +89,14 @@ def create_link(
     protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
 ) -> UpdateLink | None:
     """Return the link of a run whose updates are compressed or forged; None for other runs."""
-    if protocol.uplink == Identity() and not changes_updates(protocol.attack):
+    if protocol.uplink == Identity() and not is_update_attack(protocol.attack):
         return None
     link = UpdateLink.of(protocol.uplink, model, like, seed)
     check_links(_compose_fedavg(protocol).bind(link.spec), link.start)
     return link
 
 
-def add_poison(sim: MethodSimulation) -> MethodSimulation:
+def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
     """Return the run with the training and test examples of its attack on data."""
     attack, source = sim.protocol.attack, sim.data.source
     if not isinstance(attack, DataAttack):
@@ -117,7 +121,7 @@ def _compose_fedavg(protocol: RunProtocol) -> Strategy:
     )
 
 
-def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
+def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
     """Replace a strategy's optimizer and uplink; raise ValueError if it depends on them."""
     own: Any = strategy.inner
     if uplink is not None and strategy.uplink != Identity():
@@ -132,7 +136,7 @@ def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strateg
                 "inner would replace an optimizer on which other parts of this method depend; give"
                 " lr, momentum and weight_decay to the method's function"
             )
-        _warn_of_two_rates(own.lr, inner.lr)
+        _warn_of_lr_conflict(own.lr, inner.lr)
         for name in ("momentum", "weight_decay"):
             if getattr(own, name, 0) not in (0, getattr(inner, name, 0)):
                 warn(f"inner replaces the method's {name}={getattr(own, name)}", stacklevel=4)
@@ -140,13 +144,13 @@ def _equip(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strateg
     return replace(strategy, inner=own, uplink=uplink or strategy.uplink)
 
 
-def _find_base_rate(lr: Any) -> float | None:
+def _find_base_lr(lr: Any) -> float | None:
     """Return the base learning rate of a schedule; None if it has none."""
     while isinstance(lr, Rate):
         lr = getattr(lr, "lr", getattr(lr, "rate", None))
     return lr
 
 
-def _warn_of_two_rates(own: Any, given: Any) -> None:
-    if own not in (Method.lr, given, _find_base_rate(given)):
+def _warn_of_lr_conflict(own: Any, given: Any) -> None:
+    if own not in (Method.lr, given, _find_base_lr(given)):
         warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)

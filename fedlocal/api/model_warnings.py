@@ -34,7 +34,7 @@ def warn_of_lost_writes(sim: Simulation) -> None:
         )
 
 
-def warn_of_unused_decay(sim: Simulation) -> None:
+def warn_of_decay_without_grad(sim: Simulation) -> None:
     """Warn if weight decay shrinks a parameter that gets no gradient."""
     names = get_writes(sim.objective.model).unused
     # A loss with a context may read layers that the output does not depend on.
@@ -60,7 +60,7 @@ def warn_of_unused_l2(model: nn.Module) -> None:
         )
 
 
-def warn_of_lost_modes(given: object, train: Callable[[], nn.Module]) -> None:
+def warn_of_lost_eval_mode(given: object, train: Callable[[], nn.Module]) -> None:
     """Warn if a BatchNorm that the user put into eval mode is in train mode after `train()`."""
     layers = given.named_modules() if isinstance(given, nn.Module) and given.training else ()
     still = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}

@@ -6,14 +6,14 @@ from dataclasses import replace
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.arrivals import EventKind, RealClock, StoredClock, is_live
 from fedlocal.rounds.extensions.attack import ByzantineAttack
-from fedlocal.rounds.extensions.base import defined
-from fedlocal.rounds.extensions.order import of_users
+from fedlocal.rounds.extensions.base import list_overridden_hooks
+from fedlocal.rounds.extensions.order import list_custom_extensions
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import GroupsArrivals, ScalesSteps
 from fedlocal.slots.period.around import layer_of
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
@@ -52,8 +52,8 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
         yield "a personalized model beside the global model (companion)"
     if sim.find(ByzantineAttack):
         yield "a simulated attack"
-    for extension in of_users(sim):
-        for hook in defined(extension, "examples", "arrive"):
+    for extension in list_custom_extensions(sim):
+        for hook in list_overridden_hooks(extension, "examples", "arrive"):
             yield f"the hook {hook} of the extension {type(extension).__name__}"
     for component in (strategy.inner, strategy.correction):
         if next(leaves(component.control(sim.start)), None) is not None:
@@ -88,5 +88,5 @@ def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
     is_too_short = rounds < sim.rounds
     # A run with a goal may not need the missing rounds; `OrderCheck` warns if it does.
     if is_too_short and not (sim.goal.ends_run or sim.max_steps):
-        log.warning("the run ends with its stored order, after %s", count_of(rounds, "round"))
+        log.warning("the run ends with its stored order, after %s", format_count(rounds, "round"))
     return replace(sim, rounds=rounds, clock=replace(clock, is_too_short=is_too_short))

@@ -44,7 +44,7 @@ from fedlocal.runs.results.result import Result
 from fedlocal.runtime.changed_values import Changes
 from fedlocal.slots import Companion, Compressor, InnerOptimiser, Mixing, Sampling
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.utils.determinism import use_cudnn_mode
 from fedlocal.utils.run_warnings import collect_warnings, take_pending_warnings
 
 
@@ -231,7 +231,10 @@ def simulate(
     >>> result.history[-1]["local_steps"], result.params.shape, result.ledger.uplink_bytes
     (10, torch.Size([9]), 544)
     """
-    with collect_warnings(take_pending_warnings(), privacy is not None), cudnn_mode(deterministic):
+    with (
+        collect_warnings(take_pending_warnings(), privacy is not None),
+        use_cudnn_mode(deterministic),
+    ):
         _check_callback(on_round)
         users_callbacks = check_callbacks(callbacks)
         if on_round is not None:
@@ -239,7 +242,7 @@ def simulate(
         options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
         steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
         network = describe_network(model)
-        saving = _apply_to_models(model, frozen, frozen_dtype, gradient_checkpointing)
+        saving = _configure_model_memory(model, frozen, frozen_dtype, gradient_checkpointing)
         algorithm = Algorithm(
             *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
             privacy=privacy,
@@ -275,7 +278,7 @@ def simulate(
         return run_to_result(sim, users_callbacks, checkpoint, resume, progress, network)
 
 
-def _apply_to_models(model: Any, *options: Any) -> Any:
+def _configure_model_memory(model: Any, *options: Any) -> Any:
     """Return `apply_memory_options` of a model, or of each model that a function returns."""
     if isinstance(model, FunctionType | partial):
         return wraps(model)(lambda client: apply_memory_options(model(client), *options))

@@ -9,14 +9,14 @@ from fedlocal.objective.context_argument import name_of
 from fedlocal.rounds.attacks import Attack, NoAttack
 from fedlocal.rounds.clock import Clock, FittedClock, Law
 from fedlocal.rounds.clock.workload import read_workload
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
 from fedlocal.rounds.extensions.diagnostics import OF_UPDATES, Diagnostics
-from fedlocal.rounds.extensions.guard import guard_of
+from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.slots import Strategy, Timing
 from fedlocal.slots.capabilities import RunsOnClients
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import cohort_size
 from fedlocal.utils.run_warnings import get_logger
@@ -29,8 +29,8 @@ Run = TypeVar("Run", bound=AnySimulation)
 def check_run(sim: Simulation) -> None:
     """Raise ValueError if the method cannot train this model with this loss."""
     _check_buffers(sim)
-    _check_context(sim)
-    _check_pairs(sim)
+    _check_loss_context(sim)
+    _warn_of_identical_batches(sim)
     _check_client_rule(sim)
 
 
@@ -75,10 +75,10 @@ def _check_buffers(sim: Simulation) -> None:
     if sim.averaged_buffers == ():
         return
     # Built-in rules take a vector of any length, which saves a model for each client.
-    x = sim.start if find_custom(sim.strategy.mixing) else sim.start[:1]
+    x = sim.start if find_custom_components(sim.strategy.mixing) else sim.start[:1]
     rows = len(sim.strategy.mixing.anchor(x, len(sim.clients)))
     waits = sim.strategy.timing is not Timing.ASYNCHRONOUS
-    if has_own_models(sim) or rows > 1 or not waits:
+    if has_per_client_models(sim) or rows > 1 or not waits:
         first = layout.buffers.names[0]
         mixing = type(sim.strategy.mixing).__name__
         raise ValueError(
@@ -115,7 +115,7 @@ def check_private_order(sim: Simulation) -> None:
         )
 
 
-def _check_context(sim: Simulation) -> None:
+def _check_loss_context(sim: Simulation) -> None:
     """Raise ValueError if the loss reads client context during a gradient exchange."""
     loss, correction = sim.objective.in_context, sim.strategy.correction
     if loss is not None and correction.needs_gradient_exchange:
@@ -126,7 +126,7 @@ def _check_context(sim: Simulation) -> None:
         )
 
 
-def _check_pairs(sim: Simulation) -> None:
+def _warn_of_identical_batches(sim: Simulation) -> None:
     """Warn if clients have too few examples for two disjoint mini-batches."""
     least = 2 * sim.smallest_half
     few = int((sim.clients.sizes < least).sum()) if sim.strategy.draws_pairs else 0
@@ -147,7 +147,7 @@ def _check_client_rule(sim: Simulation) -> None:
     plain = Strategy(strategy.inner, strategy.period, uplink=mixing.build_uplink(), mixing=mixing)
     slots = (slot.name for slot in fields(Strategy) if slot.name != "rounds")
     refused = [f"another {one}" for one in slots if getattr(strategy, one) != getattr(plain, one)]
-    if guard_of(sim).factor is not None:
+    if get_guard(sim).factor is not None:
         refused.append("guard.factor")
     if diagnostics := sim.find(Diagnostics):
         refused += [f"the diagnostic {name}" for name in diagnostics.names if name in OF_UPDATES]

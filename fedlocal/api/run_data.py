@@ -8,8 +8,8 @@ import numpy as np
 from fedlocal.api.definition import Algorithm, Observation, Problem
 from fedlocal.data.clients import Clients, PreparedClients
 from fedlocal.data.clients.batch_sizes import BatchSize, assign_sizes, is_per_client, list_sizes
-from fedlocal.data.clients.loaders import follow_loaders
-from fedlocal.data.examples import check_single, one_each
+from fedlocal.data.clients.loaders import apply_loader_options
+from fedlocal.data.examples import check_single_set, one_each
 from fedlocal.data.held_out import HeldOut, hold_out, list_tested_clients
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.opening import JoinedSets, SetOpener, warn_of_random_evaluation
@@ -78,12 +78,12 @@ def open_data(
         kept = ["clients"] * (opener.is_eager and opener.has_drawn)
         opener.has_drawn &= not kept
         opener.is_single = evaluate.batch_size == 1
-        _compare_classes(problem)
+        _warn_of_class_mismatch(problem)
         held_out = _open_client_tests(problem.client_test, len(pool), opener, opened)
         for name in ("validation", "test"):
             if (given := getattr(problem, name)) is not None:
                 if not isinstance(pool.x, CollatedInputs):
-                    check_single(given, pool.x, name)
+                    check_single_set(given, pool.x, name)
                 opened[name] = opener.open_sets({name: given}, is_evaluated=True)
     if isinstance(problem.clients, list | tuple) and not isinstance(pool.x, CollatedInputs):
         warn_of_identifiers(problem.clients, [problem.test, problem.validation])
@@ -101,7 +101,7 @@ def open_data(
         _check_evaluations(problem, observation)
     batch_size = assign_sizes(algorithm.batch_size, len(pool))
     keeps_size = is_split or is_per_client(algorithm.batch_size)
-    pool, batch_size = follow_loaders(pool, batch_size, keeps_size)
+    pool, batch_size = apply_loader_options(pool, batch_size, keeps_size)
     loaded = (one for name, one in opened.items() if name not in (*kept, *lazy))
     is_redrawn = problem.origin.is_redrawn or opener.has_drawn or any(s.is_random for s in loaded)
     origin = replace(problem.origin, lazy={**problem.origin.lazy, **lazy}, is_redrawn=is_redrawn)
@@ -130,7 +130,7 @@ def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) 
         return given
     named = {f"client {k}": one for k, one in enumerate(one_each(given))}
     x, y, sizes, *_ = opened["clients"] = opener.open_sets(named)
-    chunks = tuple((rows,) for rows in _number_rows(sizes))
+    chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
     known: Any = vars(given) if isinstance(given, PreparedClients) else {}
     counts = np.array(sizes, dtype=np.float64)
     return Clients(x, y, chunks, counts, learnt=known.get("learnt", ()), ties=known.get("ties"))
@@ -146,10 +146,10 @@ def _open_client_tests(
     named = {f"client_test of client {k}": listed[k] for k in tested}
     joined = opened["client_test"] = opener.open_sets(named, is_evaluated=True)
     sizes[tested] = joined.sizes
-    return HeldOut(joined.x, joined.y, tuple(_number_rows(sizes)))
+    return HeldOut(joined.x, joined.y, tuple(_list_consecutive_rows(sizes)))
 
 
-def _number_rows(sizes: Any) -> list[IntArray]:
+def _list_consecutive_rows(sizes: Any) -> list[IntArray]:
     """Return the rows of consecutive sets with these sizes."""
     ends = np.cumsum(sizes)
     return np.split(np.arange(ends[-1]), ends[:-1])
@@ -168,7 +168,7 @@ def _check_evaluations(problem: Problem, observation: Observation) -> None:
         )
 
 
-def _compare_classes(problem: Problem) -> None:
+def _warn_of_class_mismatch(problem: Problem) -> None:
     """Warn if the evaluation sets number their classes differently than the first client."""
     clients, tests = (
         each if isinstance(each, list | tuple) else ()

@@ -22,8 +22,8 @@ from fedlocal.objective.scoring.decision import Decision
 from fedlocal.objective.scoring.earlier_versions import differs_from_0_7
 from fedlocal.objective.scoring.evidence import (
     Evidence,
-    are_whole,
-    compute_moved_outputs,
+    compute_perturbed_outputs,
+    has_integer_values,
     is_in_unit_range,
 )
 from fedlocal.objective.scoring.inference import infer_scoring
@@ -118,7 +118,7 @@ class ScoringTrial:
             output=output.clone(),
             targets=targets,
             loss=self.loss,
-            compute_moved=lambda: compute_moved_outputs(model, compute_output),
+            compute_moved=lambda: compute_perturbed_outputs(model, compute_output),
             read_targets=lambda: self._read_targets(model, size) or [targets],
         )
 
@@ -160,8 +160,14 @@ class ScoringTrial:
         if self.task is not None and not self.task.has_labels:
             training.append(self.task.targets)
         held_out = [targets for batches in samples.values() for targets in batches]
-        are_soft = all(map(is_in_unit_range, training)) and not all(map(are_whole, training))
-        if are_soft and all(map(are_whole, held_out)) and any(one.any() for one in held_out):
+        are_soft = all(map(is_in_unit_range, training)) and not all(
+            map(has_integer_values, training)
+        )
+        if (
+            are_soft
+            and all(map(has_integer_values, held_out))
+            and any(one.any() for one in held_out)
+        ):
             return held_out
         return training + held_out
 
@@ -171,13 +177,13 @@ class ScoringTrial:
         y = self.sources[name].y
         if self.task is None or self.task.has_labels:
             count = max(2, _MOST_VALUES // max(1, prod(y.shape[1:])))
-            return [y[torch.from_numpy(_spread_rows(rows, count)).to(y.device)].clone()]
-        starts = _spread_rows(rows, _BATCHES).tolist()
+            return [y[torch.from_numpy(_select_spaced_rows(rows, count)).to(y.device)].clone()]
+        starts = _select_spaced_rows(rows, _BATCHES).tolist()
         pairs = (self._run_batch(model, name, start, size) for start in starts)
         return [pair[1] for pair in pairs if pair is not None]
 
 
-def _spread_rows(rows: IntArray | range, count: int) -> IntArray:
+def _select_spaced_rows(rows: IntArray | range, count: int) -> IntArray:
     """Return at most `count` rows at equal distances; a range begins at 0."""
     places = np.linspace(0, len(rows), min(count, len(rows)), endpoint=False).astype(np.int64)
     return places if isinstance(rows, range) else rows[places]

@@ -23,7 +23,9 @@ _SAMPLE, _FEWEST_TARGETS = 256, 4
 _ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
 
 
-def check_shifted(model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, Tensor]]) -> None:
+def check_targets_shifted(
+    model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, Tensor]]
+) -> None:
     """Refuse targets that copy the inputs of a causal language model; warn for other models.
 
     A user's own loss is left alone, because it may shift the targets by itself.
@@ -40,7 +42,7 @@ def check_shifted(model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, 
         rows = torch.from_numpy(np.unique(np.linspace(0, len(x) - 1, _SAMPLE).astype(int)))
         sample = x[rows.to(x.device)].cpu(), y[rows.to(y.device)].cpu()
         name = role.replace("clients", "training")
-        copied = _copied_share(*sample)
+        copied = _compute_copied_fraction(*sample)
         if copied and is_causal:
             raise ValueError(
                 f"the {name} targets are copies of the input tokens, which the model would learn to"
@@ -52,7 +54,7 @@ def check_shifted(model: nn.Module, loss: Any, sets: Mapping[str, tuple[Tensor, 
             )
 
 
-def _copied_share(x: Tensor, y: Tensor) -> float:
+def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
     """Return the share of sequences whose targets are their inputs; negative ones do not count."""
     ignored = y < 0
     is_equal = ((y == x) | ignored).all(1)

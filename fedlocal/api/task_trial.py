@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedlocal.api.definition import Observation, Problem
 from fedlocal.api.run_data import RunData
-from fedlocal.api.shift_check import check_shifted
+from fedlocal.api.shift_check import check_targets_shifted
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.sources import Source
@@ -25,7 +25,7 @@ from fedlocal.objective.checks.default_loss import (
     compute_squared_error,
     fit_class_axis,
 )
-from fedlocal.objective.checks.dry_run import KEY, DryRun, check_pairing, deep_copy
+from fedlocal.objective.checks.dry_run import KEY, DryRun, check_loss_broadcasting, deep_copy
 from fedlocal.objective.checks.rowwise_check import SMALL_BATCH
 from fedlocal.objective.checks.set_sample import (
     ModelFailure,
@@ -49,13 +49,13 @@ from fedlocal.objective.losses import cross_entropy, squared_error
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.target_weights import has_known_weights
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.model_metric import ModelMetric
 from fedlocal.utils.run_warnings import warn
 from fedlocal.vectors.global_rng import seed_globals
 
 
-def find_like(model: nn.Module, device: torch.device) -> Tensor:
+def create_template_tensor(model: nn.Module, device: torch.device) -> Tensor:
     """Return an empty tensor with the dtype of the first trained parameter, on the device."""
     numbers = [one for one in model.parameters() if one.is_floating_point()]
     trained = [one for one in numbers if one.requires_grad] or numbers
@@ -86,7 +86,7 @@ def try_task(
     Raises:
         ValueError: The model, the loss and the examples do not fit together.
     """
-    like, task = find_like(model, sets["clients"].y.device), Task(problem.forward)
+    like, task = create_template_tensor(model, sets["clients"].y.device), Task(problem.forward)
     given = None if problem.loss is None else place_loss(problem.loss, like)
     if data.lacks_examples:
         # The sites make this trial, and only they compute the loss.
@@ -120,7 +120,7 @@ def try_task(
         raise
     if found is not None:
         return found
-    _check_balanced(given, has_labels=False)
+    _check_balanced_weights(given, has_labels=False)
     with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
         return task, untried.guess_loss() if given is None else given
 
@@ -137,12 +137,12 @@ def _fit_task(
     if (train := trial.try_set("clients")) is None:
         return None
     if train.output.dim() == 0:
-        _check_scalar(given, observation)
+        _check_scalar_forward(given, observation)
         trial.check_sets(train, take_scalar_loss)
         task = replace(trial.task, logit_count=trial.logit_count)
         return replace(task, output=train.output, targets=train.targets), take_scalar_loss
     if given is None and squares_bits:
-        given = _choose_loss_for_bits(train)
+        given = _choose_binary_float_loss(train)
     loss = trial.fit_loss(given, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
@@ -150,7 +150,7 @@ def _fit_task(
     task = probe_outputs(trial.task, trial.model, source, min(starts, default=0))
     task = replace(
         task,
-        output=widen(train.output[:1]).clone(),
+        output=widen_to_float32(train.output[:1]).clone(),
         targets=train.targets,
         has_labels=train.has_labels,
         check=trial.select_check(loss),
@@ -182,7 +182,7 @@ class _Trial:
         except ModelFailure as error:
             if is_guess:
                 return None
-            raise _name_set(name, error) from error.__cause__
+            raise _prefix_error_with_set(name, error) from error.__cause__
         count = count_logits(
             self.task, self.model, self.sets[name], self.size, self.limit, sample.output
         )
@@ -220,7 +220,7 @@ class _Trial:
     def _choose_loss(self, given: Loss | None, train: SetSample) -> Loss:
         output, targets = train.output, train.targets
         if given is not None:
-            _check_balanced(given, train.has_labels)
+            _check_balanced_weights(given, train.has_labels)
             return fit_class_axis(output, targets) if given is cross_entropy else given
         is_padded = not (train.has_labels or targets.is_floating_point()) and targets.dim() < 3
         if is_padded and self.task.forward and output.shape[:-1] == train.first.shape:
@@ -240,17 +240,21 @@ class _Trial:
     def _check_set(self, name: str, sample: SetSample | None, loss: Loss) -> None:
         if sample is None or loss is take_scalar_loss:
             return
-        source, loss, output = self.sets[name], without_context(loss), widen(sample.output)
+        source, loss, output = (
+            self.sets[name],
+            without_context(loss),
+            widen_to_float32(sample.output),
+        )
         try:
             check_known_targets(loss, output, sample.targets)
             DryRun(self.model, loss, source.x, source.y).compute_loss(sample.output, sample.first)
-            check_pairing(loss, sample.output[:SMALL_BATCH], sample.first[:SMALL_BATCH])
+            check_loss_broadcasting(loss, sample.output[:SMALL_BATCH], sample.first[:SMALL_BATCH])
         except ValueError as error:
-            raise _name_set(name, error) from error.__cause__
+            raise _prefix_error_with_set(name, error) from error.__cause__
         is_plain = sample.has_labels and not isinstance(source.x, CollatedInputs)
         x, y = (source.x, source.y) if is_plain else (sample.tokens, sample.first)
         if isinstance(x, Tensor):
-            check_shifted(self.model, loss, {name: (x, y)})
+            check_targets_shifted(self.model, loss, {name: (x, y)})
 
     def select_check(self, loss: Any) -> Any:
         """Return `Task.check`: the classes of a collated batch are known only when it is read."""
@@ -261,7 +265,7 @@ class _Trial:
         return partial(check_known_targets, loss) if is_checked else None
 
 
-def _choose_loss_for_bits(train: SetSample) -> Loss | None:
+def _choose_binary_float_loss(train: SetSample) -> Loss | None:
     """Warn and return the squared error for floats 0 and 1 of the output's shape; else None.
 
     Released programs rely on this loss for the lazy examples of a `fedlocal.Method`.
@@ -278,7 +282,7 @@ def _choose_loss_for_bits(train: SetSample) -> Loss | None:
     return compute_squared_error
 
 
-def _check_scalar(loss: Loss | None, observation: Observation) -> None:
+def _check_scalar_forward(loss: Loss | None, observation: Observation) -> None:
     metrics = observation.metrics
     calls_model = isinstance(metrics, Mapping) and all(
         isinstance(one, ModelMetric) for one in metrics.values()
@@ -291,7 +295,7 @@ def _check_scalar(loss: Loss | None, observation: Observation) -> None:
         )
 
 
-def _check_balanced(loss: Any, has_labels: bool) -> None:
+def _check_balanced_weights(loss: Any, has_labels: bool) -> None:
     if isinstance(loss, CrossEntropy) and loss.class_weights == "balanced" and not has_labels:
         raise ValueError(
             "class_weights='balanced' needs a model that returns logits, and all labels: the last"
@@ -299,7 +303,7 @@ def _check_balanced(loss: Any, has_labels: bool) -> None:
         )
 
 
-def _name_set(name: str, error: ValueError) -> ValueError:
+def _prefix_error_with_set(name: str, error: ValueError) -> ValueError:
     return (
         error
         if name == "clients" or str(error).startswith(name)

@@ -9,7 +9,7 @@ from typing import Any
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.sweep_jobs import Composer, Job
-from fedlocal.config.arguments import override_text
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baseline_settings import (
     Settings,
     Training,
@@ -17,13 +17,17 @@ from fedlocal.config.baseline_settings import (
     match_optimizer,
     match_rounds,
 )
-from fedlocal.config.baselines import is_of_optimizer, override_key, with_baselines
-from fedlocal.config.per_strategy import PER_STRATEGY, for_strategy, is_users_variable
+from fedlocal.config.baselines import append_baseline_jobs, is_optimizer_key, override_key
+from fedlocal.config.per_strategy import (
+    PER_STRATEGY,
+    has_per_strategy_reference,
+    select_strategy_overrides,
+)
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import FORMAT, parse_release
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import BASELINES_RECORD, SWEEP
 
 # Keys of `inner` that the file of each option has; others must be added with ++.
@@ -47,9 +51,9 @@ def add_baselines(
             f"the baselines in {folder} use plain SGD whatever the clients' optimizer, as at the"
             " start of the sweep; in a new folder they use the clients' optimizer"
         )
-        return with_baselines(jobs), [line]
+        return append_baseline_jobs(jobs), [line]
     matcher = _Matcher(sweep, compose)
-    return with_baselines(jobs, matcher.complete), [*matcher.lines]
+    return append_baseline_jobs(jobs, matcher.complete), [*matcher.lines]
 
 
 def _began_with_plain_sgd(folder: Path) -> bool:
@@ -59,10 +63,10 @@ def _began_with_plain_sgd(folder: Path) -> bool:
         if version is None or parse_release(version) >= (0, 6) or not (folder / SWEEP).is_file():
             return False
         # Each start of the sweep replaces Hydra's record.
-        with parsing(folder / SWEEP, "Hydra's record of a sweep"):
+        with explain_parse_errors(folder / SWEEP, "Hydra's record of a sweep"):
             is_plain = OmegaConf.select(OmegaConf.load(folder / SWEEP), "baselines") is True
         write_atomically(path, json.dumps({"format": FORMAT, "plain_sgd": is_plain}) + "\n")
-    with parsing(path, "the optimizer of a sweep's baselines"):
+    with explain_parse_errors(path, "the optimizer of a sweep's baselines"):
         return read_json(path)["plain_sgd"] is True
 
 
@@ -71,7 +75,7 @@ class _Matcher:
 
     def __init__(self, sweep: DictConfig, compose: Composer) -> None:
         written: Any = OmegaConf.to_container(sweep)
-        self._is_variable = is_users_variable(written)
+        self._is_variable = has_per_strategy_reference(written)
         self._of_recipe = [*flatten({PER_STRATEGY: written.get(PER_STRATEGY)})]
         self._compose, self._describe = compose, cache(self._describe_job)
         self.lines = dict[str, None]()
@@ -106,7 +110,7 @@ class _Matcher:
     def _describe_job(self, job: tuple[str, ...]) -> Training | None:
         chosen = [one.partition("=")[2] for one in job if override_key(one) == "strategy"]
         is_mixed = chosen and not self._is_variable
-        cfg = self._compose(for_strategy(job, chosen[-1]) if is_mixed else job)
+        cfg = self._compose(select_strategy_overrides(job, chosen[-1]) if is_mixed else job)
         try:
             return None if cfg is None else describe_training(cfg)
         except Exception:
@@ -132,7 +136,7 @@ class _Matcher:
         for key in (key for key in settings if key not in own):
             is_new = key.startswith("inner.") and key not in _OFFERED.get(inner, ())
             start = "++" if is_new else "" if self._is_variable else f"+{prefix}"
-            overrides.append(f"{start}{key}={override_text(settings[key])}")
+            overrides.append(f"{start}{key}={format_override_value(settings[key])}")
         return overrides
 
 
@@ -141,7 +145,7 @@ def _list_shared_overrides(job: Job, method: Training | None) -> list[str]:
     values = {} if method is None else method.optimizer | {"strategy.lr": method.lr}
 
     def is_shared(key: str) -> bool:
-        if is_of_optimizer(key):
+        if is_optimizer_key(key):
             return True
         # The momentum of some methods is that of their server.
         return method is not None and key in values and values[key] == _select(method.cfg, key)

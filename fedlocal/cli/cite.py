@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from fedlocal._compat.package_shadowing import HOME, PACKAGES
-from fedlocal.cli.own_citation import own_entry
+from fedlocal.cli.own_citation import build_fedlocal_citation
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.reading import read_text
@@ -39,7 +39,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("names", nargs="*", metavar="STRATEGY")
     names = parser.parse_args(arguments).names
     try:
-        print("\n\n".join(cite(names)) if names else "\n".join(_listed()), flush=True)
+        print("\n\n".join(cite(names)) if names else "\n".join(_list_citation_keys()), flush=True)
     except BrokenPipeError:
         # The reader closed the pipe, as `head` does; nothing may be flushed at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -54,7 +54,7 @@ def cite(names: list[str]) -> list[str]:
     Raises:
         ValueError: Unknown strategy, or a strategy without an entry.
     """
-    found = [entry for name in names for entry in _entries_of(name)]
+    found = [entry for name in names for entry in _find_option_entries(name)]
     return list(dict.fromkeys(found))
 
 
@@ -73,16 +73,16 @@ def targets() -> dict[str, str]:
     return {name: target for name, target in found.items() if name not in NO_METHOD}
 
 
-def _entries_of(name: str) -> list[str]:
+def _find_option_entries(name: str) -> list[str]:
     if name == "fedlocal":
-        return [own_entry()]
+        return [build_fedlocal_citation()]
     known = targets()
     if name not in known:
         raise ValueError(
             f"there is no strategy {name!r}{did_you_mean(name, known)}; fedlocal-cite without a"
             " name lists all"
         )
-    found = _entries_for(known[name])
+    found = _find_target_entries(known[name])
     if not found:
         package, _, function = known[name].partition(".")
         raise ValueError(
@@ -92,7 +92,7 @@ def _entries_of(name: str) -> list[str]:
     return found
 
 
-def _entries_for(target: str) -> list[str]:
+def _find_target_entries(target: str) -> list[str]:
     package, *inside, name = target.split(".")
     folder = _folder(package)
     # In the folder of the target's module, or in one around it.
@@ -126,7 +126,7 @@ def _folder(package: str) -> Path:
     return Path(next(iter(spec.submodule_search_locations)))
 
 
-def _listed() -> list[str]:
+def _list_citation_keys() -> list[str]:
     known = targets()
     width = max(map(len, known))
     return [f"{name:{width}}  {_keys(target)}" for name, target in known.items()]
@@ -134,4 +134,7 @@ def _listed() -> list[str]:
 
 def _keys(target: str) -> str:
     """Return the citation keys of a target, separated by spaces, or "no entry"."""
-    return " ".join(re.split(r"[{,]", entry)[1] for entry in _entries_for(target)) or "no entry"
+    return (
+        " ".join(re.split(r"[{,]", entry)[1] for entry in _find_target_entries(target))
+        or "no entry"
+    )

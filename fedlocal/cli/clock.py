@@ -58,7 +58,7 @@ def _run(options: argparse.Namespace) -> None:
         _warn(note)
     runs = []
     for finished in read_runs(options.folders):
-        with _name_run(finished.label):
+        with _prefix_errors_with_run(finished.label):
             runs.append(measure_run(finished))
     if options.check:
         bandwidth = options.bandwidth and bytes_per_second(options.bandwidth)
@@ -68,7 +68,7 @@ def _run(options: argparse.Namespace) -> None:
 
     lines = [*_describe_terms(clock), "", "rounds  measured s  predicted s  error  run"]
     for run in runs:
-        with _name_run(run.label):
+        with _prefix_errors_with_run(run.label):
             predicted = predict_round(clock, run)
         error = predicted / run.seconds - 1
         times = f"{run.seconds:10.4f}  {predicted:11.4f}"
@@ -96,7 +96,7 @@ def _describe_terms(clock: "FittedClock") -> Iterator[str]:
 
 
 @contextmanager
-def _name_run(label: str) -> Iterator[None]:
+def _prefix_errors_with_run(label: str) -> Iterator[None]:
     try:
         yield
     except ValueError as error:

@@ -11,8 +11,8 @@ from typing import Any
 from hydra.types import RunMode
 
 from fedlocal.cli.tracebacks import print_traceback
-from fedlocal.config.errors import ConfigError, one_line
-from fedlocal.jobs.job_names import own_settings
+from fedlocal.config.errors import ConfigError, format_error_line
+from fedlocal.jobs.job_names import format_varying_settings
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.hook_error import HookError
@@ -38,18 +38,18 @@ class Diverged(Exception):
     """The divergence guard ended a run. In a sweep this is a result, not an error."""
 
 
-def tell(text: str) -> None:
+def print_notice(text: str) -> None:
     """Print a line on the command's standard error."""
     print(f"fedlocal: {visible(text)}", file=sys.stderr)
 
 
 def refuse(error: Exception) -> int:
     """Print an error that the user can fix; return the exit code."""
-    tell(one_line(error))
+    print_notice(format_error_line(error))
     return 2
 
 
-def end_job(conf: Any, error: Exception) -> int:
+def handle_job_failure(conf: Any, error: Exception) -> int:
     """Print why a job failed, and clean up if it never began; return the exit code.
 
     Args:
@@ -57,51 +57,51 @@ def end_job(conf: Any, error: Exception) -> int:
         error: The exception that ended the job.
     """
     if get_rank():
-        return _end_rank(error)
+        return _handle_rank_failure(error)
     code, reason = 1, str(error)
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
     # Keep the sweep's folder: other jobs need it, and in a search it may be empty.
     sweep = Path(conf.sweep.dir) if conf.mode == RunMode.MULTIRUN else None
     if is_out_of_memory(error):
-        remove_unused(Path(conf.runtime.output_dir), sweep)
+        remove_unused_folder(Path(conf.runtime.output_dir), sweep)
         # Before the rounds nothing else is large.
         large = ["the data, the model or the graph of the clients is too large"]
-        reason = "; ".join([f"not enough memory: {one_line(error)}", *(notes or large)])
+        reason = "; ".join([f"not enough memory: {format_error_line(error)}", *(notes or large)])
     elif isinstance(error, ConfigError):
-        remove_unused(Path(conf.runtime.output_dir), sweep)
-        code, reason = 2, one_line(error)
+        remove_unused_folder(Path(conf.runtime.output_dir), sweep)
+        code, reason = 2, format_error_line(error)
     elif isinstance(error, HookError):
-        code, reason = 2, one_line(error)
-        _note(Path(conf.runtime.output_dir), reason)
+        code, reason = 2, format_error_line(error)
+        _write_error_file(Path(conf.runtime.output_dir), reason)
     elif not isinstance(error, Diverged | RankError):
         print_traceback(error)
-        reason = "; ".join([f"{type(error).__name__}: {one_line(error)}", *notes])
+        reason = "; ".join([f"{type(error).__name__}: {format_error_line(error)}", *notes])
         if conf.mode != RunMode.MULTIRUN:
-            _note(Path(conf.runtime.output_dir), reason)
+            _write_error_file(Path(conf.runtime.output_dir), reason)
             return code
     if code == 1:
-        _note(Path(conf.runtime.output_dir), reason)
+        _write_error_file(Path(conf.runtime.output_dir), reason)
     if conf.mode == RunMode.MULTIRUN:
         folder = str(conf.sweep.subdir)
         number = int(folder) if folder.isdecimal() else conf.job.num
-        drop_job(conf.sweep.dir, number, conf.overrides.task, code, reason)
+        record_failed_job(conf.sweep.dir, number, conf.overrides.task, code, reason)
     else:
-        tell(reason)
+        print_notice(reason)
     return code
 
 
-def _end_rank(error: Exception) -> int:
+def _handle_rank_failure(error: Exception) -> int:
     """Print why a rank without files failed; return the exit code."""
     is_refused = isinstance(error, ConfigError | HookError)
     if is_refused or isinstance(error, RankError):
-        tell(one_line(error))
+        print_notice(format_error_line(error))
     else:
         print_traceback(error)
     return 2 if is_refused else 1
 
 
-def _note(folder: Path, reason: str) -> None:
+def _write_error_file(folder: Path, reason: str) -> None:
     """Write the error into an unfinished run's folder, to distinguish it from a killed run."""
     if not (folder / SUMMARY).exists() and not is_in_use(folder):
         with suppress(OSError):
@@ -110,11 +110,13 @@ def _note(folder: Path, reason: str) -> None:
             (folder / ERROR).write_text(f"{visible(reason)}\n", encoding="utf-8")
 
 
-def drop_job(sweep: str, number: int, overrides: Sequence[str], code: int, reason: str) -> None:
+def record_failed_job(
+    sweep: str, number: int, overrides: Sequence[str], code: int, reason: str
+) -> None:
     """Print why a job of a sweep has no result, and list the job in the sweep's folder."""
-    own = own_settings(sweep, overrides)
+    own = format_varying_settings(sweep, overrides)
     line = visible(f"job {number}{f' ({own})' if own else ''}: {reason}")
-    tell(line)
+    print_notice(line)
     (Path(sweep) / FAILED).touch(inherit_mode(Path(sweep) / SWEEP) or 0o666)
     with (Path(sweep) / FAILED).open("a", encoding="utf-8") as file:
         file.write(f"{code} in {line}\n")
@@ -125,7 +127,7 @@ def is_unreported_failure(record: logging.LogRecord) -> bool:
     return "Got 'None'" not in record.getMessage()
 
 
-def exit_codes(sweep: Path) -> list[int]:
+def collect_exit_codes(sweep: Path) -> list[int]:
     """Return the exit codes of a sweep's failed jobs; delete the list if all have a result."""
     file = sweep / FAILED
     if not file.exists():
@@ -138,7 +140,7 @@ def exit_codes(sweep: Path) -> list[int]:
     return [int(code) for code, *_ in lines]
 
 
-def remove_unused(folder: Path, kept: Path | None = None) -> None:
+def remove_unused_folder(folder: Path, kept: Path | None = None) -> None:
     """Remove the folder of a job that never started, and the empty ones above it, up to `kept`."""
     folder, here = folder.absolute(), Path.cwd()
     if not folder.is_dir() or any(path.name not in RECORDS for path in folder.iterdir()):

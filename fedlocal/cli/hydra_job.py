@@ -19,23 +19,28 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.failures import (
     Diverged,
-    end_job,
-    tell,
+    handle_job_failure,
+    print_notice,
 )
 from fedlocal.cli.libraries import import_libraries
 from fedlocal.cli.ranks import is_distributed, share_settings
 from fedlocal.config.arguments import (
-    users_folders,
+    build_searchpath_override,
 )
-from fedlocal.config.compose import Composed, describe_run, filled_in, group_choices
+from fedlocal.config.compose import (
+    Composed,
+    describe_run,
+    interpolate_overrides,
+    select_group_choices,
+)
 from fedlocal.config.early_warnings import COMMAND_WARNINGS, get_config_warnings
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.missing_keys import print_dropped_keys
-from fedlocal.config.named_clients import assume_count, refers_to_partition
+from fedlocal.config.named_clients import assume_client_count, has_partition_reference
 from fedlocal.config.stored_conf import USE_STORED
-from fedlocal.config.unused_settings import tell_unread
+from fedlocal.config.unused_settings import warn_of_unread_settings
 from fedlocal.utils.interrupt import defer_signals
-from fedlocal.utils.launchers import count_ranks, find_tasks, get_rank, join_tasks
+from fedlocal.utils.launchers import count_ranks, export_torchrun_variables, find_tasks, get_rank
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import ERROR, FAILED, ORIGIN, SUMMARY, SWEEP
@@ -51,7 +56,7 @@ if TYPE_CHECKING:
 MANY = 200_000
 
 
-def attempt(
+def prepare_guarded_job(
     cfg: DictConfig,
     codes: list[int],
     held: list[int] | None = None,
@@ -75,7 +80,7 @@ def attempt(
             with collect_warnings(collected, is_private(cfg)):
                 return step()
         except Exception as error:
-            codes.append(end_job(conf, error))
+            codes.append(handle_job_failure(conf, error))
             _store_build_warnings(Path(conf.runtime.output_dir), collected)
             return None
 
@@ -124,7 +129,7 @@ def prepare_job(
     if "TORCHELASTIC_RUN_ID" in os.environ and count_ranks() > 1:
         check_ranks(job)
     # After the build, so that no warning precedes the single line of a refusal.
-    tell_unread(*_read_composition(cfg))
+    warn_of_unread_settings(*_read_composition(cfg))
     print_dropped_keys(HydraConfig.get())
     description = describe_run(_read_composition(cfg))
     if cfg.name and _get_sweep_name() is not None:
@@ -136,7 +141,7 @@ def prepare_job(
         job = join_stack(job, description["config"], folder.name)
     if job.engine is not None:
         # Other processes compose the configuration again, and find the kept settings themselves.
-        folders = users_folders(HydraConfig.get().runtime.config_sources)
+        folders = build_searchpath_override(HydraConfig.get().runtime.config_sources)
         own: Any = OmegaConf.to_container(HydraConfig.get().overrides.hydra, resolve=False)
         description["overrides"] = [
             *description["overrides"],
@@ -162,21 +167,21 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
     from fedlocal.jobs.kept_settings import keep_settings, stored_reading
 
     if is_distributed(cfg):
-        _join_job()
+        _join_slurm_tasks()
     is_shared = count_ranks() > 1 and is_distributed(cfg)
     before: Any = OmegaConf.to_container(cfg, resolve=False) if is_shared else {}
     reading = None
     if not get_rank():
-        keep_settings(cfg, _fill_overrides(cfg), folder)
+        keep_settings(cfg, _resolve_job_overrides(cfg), folder)
         keep_split(cfg, folder)
         if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None:
-            tell(f"preparing {cfg.K:,} clients")
-        reading = stored_reading(cfg, _fill_overrides(cfg), folder)
+            print_notice(f"preparing {cfg.K:,} clients")
+        reading = stored_reading(cfg, _resolve_job_overrides(cfg), folder)
     with share_settings(cfg, before, reading) if is_shared else nullcontext(reading) as stored:
         return build(cfg, stored)
 
 
-def _join_job() -> None:
+def _join_slurm_tasks() -> None:
     """Make the tasks of srun or submitit the ranks of this job.
 
     Raises:
@@ -188,7 +193,7 @@ def _join_job() -> None:
             "srun runs one job with runtime=distributed; start a sweep without srun, with"
             f" hydra/launcher=submitit_slurm hydra.launcher.tasks_per_node={tasks.size}"
         )
-    join_tasks()
+    export_torchrun_variables()
 
 
 def _run(
@@ -202,7 +207,7 @@ def _run(
     from fedlocal.cli.job_output import print_result, print_setup
     from fedlocal.config.search import choose_search_metric
     from fedlocal.jobs.run import run_job
-    from fedlocal.rounds.goal import larger_is_better
+    from fedlocal.rounds.goal import is_larger_better
     from fedlocal.runs.results.result_files import last, read_divergence
 
     print_setup(job, description, sweep)
@@ -219,9 +224,9 @@ def _run(
         message = f"{name} ended after round {history[-1]['round']}: {reason}"
         if sweep is None:
             raise Diverged(message)
-        tell(message)
+        print_notice(message)
         # A hyperparameter search continues with other values.
-        return -inf if larger_is_better(metric.column, metric.mode) else inf
+        return -inf if is_larger_better(metric.column, metric.mode) else inf
     return last(history, metric.column)
 
 
@@ -234,12 +239,14 @@ def add_import_path(folder: str) -> None:
 def _read_composition(cfg: DictConfig) -> Composed:
     conf = HydraConfig.get()
     given: Any = OmegaConf.to_container(conf.overrides.task)
-    return Composed(cfg, filled_in(given, cfg), group_choices(conf.runtime.choices))
+    return Composed(
+        cfg, interpolate_overrides(given, cfg), select_group_choices(conf.runtime.choices)
+    )
 
 
-def _fill_overrides(cfg: DictConfig) -> list[str]:
+def _resolve_job_overrides(cfg: DictConfig) -> list[str]:
     """Return the overrides of a job whose data may not have decided `K` yet."""
-    with assume_count(cfg):
+    with assume_client_count(cfg):
         return _read_composition(cfg).overrides
 
 
@@ -250,7 +257,7 @@ def _find_partition_override(cfg: DictConfig) -> list[str]:
     """
     composed, task = _read_composition(cfg), HydraConfig.get().overrides.task
     chosen = f"partition={composed.choices.get('partition')}"
-    is_needed = refers_to_partition(OmegaConf.create(task)) and chosen not in composed.overrides
+    is_needed = has_partition_reference(OmegaConf.create(task)) and chosen not in composed.overrides
     return [chosen] if is_needed else []
 
 

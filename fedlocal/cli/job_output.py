@@ -4,11 +4,16 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.config.build import Job
-from fedlocal.config.run_banner import print_first_lines
+from fedlocal.config.run_banner import print_run_banner
 from fedlocal.data.folds import Site
-from fedlocal.jobs.job_names import line_name
+from fedlocal.jobs.job_names import format_log_name
 from fedlocal.report.printing import PLAIN, Names
-from fedlocal.report.show import show_exchanged_bytes, show_published_run, show_rounds, time_spent
+from fedlocal.report.show import (
+    format_time_spent,
+    show_exchanged_bytes,
+    show_published_run,
+    show_rounds,
+)
 from fedlocal.rounds.clock.arrivals import RealClock
 from fedlocal.rounds.goal import Goal, find_budget
 from fedlocal.rounds.metrics import Row
@@ -39,7 +44,7 @@ def print_setup(job: Job, description: dict[str, Any], sweep: str | None) -> Non
         print(visible(mixing))
     if job.engine is not None:
         # The output of the engine's server process is not shown.
-        print_first_lines(job, description)
+        print_run_banner(job, description)
 
 
 def print_result(
@@ -80,9 +85,9 @@ def print_result(
         summary = read_json(folder / SUMMARY)
         if isinstance(job.simulation, Simulation):
             show_exchanged_bytes(summary)
-        spent = time_spent(summary)
+        spent = format_time_spent(summary)
     else:
-        name = line_name(folder, description, sweep)
+        name = format_log_name(folder, description, sweep)
     row = _select_comparable_metrics(job, history[-1])
     print(visible(f"{name}  {status(row)}  {rate(row)}{spent} -> {folder}{note}"))
     return name

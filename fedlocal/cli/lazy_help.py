@@ -7,7 +7,7 @@ from typing import Any
 
 
 @contextmanager
-def lazy_help_allowed() -> Iterator[None]:
+def allow_lazy_help() -> Iterator[None]:
     """Let argparse accept a help text that is no string, as it did before Python 3.14.
 
     That of Hydra's `--shell-completion` is an object that computes its text when it is shown.

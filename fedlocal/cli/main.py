@@ -14,34 +14,34 @@ from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
 from fedlocal.cli.failures import (
-    exit_codes,
+    collect_exit_codes,
     is_unreported_failure,
+    print_notice,
     refuse,
-    remove_unused,
-    tell,
+    remove_unused_folder,
 )
-from fedlocal.cli.hydra_job import add_import_path, attempt
-from fedlocal.cli.lazy_help import lazy_help_allowed
+from fedlocal.cli.hydra_job import add_import_path, prepare_guarded_job
+from fedlocal.cli.lazy_help import allow_lazy_help
 from fedlocal.cli.ranks import resume_on_ranks
-from fedlocal.cli.restarts import note_folder, with_former_folder
+from fedlocal.cli.restarts import record_run_folder, reuse_folder_on_restart
 from fedlocal.cli.teardown import skip_teardown
 from fedlocal.cli.tracebacks import shorten_warnings
 from fedlocal.config.arguments import (
+    allow_shared_keys,
     check_spelling,
-    digits_as_text,
-    keys_of_each_job,
-    with_limit,
-    with_sweep,
+    defer_key_lookup_to_jobs,
+    enable_baseline_sweep,
+    quote_numeric_names,
 )
 from fedlocal.config.early_warnings import COMMAND_WARNINGS
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.hydra_state import extend_hydra
 from fedlocal.config.search import use_goal_direction
-from fedlocal.jobs.legacy_recipes import with_legacy_recipes
-from fedlocal.report.sweep import SweepReport, show_failed
+from fedlocal.jobs.legacy_recipes import select_legacy_recipes
+from fedlocal.report.sweep import SweepReport, show_failed_jobs
 from fedlocal.utils.interrupt import Interrupted
 from fedlocal.utils.launchers import count_ranks, get_rank
-from fedlocal.utils.outputs import NOTICES, keep_outputs
+from fedlocal.utils.outputs import NOTICES, ignore_stdio_errors
 from fedlocal.utils.run_layout import FAILED
 from fedlocal.utils.run_warnings import collect_warnings
 
@@ -59,7 +59,7 @@ def main() -> None:
     diverges ends with code 1 and one line.
     In a sweep the other jobs continue; the code of a bug takes precedence.
     """
-    keep_outputs()
+    ignore_stdio_errors()
     extend_hydra()
     codes, typed = [0], sys.argv[1:]
     SweepReport.folder = None
@@ -69,8 +69,8 @@ def main() -> None:
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:
         if not get_rank():
-            note_folder(typed, HydraConfig.get().runtime.output_dir)
-        return attempt(cfg, codes, inherited=COMMAND_WARNINGS)()
+            record_run_folder(typed, HydraConfig.get().runtime.output_dir)
+        return prepare_guarded_job(cfg, codes, inherited=COMMAND_WARNINGS)()
 
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"
@@ -78,9 +78,11 @@ def main() -> None:
     try:
         add_import_path(os.getcwd())
         check_spelling(sys.argv[1:])
-        given = [digits_as_text(one) for one in ranks.enter_context(resume_on_ranks(typed))]
+        given = [quote_numeric_names(one) for one in ranks.enter_context(resume_on_ranks(typed))]
         with collect_warnings(COMMAND_WARNINGS):
-            arguments = keys_of_each_job(with_limit(with_sweep(with_legacy_recipes(given))))
+            arguments = defer_key_lookup_to_jobs(
+                allow_shared_keys(enable_baseline_sweep(select_legacy_recipes(given)))
+            )
         use_goal_direction()
         if count_ranks() > 1 and {"-m", "--multirun"} & {*arguments}:
             raise ConfigError("torchrun runs one job; start it once for each job of a sweep")
@@ -88,28 +90,30 @@ def main() -> None:
             arguments += ["hydra.run.dir=.", "hydra.output_subdir=null"]
         else:
             with collect_warnings(COMMAND_WARNINGS):
-                arguments = with_former_folder(typed, arguments)
+                arguments = reuse_folder_on_restart(typed, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
-        with NOTICES.once_each(), lazy_help_allowed(), shorten_warnings():
+        with NOTICES.once_each(), allow_lazy_help(), shorten_warnings():
             app()
     except REFUSED as error:
         codes.append(refuse(error))
     except Interrupted as stop:
         place = SweepReport.folder or stop.folder
         if not get_rank():
-            tell(f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={place}')}")
+            print_notice(
+                f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={place}')}"
+            )
         sys.exit(stop.code)
     except KeyboardInterrupt:
-        tell("interrupted")
+        print_notice("interrupted")
         sys.exit(130)
     finally:
         ranks.close()
         if SweepReport.folder is not None:
             if SweepReport.untold:
-                show_failed(SweepReport.folder / FAILED)
-            codes += exit_codes(SweepReport.folder)
-            remove_unused(SweepReport.folder)
+                show_failed_jobs(SweepReport.folder / FAILED)
+            codes += collect_exit_codes(SweepReport.folder)
+            remove_unused_folder(SweepReport.folder)
     if any(codes):
         sys.exit(min(code for code in codes if code))
     skip_teardown()

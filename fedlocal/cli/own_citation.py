@@ -5,7 +5,7 @@ from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 from fedlocal._compat.package_shadowing import HOME
-from fedlocal.utils.source_code import is_project, run_git
+from fedlocal.utils.source_code import is_fedlocal_project, run_git
 from fedlocal.utils.version import __version__
 
 PROJECT = """\
@@ -17,10 +17,10 @@ PROJECT = """\
 }}"""
 
 
-def own_entry(home: Path = HOME, installed: Distribution | None = None) -> str:
+def build_fedlocal_citation(home: Path = HOME, installed: Distribution | None = None) -> str:
     """Return the entry for the code in the folder `home`, which was installed as `installed`."""
     installed = installed or distribution("fedlocal")
-    if is_project(home):
+    if is_fedlocal_project(home):
         options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"
         commit, file = run_git(home, "describe", *options).strip(), home / "CITATION.cff"
         about = file.read_text(encoding="utf-8") if file.is_file() else None

@@ -12,17 +12,17 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.cli.failures import tell
-from fedlocal.cli.resume_arguments import KEY, resume_arguments
-from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.cli.failures import print_notice
+from fedlocal.cli.resume_arguments import KEY, expand_resume_argument
+from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.utils.launchers import (
     RANK,
     SIZE,
     TASKS,
     count_ranks,
+    export_torchrun_variables,
     find_tasks,
     get_rank,
-    join_tasks,
 )
 from fedlocal.utils.run_layout import HYDRA_RECORDS, SWEEP
 
@@ -38,7 +38,7 @@ def is_distributed(cfg: Any) -> bool:
 
 @contextmanager
 def resume_on_ranks(typed: list[str]) -> Iterator[list[str]]:
-    """Yield `resume_arguments`, which all ranks take from the folder of rank 0.
+    """Yield `expand_resume_argument`, which all ranks take from the folder of rank 0.
 
     A run with `runtime=distributed` that is resumed without a launcher has one rank.
     """
@@ -47,28 +47,28 @@ def resume_on_ranks(typed: list[str]) -> Iterator[list[str]]:
         yield typed
         return
     folder, tasks = Path(given[-1].removeprefix(KEY)), find_tasks()
-    is_shared = _holds_distributed_run(folder)
+    is_shared = _has_distributed_run(folder)
     has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
     asks_first = not has_run and (tasks.rank if tasks else get_rank()) > 0
     if is_shared or asks_first:
-        join_tasks()
+        export_torchrun_variables()
     if (is_shared or asks_first) and count_ranks() > 1:
         yield _share_arguments(typed, is_guess=asks_first and tasks is not None)
     elif is_shared and RANK not in os.environ:
-        tell("the run resumes in one process; torchrun or srun starts several")
+        print_notice("the run resumes in one process; torchrun or srun starts several")
         alone = {RANK: "0", SIZE: "1", TASKS: "alone"}
         os.environ.update(alone)
         try:
-            yield resume_arguments(typed)
+            yield expand_resume_argument(typed)
         finally:
             for name in alone:
                 del os.environ[name]
     else:
-        yield resume_arguments(typed)
+        yield expand_resume_argument(typed)
 
 
-def _holds_distributed_run(folder: Path) -> bool:
-    # `resume_arguments` reports a missing or damaged folder.
+def _has_distributed_run(folder: Path) -> bool:
+    # `expand_resume_argument` reports a missing or damaged folder.
     with suppress(Exception):
         return is_distributed(OmegaConf.load(folder / HYDRA_RECORDS / "config.yaml"))
     return False
@@ -82,14 +82,14 @@ def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
         connect(GUESS_SECONDS if is_guess else TIMEOUT_SECONDS)
     except ValueError:
         if is_guess:
-            resume_arguments(typed)
+            expand_resume_argument(typed)
         raise
     arguments, refusal = list[str](), ""
     if get_rank() == 0:
         try:
-            arguments = resume_arguments(typed)
+            arguments = expand_resume_argument(typed)
         except (ConfigError, ValueError, OSError) as error:
-            refusal = one_line(error)
+            refusal = format_error_line(error)
     arguments, place, refusal = from_first((arguments, os.getcwd(), refusal))
     if refusal:
         raise ConfigError(refusal)
@@ -122,7 +122,7 @@ def share_settings(
     before, after, content = from_first((before, after, reading and reading.read_bytes()))
     if get_rank():
         with open_dict(cfg):
-            _repeat_changes(cfg, before, after)
+            _apply_config_changes(cfg, before, after)
     if get_rank() == 0 or content is None:
         yield reading
         return
@@ -131,13 +131,15 @@ def share_settings(
         yield copy
 
 
-def _repeat_changes(cfg: DictConfig, before: Mapping[str, Any], after: Mapping[str, Any]) -> None:
+def _apply_config_changes(
+    cfg: DictConfig, before: Mapping[str, Any], after: Mapping[str, Any]
+) -> None:
     """Change a configuration in the keys in which `after` differs from `before`."""
     for key in before.keys() - after.keys():
         cfg.pop(key, None)
     for key, new in after.items():
         if isinstance(new, dict) and isinstance(before.get(key), dict):
             if new != before[key]:
-                _repeat_changes(cfg[key], before[key], new)
+                _apply_config_changes(cfg[key], before[key], new)
         elif key not in before or before[key] != new:
             cfg[key] = new

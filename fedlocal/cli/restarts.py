@@ -5,25 +5,25 @@ from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 
-from fedlocal.config.arguments import quoted
+from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.utils.run_warnings import print_warning
 
 KEY = "hydra.run.dir="
 
 
-def note_folder(typed: Sequence[str], folder: str) -> None:
+def record_run_folder(typed: Sequence[str], folder: str) -> None:
     """Record the run folder for the command's next start, if torchrun may restart it."""
-    if (note := _note(typed)) is not None:
+    if (note := _locate_restart_record(typed)) is not None:
         note.write_bytes(os.fsencode(folder))
 
 
-def with_former_folder(typed: Sequence[str], arguments: list[str]) -> list[str]:
+def reuse_folder_on_restart(typed: Sequence[str], arguments: list[str]) -> list[str]:
     """Return the arguments for Hydra; after a restart they name the previous run folder."""
     if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         return arguments
     others = [one for one in arguments if not one.startswith(KEY)]
-    if (note := _note(typed)) is not None and note.is_file():
-        return [*others, KEY + quoted(os.fsdecode(note.read_bytes()))]
+    if (note := _locate_restart_record(typed)) is not None and note.is_file():
+        return [*others, KEY + quote_for_hydra(os.fsdecode(note.read_bytes()))]
     if others == arguments:
         print_warning(
             "torchrun has restarted the job, and the earlier run folder is unknown: the run"
@@ -32,7 +32,7 @@ def with_former_folder(typed: Sequence[str], arguments: list[str]) -> list[str]:
     return arguments
 
 
-def _note(typed: Sequence[str]) -> Path | None:
+def _locate_restart_record(typed: Sequence[str]) -> Path | None:
     """Return the file in torchrun's logs that records the run folder; None without restarts."""
     # LOGS/attempt_N/RANK/error.json, where LOGS is new for each torchrun.
     above = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parents

@@ -7,16 +7,16 @@ from typing import Any
 from omegaconf import OmegaConf
 
 from fedlocal.config.aliases import Aliases
-from fedlocal.config.arguments import quoted, users_folders
+from fedlocal.config.arguments import build_searchpath_override, quote_for_hydra
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.stored_conf import USE_STORED
-from fedlocal.config.users_names import namespace_user_keys, users_groups
+from fedlocal.config.users_names import find_user_groups, namespace_user_keys
 from fedlocal.jobs.kept_settings import LENGTH
-from fedlocal.jobs.provenance import FREE, is_free, load_origin
-from fedlocal.utils.flat_config import chooses_gpu, flatten
+from fedlocal.jobs.provenance import FREE, is_free_key, load_origin
+from fedlocal.utils.flat_config import flatten, is_gpu_selection
 from fedlocal.utils.formats import check_format
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import HYDRA_RECORDS, STORED_CONF, SWEEP
 from fedlocal.utils.run_layout import ORIGIN as ORIGIN
 from fedlocal.utils.spelling import ALIAS
@@ -26,7 +26,7 @@ KEY = "resume="
 PLACES = ("hydra.sweep.dir=", "hydra.run.dir=", "hydra.searchpath=", "hydra.mode=", USE_STORED)
 
 
-def resume_arguments(arguments: list[str]) -> list[str]:
+def expand_resume_argument(arguments: list[str]) -> list[str]:
     """Replace `resume=DIR` by the arguments that started the run or sweep.
 
     Further arguments are accepted where they do not change the run. Relative paths refer to the
@@ -45,7 +45,7 @@ def resume_arguments(arguments: list[str]) -> list[str]:
     for argument in added:
         _check(argument, folder)
     if (folder / SWEEP).is_file():
-        began = _sweep(folder)
+        began = _read_sweep_arguments(folder)
     elif (folder / HYDRA_RECORDS).is_dir():
         began = _run(folder)
     else:
@@ -56,31 +56,33 @@ def resume_arguments(arguments: list[str]) -> list[str]:
     # A new length of the run replaces the former one.
     if any(override_key(argument) in LENGTH for argument in added):
         began = [argument for argument in began if override_key(argument) not in LENGTH]
-    if moved := [argument for argument in added if _chooses_gpu(argument)]:
-        began = _without_gpu(began, moved[-1])
+    if moved := [argument for argument in added if _is_gpu_override(argument)]:
+        began = _drop_gpu_overrides(began, moved[-1])
     return began + added
 
 
-def _chooses_gpu(argument: str) -> bool:
+def _is_gpu_override(argument: str) -> bool:
     """Return whether an argument gives one value of `device` that is not the CPU."""
-    return chooses_gpu(override_key(argument), argument.partition("=")[2]) and "," not in argument
+    return (
+        is_gpu_selection(override_key(argument), argument.partition("=")[2]) and "," not in argument
+    )
 
 
-def _without_gpu(began: list[str], given: str) -> list[str]:
+def _drop_gpu_overrides(began: list[str], given: str) -> list[str]:
     """Return the arguments without `device`; refuse the CPU and a sweep over devices."""
     for argument in began:
-        if override_key(argument) == "device" and not _chooses_gpu(argument):
+        if override_key(argument) == "device" and not _is_gpu_override(argument):
             raise ConfigError(
                 f"{given} would change the resumed run (it has {argument}); a run can only move"
                 " from one GPU to another"
             )
-    return [argument for argument in began if not _chooses_gpu(argument)]
+    return [argument for argument in began if not _is_gpu_override(argument)]
 
 
 def _check(argument: str, folder: Path) -> None:
     """Raise ConfigError if an added argument would change the resumed run."""
     key = override_key(argument)
-    if (is_free(key) or _chooses_gpu(argument)) and not argument.startswith("-"):
+    if (is_free_key(key) or _is_gpu_override(argument)) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
     before = OmegaConf.select(OmegaConf.create(config), key)
@@ -96,39 +98,41 @@ def _check(argument: str, folder: Path) -> None:
 
 def _run(folder: Path) -> list[str]:
     """Return the arguments that started a single run, and change to its working directory."""
-    overrides, own = _recorded(folder / HYDRA_RECORDS / "hydra.yaml")
+    overrides, own = _restore_recorded_command(folder / HYDRA_RECORDS / "hydra.yaml")
     # There is none if the run was stopped before its first round.
     if (folder / ORIGIN).is_file():
         began = load_origin(folder)
         # The configuration has the values of references, and so no group of the user's.
-        users = users_groups(began.config)
+        users = find_user_groups(began.config)
         overrides = [namespace_user_keys(one, users) for one in began.overrides]
-    return [*overrides, *own, f"hydra.run.dir={quoted(folder)}"]
+    return [*overrides, *own, f"hydra.run.dir={quote_for_hydra(folder)}"]
 
 
-def _sweep(folder: Path) -> list[str]:
-    task, own = _recorded(folder / SWEEP)
-    return ["-m", *task, *own, f"hydra.sweep.dir={quoted(folder)}"]
+def _read_sweep_arguments(folder: Path) -> list[str]:
+    task, own = _restore_recorded_command(folder / SWEEP)
+    return ["-m", *task, *own, f"hydra.sweep.dir={quote_for_hydra(folder)}"]
 
 
-def _recorded(path: Path) -> tuple[list[str], list[str]]:
+def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
     """Return the job's and Hydra's recorded overrides, and change to the recorded directory.
 
     Raises:
         ValueError: The file is damaged.
     """
-    with parsing(path, "Hydra's record of a run", "start the run again with its own command"):
+    with explain_parse_errors(
+        path, "Hydra's record of a run", "start the run again with its own command"
+    ):
         record: Any = OmegaConf.to_container(OmegaConf.load(path))
         check_format(path, record["hydra"].get("callbacks", {}).get("table", {}).get("format", 0))
         given, place = record["hydra"]["overrides"], Path(record["hydra"]["runtime"]["cwd"])
         task, own = ([str(one) for one in given[key]] for key in ("task", "hydra"))
         if place.is_dir():
             os.chdir(place)
-        folders = users_folders(record["hydra"]["runtime"]["config_sources"])
+        folders = build_searchpath_override(record["hydra"]["runtime"]["config_sources"])
     kept = [one for one in own if not one.startswith(PLACES)]
     if any(one.startswith(USE_STORED) for one in own):
         # The sweep may have moved.
         parents = [path.parent] if path.name == SWEEP else path.parents
         copies = (folder / STORED_CONF for folder in parents)
-        kept += [USE_STORED + quoted(copy) for copy in copies if copy.is_file()][:1]
+        kept += [USE_STORED + quote_for_hydra(copy) for copy in copies if copy.is_file()][:1]
     return task, [*kept, *folders]

@@ -6,7 +6,7 @@ from hydra.experimental.callback import Callback
 from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.cli.ranks import is_distributed
-from fedlocal.utils.launchers import get_rank, join_tasks
+from fedlocal.utils.launchers import export_torchrun_variables, get_rank
 
 KEY = "hydra.launcher.max_num_timeout"
 # Requeues are limited: a job may never reach its first checkpoint.
@@ -29,6 +29,6 @@ class JoinTasks(Callback):
     def on_run_start(self, config: DictConfig, **kwargs: Any) -> None:
         """Find this task's rank before Hydra creates a folder, which only rank 0 has."""
         if is_distributed(config):
-            join_tasks()
+            export_torchrun_variables()
         if get_rank():
             config.hydra.run.dir, config.hydra.output_subdir = ".", None

@@ -12,7 +12,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import T, in_turns
+from fedlocal.runtime.stacked.scheduling import T, run_in_lockstep
 from fedlocal.utils.interrupt import Interrupted
 
 # A batch computes the local steps of all its runs with the objective of the first one. Every
@@ -66,7 +66,7 @@ def train_stacked(jobs: Sequence[Callable[[], T]]) -> list[T]:
         except Interrupted as stop:
             return stop
 
-    results = in_turns([partial(ended, job) for job in jobs], SweepBatcher().train)
+    results = run_in_lockstep([partial(ended, job) for job in jobs], SweepBatcher().train)
     for result in results:
         if isinstance(result, Interrupted):
             raise result

@@ -10,7 +10,7 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.cli.failures import refuse
-from fedlocal.config.arguments import quoted
+from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.config.stored_conf import USE_STORED, save_conf
 from fedlocal.jobs.kept_settings import record_first_version
 from fedlocal.utils.run_layout import STORED_CONF
@@ -29,7 +29,7 @@ class SweepConf(Callback):
                 save_conf(path, record_first_version(path.parent) or __version__)
             given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
             if not any(one.startswith(USE_STORED) for one in given):
-                config.hydra.overrides.hydra.append(USE_STORED + quoted(path))
+                config.hydra.overrides.hydra.append(USE_STORED + quote_for_hydra(path))
             _restore_grid(config)
         except Exception as error:
             # Hydra would only warn, and start the jobs.

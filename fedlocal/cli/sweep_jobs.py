@@ -19,14 +19,14 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal._compat.recipes_v4 import LEGACY
 from fedlocal.config.baselines import override_key
-from fedlocal.config.compose import filled_in
-from fedlocal.config.known_keys import top_level
-from fedlocal.config.named_clients import NATURAL, OPEN, take_open_settings, use_natural
-from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.compose import interpolate_overrides
+from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.config.named_clients import NATURAL, OPEN, pop_open_settings, use_natural_partition
+from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.rounding import round_override
 from fedlocal.config.unused_settings import TOP, unread
-from fedlocal.jobs.kept_settings import former_version
+from fedlocal.jobs.kept_settings import find_legacy_version
 from fedlocal.jobs.provenance import TARGET, Origin, is_bound_override, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
@@ -58,9 +58,11 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         sweep: Folder of the sweep, which may hold runs.
         compose: Composes overrides.
     """
-    earlier = dict(_runs(sweep))
-    places = _matched(jobs, earlier, compose, bool(earlier and former_version(sweep)))
-    copies, lines = _copies(jobs, places, compose)
+    earlier = dict(_read_run_origins(sweep))
+    places = _match_jobs_to_folders(
+        jobs, earlier, compose, bool(earlier and find_legacy_version(sweep))
+    )
+    copies, lines = _find_duplicate_jobs(jobs, places, compose)
     taken = {*earlier, *range(len(jobs))}
     free = (number for number in count() if number not in taken)
     numbers = {
@@ -124,7 +126,7 @@ def _is_rounded(override: str, stored: str) -> bool:
     return float(value) == float(round_override(stored).partition("=")[2])
 
 
-def _runs(sweep: Path) -> Iterator[tuple[int, Origin]]:
+def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
     """Yield number and origin of each run that has begun in a sweep's folder."""
     numbers = (path.parent.name for path in sweep.glob(f"*/{ORIGIN}"))
     for number in sorted(int(name) for name in numbers if name.isdecimal()):
@@ -135,7 +137,7 @@ def _runs(sweep: Path) -> Iterator[tuple[int, Origin]]:
             continue
 
 
-def _matched(
+def _match_jobs_to_folders(
     jobs: Sequence[Job], earlier: dict[int, Origin], compose: Composer, is_former: bool
 ) -> dict[int, int]:
     """Return each job's existing folder, matched on all settings, or else on all but length.
@@ -146,7 +148,7 @@ def _matched(
     def composed(job: Job, bound: bool) -> DictConfig | None:
         cfg = compose([one for one in job if not bound or is_bound_override(one)])
         if cfg is not None and is_former:
-            take_open_settings(cfg)
+            pop_open_settings(cfg)
         return cfg
 
     texts = {number: origin.overrides for number, origin in earlier.items()}
@@ -157,7 +159,10 @@ def _matched(
         at: at
         for at, job in enumerate(jobs)
         if at in earlier
-        and ((*job,) in _list_spellings(texts[at]) or _is_filled_in(job, earlier[at], compose))
+        and (
+            (*job,) in _list_spellings(texts[at])
+            or _has_resolved_overrides(job, earlier[at], compose)
+        )
     }
     for bound in (False, True):
         used = {*places.values()}
@@ -166,7 +171,9 @@ def _matched(
         for number in (number for number in earlier if waiting and number not in used):
             for text in _list_spellings(texts[number]):
                 if (cfg := composed(text, bound)) is not None:
-                    for key in map(_resolved, _as_decided(cfg, earlier[number].config)):
+                    for key in map(
+                        _resolved, _list_equivalent_configs(cfg, earlier[number].config)
+                    ):
                         folders.setdefault(key, []).append(number)
         for at in waiting if folders else ():
             cfg = composed(jobs[at], bound)
@@ -177,31 +184,33 @@ def _matched(
     return places
 
 
-def _is_filled_in(job: Job, run: Origin, compose: Composer) -> bool:
+def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
     """Return whether a run has a job's overrides, with the `K` of its data in their references."""
     cfg = compose(job) if any("${K}" in one for one in job) else None
     if cfg is None or not (cfg.K is None or "K" in cfg.get(OPEN, ())):
         return False
     cfg.K = run.config["K"]
     try:
-        return [*_keep_stored_values(filled_in(overrides_of(cfg), cfg), run)] == run.overrides
+        return [
+            *_keep_stored_values(interpolate_overrides(get_task_overrides(cfg), cfg), run)
+        ] == run.overrides
     except OmegaConfBaseException:
         # Another reference may need the job's own folder.
         return False
 
 
-def _as_decided(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
+def _list_equivalent_configs(cfg: DictConfig, stored: dict[str, Any]) -> Iterator[DictConfig]:
     """Yield a run's configuration, and variants that set its data-derived settings explicitly."""
     yield cfg
     keys = [*cfg.get(OPEN, ())]
     for given in (each for size in (1, 2) for each in combinations(keys, size)):
         other = deepcopy(cfg)
-        take_open_settings(other)
+        pop_open_settings(other)
         with open_dict(other):
             if "K" in given:
                 other.K = stored["K"]
             if stored["partition"].get(TARGET) == NATURAL and "partition" in given:
-                use_natural(other)
+                use_natural_partition(other)
             if rest := [key for key in keys if key not in given]:
                 other[OPEN] = rest
         yield other
@@ -222,7 +231,7 @@ def _resolved(cfg: DictConfig) -> str:
         return json.dumps({key: values[key] for key in keys}, sort_keys=True, default=str)
 
 
-def _copies(
+def _find_duplicate_jobs(
     jobs: Sequence[Job], places: dict[int, int], compose: Composer
 ) -> tuple[set[int], list[str]]:
     """Return the duplicate jobs that have no folder yet, and a message for each method."""
@@ -230,7 +239,7 @@ def _copies(
     counts = Counter(key_of.values())
     swept = [key for key in TOP if counts[key] > 1]
     of_method = {one for one, key in key_of.items() if key.split(".")[0] in OF_METHOD}
-    forms = {one: _without_number(one) for one in key_of}
+    forms = {one: _strip_numeric_value(one) for one in key_of}
     unread_in: dict[tuple[str, ...], list[str]] = {}
     reads_all: dict[tuple[str, ...], bool] = {}
     first: dict[frozenset[str], Job] = {}
@@ -259,8 +268,8 @@ def _copies(
     return copies, [*lines]
 
 
-def _without_number(override: str) -> str:
+def _strip_numeric_value(override: str) -> str:
     """Return an override without its value if that is a number, which refers to no setting."""
     key, _, value = override.partition("=")
-    is_option = override_key(key) in top_level()[1]
+    is_option = override_key(key) in read_top_level_names()[1]
     return key if is_number(value) and not is_option else override

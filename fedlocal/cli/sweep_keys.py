@@ -15,12 +15,16 @@ from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS, ConfigError
 from fedlocal.config.missing_keys import (
     Load,
-    compose_known,
+    compose_known_keys,
     get_dropped_keys,
     get_group,
-    sets_nested_key,
+    is_nested_override,
 )
-from fedlocal.config.per_strategy import for_strategy, is_users_variable, method_setting
+from fedlocal.config.per_strategy import (
+    has_per_strategy_reference,
+    parse_strategy_setting,
+    select_strategy_overrides,
+)
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.spelling import respell
@@ -53,7 +57,7 @@ class _Keys:
         return key not in self.missing and (key in self.given or key in self.known)
 
 
-def selects_option(override: str) -> bool:
+def can_select_option(override: str) -> bool:
     """Return whether an override may choose an option or a target, also in a user's group."""
     key, _, value = override.partition("=")
     return key.endswith("._target_") or ("." not in key.partition("@")[0] and not is_number(value))
@@ -81,7 +85,7 @@ class KeyRouter:
         self._load = load
         self._planned = planned
         self._typed = typed
-        self._has_method_settings = not is_users_variable(OmegaConf.to_container(sweep))
+        self._has_method_settings = not has_per_strategy_reference(OmegaConf.to_container(sweep))
         launcher = sweep.hydra.launcher
         self._forks = ".fedlocal_" in launcher._target_ and launcher.n_jobs != 1
         self._inspected: dict[tuple[str, ...], _Keys] = {}
@@ -94,7 +98,7 @@ class KeyRouter:
         Raises:
             ConfigError: An option has a key under a longer name or another path.
         """
-        selectors = {*filter(selects_option, {one for job in jobs for one in job})}
+        selectors = {*filter(can_select_option, {one for job in jobs for one in job})}
         chosen = [tuple(one for one in job if one in selectors) for job in jobs]
         examples: dict[Options, Job] = {}
         for options, job in zip(chosen, jobs, strict=True):
@@ -116,7 +120,7 @@ class KeyRouter:
 
     def _needs_routing(self, examples: dict[Options, Job]) -> bool:
         """Compose each option once, since composing all combinations would delay the first job."""
-        if len(examples) < 2 and not any(map(sets_nested_key, next(iter(self._planned), ()))):
+        if len(examples) < 2 and not any(map(is_nested_override, next(iter(self._planned), ()))):
             return False
         seen = set[str]()
         for options, job in examples.items():
@@ -138,10 +142,10 @@ class KeyRouter:
             return self._explain_replaced(key, lacking)
         names = dict[str, None]()
         for options, keys in lacking.items():
-            nearest = _find_nearest(options, holders)
+            nearest = _find_nearest_options(options, holders)
             name = _name_difference(options, nearest[0])
             shared = set[str].intersection(*(holders[one].known for one in nearest))
-            _check_other_names(key, name, keys.known - shared - keys.given - keys.missing)
+            _check_similar_keys(key, name, keys.known - shared - keys.given - keys.missing)
             names[name] = None
         return f"{key} goes only to the options that have it, and not to {', '.join(names)}"
 
@@ -168,17 +172,20 @@ class KeyRouter:
     def _read_keys(self, job: Job) -> _Keys:
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         if strategies and self._has_method_settings:
-            job = for_strategy(job, strategies[-1])
-        cfg, missing = compose_known(self._load, job, job)
+            job = select_strategy_overrides(job, strategies[-1])
+        cfg, missing = compose_known_keys(self._load, job, job)
         written: Any = OmegaConf.to_container(cfg, resolve=False)
         settings = flatten(written)
         dropped = [key for key, is_checked in get_dropped_keys(cfg.hydra).items() if is_checked]
         keys = _Keys(
             known={key for key in settings if not key.startswith("hydra.")},
-            given={own.key if (own := method_setting(one)) else override_key(one) for one in job},
+            given={
+                own.key if (own := parse_strategy_setting(one)) else override_key(one)
+                for one in job
+            },
             missing={*map(override_key, missing), *dropped},
         )
-        plain = {override_key(one) for one in job if sets_nested_key(one)}
+        plain = {override_key(one) for one in job if is_nested_override(one)}
         plain = {key for key in plain | keys.missing if not key.endswith("_")}
         for group in {key.rpartition(".")[0] for key in plain}:
             if not str(settings.get(f"{group}._target_", OURS[0])).startswith(OURS):
@@ -190,7 +197,7 @@ class KeyRouter:
         """Correct the keys of a group by the parameters of the user's class or function."""
         import_libraries()
         read = partial(_list_parameters, cfg, group, inside)
-        taken = _call_in_process(read) if self._forks else read()
+        taken = _call_in_subprocess(read) if self._forks else read()
         if taken is not None:
             keys.known |= taken
             keys.unlisted |= keys.missing & taken
@@ -211,7 +218,7 @@ def _list_parameters(cfg: DictConfig, group: str, given: set[str]) -> set[str] |
     return {f"{group}.{name}" for name in accepted}
 
 
-def _call_in_process(read: Callable[[], set[str] | None]) -> set[str] | None:
+def _call_in_subprocess(read: Callable[[], set[str] | None]) -> set[str] | None:
     """Call `read` in a subprocess: if user code starts CUDA here, forked jobs lose the GPU."""
     from fedlocal.cli.processes import run_in_processes
 
@@ -226,7 +233,7 @@ def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[st
             yield f"++{one}" if key in unlisted else one
 
 
-def _find_nearest(options: Options, others: Iterable[Options]) -> list[Options]:
+def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[Options]:
     """Return the combinations that differ from one in the fewest options."""
     distances = {other: len({*options} - {*other}) for other in others}
     least = min(distances.values())
@@ -237,7 +244,7 @@ def _name_difference(options: Options, other: Options) -> str:
     return " ".join(one for one in options if one not in other)
 
 
-def _check_other_names(key: str, option: str, unset: Iterable[str]) -> None:
+def _check_similar_keys(key: str, option: str, unset: Iterable[str]) -> None:
     """Refuse a key that is among an option's own unset keys, with a longer name or another path."""
     name = respell(key.rpartition(".")[2])
     candidates = (one for one in unset if not one.endswith("_"))

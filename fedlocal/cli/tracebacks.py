@@ -55,7 +55,7 @@ def shorten_warnings() -> Iterator[None]:
 def _has_user_frames(report: TracebackException) -> bool:
     """Return whether an exception, or one that it was raised from, passed through user code."""
     cause = report.__cause__
-    return any(map(_is_users, report.stack)) or (cause is not None and _has_user_frames(cause))
+    return any(map(_is_user_frame, report.stack)) or (cause is not None and _has_user_frames(cause))
 
 
 def _walk_chain(report: TracebackException) -> Iterator[TracebackException]:
@@ -65,11 +65,11 @@ def _walk_chain(report: TracebackException) -> Iterator[TracebackException]:
 
 
 def _select_frames(stack: StackSummary) -> StackSummary:
-    frames = dropwhile(lambda frame: not _is_users(frame), stack)
+    frames = dropwhile(lambda frame: not _is_user_frame(frame), stack)
     return StackSummary(frame for frame in frames if not frame.filename.startswith(OUR_FOLDERS))
 
 
-def _is_users(frame: FrameSummary) -> bool:
+def _is_user_frame(frame: FrameSummary) -> bool:
     # Generated code and compiled extensions have names such as <string> and lib.pyx.
     return Path(frame.filename).is_absolute() and is_user_file(frame.filename)
 

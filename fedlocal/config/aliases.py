@@ -11,11 +11,11 @@ from typing import Any, Self
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.arguments import override_text
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS
-from fedlocal.config.per_strategy import method_setting
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.per_strategy import parse_strategy_setting
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.spelling import ACCEPTED, ALIAS, STORED, describe_clash, respell
 
@@ -50,7 +50,7 @@ class Aliases:
         if text.startswith("{"):
             value = OverridesParser.create().parse_override(override).value()
             stored = self.resolve_value(key, value)
-            text = text if stored == value else override_text(stored)
+            text = text if stored == value else format_override_value(stored)
         else:
             text = self.resolve_value(key, text)
         return head.replace(override_key(override), key) + equals + text
@@ -92,11 +92,11 @@ class Aliases:
     def _find_target(self, group: str) -> object:
         """Return the function or class of a group; None if it is not in fedlocal's packages."""
         key = f"{group}._target_"
-        if key not in self.settings and (setting := method_setting(f"{key}=")):
+        if key not in self.settings and (setting := parse_strategy_setting(f"{key}=")):
             key = setting.key
         paths = [str(path) for one, path in self.settings.items() if key in (one, respell(one))]
         try:
-            return locate(group, paths[-1]) if paths and paths[-1].startswith(OURS) else None
+            return locate_target(group, paths[-1]) if paths and paths[-1].startswith(OURS) else None
         except ValueError:
             # Building the run reports it.
             return None
@@ -108,7 +108,7 @@ def _respell_outside_braces(found: re.Match[str]) -> str:
     return found[0] if before.count("{") > before.count("}") else STORED[found[0]]
 
 
-def resolve_composition(defaults: Sequence[Any], repo: Any) -> None:
+def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
     """Resolve the aliases in the cached files and parsed overrides that Hydra is about to merge.
 
     Overrides keep their recorded text, because the jobs of a sweep may have other targets.

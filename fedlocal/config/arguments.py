@@ -7,10 +7,10 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.nesting import check_override_depth
 from fedlocal.config.users_names import NOT_USERS
-from fedlocal.config.usual_names import hint_for
+from fedlocal.config.usual_names import find_setting_hint
 from fedlocal.utils.escaping import is_number
 
 # Settings whose values are names or paths, for every option of their group.
@@ -46,14 +46,14 @@ CLOSED = re.compile(r"""'[^']*'|"[^"]*"|\[[^][]*]|{[^{}]*}""")
 SWEEP = re.compile(r"(choice|range|interval|glob|tag|sort|shuffle)\(|.*,", re.DOTALL)
 
 
-def digits_as_text(argument: str) -> str:
+def quote_numeric_names(argument: str) -> str:
     """Quote names that look like numbers; Hydra reads the folder 2026_12_21 as 20261221.
 
-    >>> digits_as_text("hydra.run.dir=2026_12_21")
+    >>> quote_numeric_names("hydra.run.dir=2026_12_21")
     "hydra.run.dir='2026_12_21'"
-    >>> digits_as_text("dataset.path=1e3,data/b")
+    >>> quote_numeric_names("dataset.path=1e3,data/b")
     "dataset.path='1e3',data/b"
-    >>> digits_as_text("steps=10_000")
+    >>> quote_numeric_names("steps=10_000")
     'steps=10_000'
     """
     key, equals, value = argument.partition("=")
@@ -68,14 +68,14 @@ def check_spelling(arguments: Sequence[str]) -> None:
     Raises:
         ValueError: Names the argument and its right spelling; or it is nested too deeply.
     """
-    keys, groups = top_level()
+    keys, groups = read_top_level_names()
     for one in arguments:
         check_override_depth(one)
         key, _, value = one.partition("=")
         name = key.lstrip("-")
         if name != key and name.partition(".")[0] in (*keys, *groups):
             raise ValueError(f"there is no flag {key}; write {name}={value or '...'}")
-        if key.startswith("--") and (hint := hint_for(name)):
+        if key.startswith("--") and (hint := find_setting_hint(name)):
             raise ValueError(f"there is no flag {key} ({hint})")
         if key in groups and key not in OF_SEVERAL and re.fullmatch(r"\[.+,.+]", value):
             raise ValueError(
@@ -84,7 +84,7 @@ def check_spelling(arguments: Sequence[str]) -> None:
             )
 
 
-def users_folders(sources: Iterable[Any]) -> list[str]:
+def build_searchpath_override(sources: Iterable[Any]) -> list[str]:
     """Return the `hydra.searchpath` override for the user's config folders; [] without any.
 
     Args:
@@ -97,47 +97,51 @@ def users_folders(sources: Iterable[Any]) -> list[str]:
         for one in sources
         if one["provider"] not in NOT_USERS
     ]
-    return [f"hydra.searchpath=[{','.join(map(quoted, places))}]"] if places else []
+    return [f"hydra.searchpath=[{','.join(map(quote_for_hydra, places))}]"] if places else []
 
 
-def quoted(place: Path | str) -> str:
+def quote_for_hydra(place: Path | str) -> str:
     """Return a path quoted for Hydra's grammar, in which many characters are special."""
     escaped = str(place).replace("\\", "\\\\").replace("'", "\\'")
     return f"'{escaped}'"
 
 
-def override_text(value: Any) -> str:
+def format_override_value(value: Any) -> str:
     """Return a value as it is written in an override.
 
-    >>> print(*map(override_text, ["mine.Net", "a,b", "1", [{"a": None}, 0.5]]))
+    >>> print(*map(format_override_value, ["mine.Net", "a,b", "1", [{"a": None}, 0.5]]))
     mine.Net 'a,b' '1' [{a:null},0.5]
     """
     if isinstance(value, list):
-        return f"[{','.join(map(override_text, value))}]"
+        return f"[{','.join(map(format_override_value, value))}]"
     if isinstance(value, dict):
-        return "{" + ",".join(f"{key}:{override_text(each)}" for key, each in value.items()) + "}"
+        return (
+            "{"
+            + ",".join(f"{key}:{format_override_value(each)}" for key, each in value.items())
+            + "}"
+        )
     if not isinstance(value, str):
         return json.dumps(value).replace("Infinity", "inf")
     is_word = re.fullmatch(r"(?!(null|true|false|inf|nan)$)[a-z_][\w.]*", value, re.IGNORECASE)
-    return value if is_word else quoted(value)
+    return value if is_word else quote_for_hydra(value)
 
 
-def with_limit(arguments: Sequence[str]) -> list[str]:
+def allow_shared_keys(arguments: Sequence[str]) -> list[str]:
     """Prefix the keys of `OF_EVERY_DATASET` and `OF_EVERY_MODEL` with ++, for any option.
 
     `dataset=own` also accepts `dataset.seed`.
 
-    >>> with_limit(["dataset=mnist", "dataset.limit=1000"])
+    >>> allow_shared_keys(["dataset=mnist", "dataset.limit=1000"])
     ['dataset=mnist', '++dataset.limit=1000']
     """
     keys = tuple(f"dataset.{key}=" for key in OF_EVERY_DATASET)
     keys += tuple(f"model.{key}=" for key in OF_EVERY_MODEL)
-    if any(one.startswith("dataset=") and _is_own(one) for one in arguments):
+    if any(one.startswith("dataset=") and _has_own_option(one) for one in arguments):
         keys += ("dataset.seed=",)
     return [f"++{one}" if one.startswith(keys) else one for one in arguments]
 
 
-def with_sweep(arguments: Sequence[str]) -> list[str]:
+def enable_baseline_sweep(arguments: Sequence[str]) -> list[str]:
     """Turn a run with baselines into a sweep.
 
     Raises:
@@ -152,29 +156,32 @@ def with_sweep(arguments: Sequence[str]) -> list[str]:
     return [*arguments] if MULTIRUN & {*arguments} else ["-m", *arguments]
 
 
-def keys_of_each_job(arguments: Sequence[str]) -> list[str]:
+def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
     """Make Hydra look up the keys of a sweep over groups in each job's options only.
 
     Hydra looks for them in the default options as well, but not for those that are swept; a sweep
     may have one value.
 
-    >>> keys_of_each_job(["-m", "strategy=fedprox,fednova", "strategy.mu=0.1", "model.name='7'"])
+    >>> words = ["-m", "strategy=fedprox,fednova", "strategy.mu=0.1", "model.name='7'"]
+    >>> defer_key_lookup_to_jobs(words)
     ['-m', 'strategy=fedprox,fednova', 'strategy.mu=choice(0.1)', "model.name='7'"]
     """
     # Another sweeper would search over the choices.
     sweeps = MULTIRUN & {*arguments} and not any("hydra/sweeper=" in one for one in arguments)
-    groups = {one.partition("=")[0] for one in arguments if _is_sweep(one)} & {*top_level()[1]}
+    groups = {one.partition("=")[0] for one in arguments if _is_sweep(one)} & {
+        *read_top_level_names()[1]
+    }
     if not groups or not sweeps:
-        if found := next((one for one in arguments if group_of_target(one) in groups), None):
-            group = group_of_target(found)
+        if found := next((one for one in arguments if parse_target_group(one) in groups), None):
+            group = parse_target_group(found)
             raise ValueError(
                 f"{found} would replace every {group} of this search; search over {group}=own alone"
             )
         return [*arguments]
-    return [_as_sweep(one) for one in arguments]
+    return [_wrap_in_choice(one) for one in arguments]
 
 
-def _as_sweep(argument: str) -> str:
+def _wrap_in_choice(argument: str) -> str:
     key, _, value = argument.partition("=")
     nested = re.fullmatch(r"(?!hydra\.)\w+(\.\w+)+", key)
     # A choice takes no null, and loses quotes; these are looked for in the default options, too.
@@ -189,7 +196,7 @@ def _is_sweep(argument: str) -> bool:
     return SWEEP.match(value) is not None
 
 
-def targets_of_own(jobs: Sequence[list[str]]) -> list[list[str]]:
+def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
     """Pass the `_target_` of a swept group only to the jobs that choose the option `own`.
 
     If all jobs got it, the same object would run under several names.
@@ -198,25 +205,31 @@ def targets_of_own(jobs: Sequence[list[str]]) -> list[list[str]]:
         ValueError: No job has this option.
 
     >>> target = "loss._target_=mine.f"
-    >>> targets_of_own([["loss=mse", target], ["loss=own", target]])
+    >>> route_custom_targets([["loss=mse", target], ["loss=own", target]])
     [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
     """
     given = dict.fromkeys(one for job in jobs for one in job)
-    targets = {one: group for one in given if (group := group_of_target(one)) in top_level()[1]}
-    chosen = {group: {_choice(job, group) for job in jobs} for group in {*targets.values()}}
+    targets = {
+        one: group
+        for one in given
+        if (group := parse_target_group(one)) in read_top_level_names()[1]
+    }
+    chosen = {
+        group: {_get_chosen_option(job, group) for job in jobs} for group in {*targets.values()}
+    }
     varied = {group for group, options in chosen.items() if len(options) > 1}
     if not varied:
         return [*jobs]
     kept, seen = list[list[str]](), set[tuple[str, ...]]()
     for job in jobs:
-        others = {group for group in varied if not _is_own(_choice(job, group))}
+        others = {group for group in varied if not _has_own_option(_get_chosen_option(job, group))}
         left = [one for one in job if targets.get(one) not in others]
         # Several targets of `own` would repeat the other options.
         if left == job or (*left,) not in seen:
             kept.append(left)
             seen.add((*left,))
     for target, group in targets.items():
-        if group in varied and not any(map(_is_own, chosen[group])):
+        if group in varied and not any(map(_has_own_option, chosen[group])):
             options = ",".join(sorted(chosen[group]))
             has_own = files("fedlocal.conf").joinpath(group, "own.yaml").is_file()
             advice = f"{group}={options},own" if has_own else "a separate run"
@@ -226,16 +239,16 @@ def targets_of_own(jobs: Sequence[list[str]]) -> list[list[str]]:
     return kept
 
 
-def _choice(job: Sequence[str], group: str) -> str:
+def _get_chosen_option(job: Sequence[str], group: str) -> str:
     return next((one.partition("=")[2] for one in job if one.startswith(f"{group}=")), "")
 
 
-def _is_own(option: str) -> bool:
+def _has_own_option(option: str) -> bool:
     # A run may have several metrics, as a list.
     return "own" in re.findall(r"\w+", option)
 
 
-def group_of_target(argument: str) -> str:
+def parse_target_group(argument: str) -> str:
     """Return the group whose `_target_` is given; "" for other arguments."""
     found = re.match(r"\+{0,2}(\w+)(\.own)?\._target_=", argument)
     return found[1] if found else ""

@@ -7,10 +7,14 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
+from fedlocal.config.client_optimizer import (
+    apply_client_optimizer,
+    has_standard_optimizer,
+    unwrap_optimizer,
+)
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.named_clients import assume_count
-from fedlocal.config.own_method import build_own_method
+from fedlocal.config.named_clients import assume_client_count
+from fedlocal.config.own_method import build_user_method
 from fedlocal.config.unused_settings import unread
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
@@ -41,16 +45,16 @@ class Training(NamedTuple):
 
 def describe_training(cfg: DictConfig) -> Training:
     """Build the strategy of a job, and return how its clients train."""
-    with assume_count(cfg):
-        if (built := build_own_method(cfg)) is not None:
+    with assume_client_count(cfg):
+        if (built := build_user_method(cfg)) is not None:
             method, inner = built[0], built[1].list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
             return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
         make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
         strategy = make()
-        if cfg.get("inner") is None or is_standard(cfg):
-            inner = unwrapped(with_inner(cfg, strategy, make).inner)
+        if cfg.get("inner") is None or has_standard_optimizer(cfg):
+            inner = unwrap_optimizer(apply_client_optimizer(cfg, strategy, make).inner)
             optimizer = _describe_optimizer(inner, decay_of(strategy.correction))
         else:
             # The option takes over the settings of the strategy's AdamW, unless it has its own.
@@ -115,11 +119,13 @@ def match_rounds(method: Training, baseline: Training) -> Settings:
         settings = {"rounds": rounds} if rounds != baseline.rounds else {}
     if rounds == method.rounds:
         return settings
-    with assume_count(method.cfg):
-        return settings | dict(_convert_rate(method.cfg, baseline.cfg, rounds / method.rounds))
+    with assume_client_count(method.cfg):
+        return settings | dict(
+            _rescale_lr_schedule(method.cfg, baseline.cfg, rounds / method.rounds)
+        )
 
 
-def _convert_rate(method: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
+def _rescale_lr_schedule(method: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
     """Yield the keys and values of a schedule for a baseline with `ratio` times as many rounds."""
     rate, target = method.get("rate"), OmegaConf.select(baseline, "rate._target_")
     if rate is None or rate._target_ != target or not target.startswith("fedlocal."):

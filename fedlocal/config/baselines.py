@@ -12,17 +12,17 @@ OF_METHOD = (
 )
 
 
-def is_of_method(key: str) -> bool:
+def is_algorithm_key(key: str) -> bool:
     """Return whether a key concerns the method or its messages."""
     return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in OF_METHOD)
 
 
-def is_of_optimizer(key: str) -> bool:
+def is_optimizer_key(key: str) -> bool:
     """Return whether a key belongs to the group that chooses the client optimizer."""
     return key.partition(".")[0] == "inner"
 
 
-def with_baselines(
+def append_baseline_jobs(
     jobs: Sequence[Sequence[str]],
     complete: Callable[[Sequence[str], Sequence[str]], Sequence[str]] = lambda _, plain: plain,
 ) -> list[list[str]]:
@@ -35,7 +35,7 @@ def with_baselines(
     Raises:
         ValueError: The length of the runs is given in rounds, which the baselines do not have.
 
-    >>> for job in with_baselines([["strategy=fedprox", "strategy.mu=1", "seed=3"]]):
+    >>> for job in append_baseline_jobs([["strategy=fedprox", "strategy.mu=1", "seed=3"]]):
     ...     print(*job)
     strategy=fedprox strategy.mu=1 seed=3 evaluate.clients=true
     strategy=pooled seed=3 evaluate.clients=true
@@ -48,7 +48,7 @@ def with_baselines(
             " takes as many steps as the other methods"
         )
     tested = [[*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs]
-    common = [_select_common(job) for job in tested]
+    common = [_select_baseline_overrides(job) for job in tested]
     added = dict.fromkeys(
         (*complete(job, [f"strategy={method}", *others]),)
         for method in BASELINES
@@ -58,12 +58,12 @@ def with_baselines(
     return [*tested, *([*job] for job in added if frozenset(job) not in there)]
 
 
-def _select_common(job: Sequence[str]) -> list[str]:
+def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     """Return the overrides of a job that its baselines, which are synchronous, get too."""
     of_order = ("clock", "clock.path") if "clock=arrivals" in job else ()
     keys = map(override_key, job)
     pairs = zip(keys, job, strict=True)
-    return [one for key, one in pairs if not is_of_method(key) and key not in of_order]
+    return [one for key, one in pairs if not is_algorithm_key(key) and key not in of_order]
 
 
 def override_key(override: str) -> str:

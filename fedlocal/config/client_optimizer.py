@@ -15,7 +15,7 @@ import torch
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.slots import Companion, Guarantee, InnerOptimiser
 from fedlocal.slots.correction import decay_of
 from fedlocal.slots.inner import SGD, Adam, AdamW, Buffers, Momentum, WeightedIterate
@@ -47,35 +47,37 @@ _LINEAR = "it computes with the clients' updates as known multiples of their gra
 
 def sgd(momentum: float | None = None, nesterov: bool | None = None) -> Choice:
     """Choose SGD; None leaves the setting unspecified."""
-    return _choice(plain_or_momentum, momentum=momentum, nesterov=nesterov)
+    return _bind_settings(plain_or_momentum, momentum=momentum, nesterov=nesterov)
 
 
 def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
     """Choose Adam; None takes the strategy's value, or else PyTorch's default."""
-    return _choice(Adam, betas=_pair(betas), eps=eps)
+    return _bind_settings(Adam, betas=_parse_betas(betas), eps=eps)
 
 
 def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
     """Choose AdamW; None takes the strategy's value, or else PyTorch's default."""
-    return _choice(AdamW, betas=_pair(betas), eps=eps)
+    return _bind_settings(AdamW, betas=_parse_betas(betas), eps=eps)
 
 
-def _choice(kind: Callable[..., Buffered], **settings: object) -> Choice:
+def _bind_settings(kind: Callable[..., Buffered], **settings: object) -> Choice:
     return partial(kind, **{key: value for key, value in settings.items() if value is not None})
 
 
-def _pair(betas: tuple[float, float] | None) -> tuple[float, ...] | None:
+def _parse_betas(betas: tuple[float, float] | None) -> tuple[float, ...] | None:
     if betas is not None and len(betas) != 2:
         raise ValueError(f"betas must be two numbers, got {betas}; for example [0.9,0.999]")
     return betas and tuple(betas)
 
 
-def is_standard(cfg: DictConfig) -> bool:
+def has_standard_optimizer(cfg: DictConfig) -> bool:
     """Return whether a configuration has `inner=sgd`, `adam` or `adamw`."""
     return cfg.get("inner") is not None and cfg.inner._target_.startswith(f"{__name__}.")
 
 
-def with_inner(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]) -> Strategy:
+def apply_client_optimizer(
+    cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]
+) -> Strategy:
     """Return the strategy with the chosen client optimizer.
 
     Args:
@@ -89,14 +91,14 @@ def with_inner(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy
     if cfg.get("inner") is None:
         return strategy
     if _is_baseline(cfg):
-        return _equip_baseline(cfg, strategy, make)
-    if not is_standard(cfg):
-        return _with_optimizer(strategy, _in_place_of_adamw(cfg, strategy.inner))
+        return _apply_baseline_optimizer(cfg, strategy, make)
+    if not has_standard_optimizer(cfg):
+        return _replace_optimizer(strategy, _build_adamw_replacement(cfg, strategy.inner))
     choice: Choice = instantiate_group("inner", cfg.inner, _convert_="all")
-    own = unwrapped(strategy.inner)
+    own = unwrap_optimizer(strategy.inner)
     if isinstance(own, SGD):
-        return _in_place_of_sgd(cfg, strategy, choice, make)
-    return _with_optimizer(strategy, _from_adamw(cfg, strategy.inner, choice))
+        return _replace_sgd(cfg, strategy, choice, make)
+    return _replace_optimizer(strategy, _convert_adamw(cfg, strategy.inner, choice))
 
 
 def _is_baseline(cfg: DictConfig) -> bool:
@@ -106,42 +108,46 @@ def _is_baseline(cfg: DictConfig) -> bool:
     return is_pooled or target == "strategies.local_only"
 
 
-def _equip_baseline(cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]) -> Strategy:
+def _apply_baseline_optimizer(
+    cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]
+) -> Strategy:
     """Return a baseline with any optimizer that a method may have; `pooled` steps on the server."""
     own: Any = strategy.inner
     choice: Choice | None = (
-        instantiate_group("inner", cfg.inner, _convert_="all") if is_standard(cfg) else None
+        instantiate_group("inner", cfg.inner, _convert_="all")
+        if has_standard_optimizer(cfg)
+        else None
     )
     if choice is not None and choice.func is plain_or_momentum:
         return make(**choice.keywords)
     _check_without_momentum(cfg, own)
     optimizer: Any = (choice or AdamW)(own.lr, "keep", weight_decay=own.weight_decay)
-    optimizer = optimizer if choice else _in_place_of_adamw(cfg, optimizer)
+    optimizer = optimizer if choice else _build_adamw_replacement(cfg, optimizer)
     if isinstance(optimizer, AdamW):
         # A configuration has lists, and a component must be hashable.
-        optimizer = replace(optimizer, betas=_pair(optimizer.betas))
+        optimizer = replace(optimizer, betas=_parse_betas(optimizer.betas))
     if cfg.strategy._target_ == "strategies.local_only":
         return replace(strategy, inner=optimizer)
     return replace(strategy, inner=optimizer, mixing=PooledGradientStep(replace(optimizer, lr=1.0)))
 
 
-def unwrapped(inner: InnerOptimiser) -> InnerOptimiser:
+def unwrap_optimizer(inner: InnerOptimiser) -> InnerOptimiser:
     """Return the optimizer that takes the steps, without a wrapper that averages."""
     return inner.inner if isinstance(inner, WeightedIterate | Desynced) else inner
 
 
-def _with_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
+def _replace_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
     """Return the strategy with this optimizer, within its wrapper and also on the server."""
     own = strategy.inner
-    inner = optimizer if unwrapped(own) is own else replace(own, inner=optimizer)
+    inner = optimizer if unwrap_optimizer(own) is own else replace(own, inner=optimizer)
     if not isinstance(strategy.mixing, GradientStep):
         return replace(strategy, inner=inner)
     return replace(strategy, inner=inner, mixing=GradientStep(replace(optimizer, lr=1.0)))
 
 
-def _in_place_of_adamw(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
+def _build_adamw_replacement(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
     """Return Muon or a user's optimizer, which takes over all settings of AdamW."""
-    target = locate("inner", cfg.inner._target_)
+    target = locate_target("inner", cfg.inner._target_)
     if isinstance(target, type) and issubclass(target, torch.optim.Optimizer):
         raise ValueError(
             f"inner._target_={cfg.inner._target_} is an optimizer of torch, which built-in methods"
@@ -158,9 +164,9 @@ def _in_place_of_adamw(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
     return make(**{key: value for key, value in _settings(own).items() if key not in cfg.inner})
 
 
-def _from_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffered:
+def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffered:
     """Return the chosen optimizer with the settings of a strategy's AdamW."""
-    own: Any = unwrapped(inner)
+    own: Any = unwrap_optimizer(inner)
     if type(own) not in (Adam, AdamW, LayeredAdamW):
         raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
     _check_given_once(cfg, [key for key in ("betas", "eps") if key in choice.keywords])
@@ -178,7 +184,7 @@ def _from_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffe
     return choice(**shared)
 
 
-def _in_place_of_sgd(
+def _replace_sgd(
     cfg: DictConfig, strategy: Strategy, choice: Choice, make: Callable[..., Strategy]
 ) -> Strategy:
     """Replace a strategy's SGD with the chosen optimizer, also for its personalized models."""
@@ -187,17 +193,17 @@ def _in_place_of_sgd(
             name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
             raise ValueError(f"{cfg.strategy._target_} has its own SGD; set strategy.{name} for it")
         return strategy
-    own: Any = unwrapped(strategy.inner)
+    own: Any = unwrap_optimizer(strategy.inner)
     _check_allows_adam(cfg, strategy)
     companion = strategy.companion
-    if choice.func is AdamW and (decay_of(strategy.correction) or _decay(companion)):
+    if choice.func is AdamW and (decay_of(strategy.correction) or _get_companion_decay(companion)):
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
         raise _refusal(cfg, reason, "inner=adam")
     optimizer = choice(own.lr, _buffers(cfg, own, make), weight_decay=own.weight_decay)
     if companion is not None and type(theirs := getattr(companion, "inner", None)) is SGD:
         fresh = choice(1.0, "reset", weight_decay=theirs.weight_decay)
         strategy = replace(strategy, companion=replace(companion, inner=fresh))
-    return _with_optimizer(strategy, optimizer)
+    return _replace_optimizer(strategy, optimizer)
 
 
 def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
@@ -205,7 +211,7 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
     linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
     if reason := _LINEAR if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
         raise _refusal(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
-    own = unwrapped(strategy.inner)
+    own = unwrap_optimizer(strategy.inner)
     _check_without_momentum(cfg, own)
     if type(own) is not SGD:
         raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
@@ -213,7 +219,7 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
 
 def _check_without_momentum(cfg: DictConfig, own: InnerOptimiser) -> None:
     if isinstance(own, Momentum):
-        key = f"strategy.{_momentum_key(cfg.strategy)}"
+        key = f"strategy.{_find_momentum_key(cfg.strategy)}"
         raise _refusal(cfg, f"{key}={own.momentum} applies only to SGD", f"{key}=0 and inner.betas")
 
 
@@ -225,9 +231,9 @@ def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffer
     parameters = signature(make).parameters
     if own.buffers != "keep":
         return own.buffers
-    key = _momentum_key(parameters)
+    key = _find_momentum_key(parameters)
     try:
-        moving = unwrapped(make(**{key: 0.5}).inner) if key in parameters else own
+        moving = unwrap_optimizer(make(**{key: 0.5}).inner) if key in parameters else own
     except ValueError:
         # The method takes no momentum.
         moving = own
@@ -239,7 +245,7 @@ def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffer
     return own.buffers if "buffers" in parameters else "reset"
 
 
-def _momentum_key(keys: Any) -> str:
+def _find_momentum_key(keys: Any) -> str:
     """Return the name of the clients' momentum among a method's settings."""
     return "local_momentum" if "local_momentum" in keys else "momentum"
 
@@ -249,7 +255,7 @@ def _check_given_once(cfg: DictConfig, keys: list[str]) -> None:
         raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
 
 
-def _decay(companion: Companion | None) -> float:
+def _get_companion_decay(companion: Companion | None) -> float:
     return getattr(companion, "weight_decay", 0.0)
 
 

@@ -3,9 +3,9 @@
 import numpy as np
 from omegaconf import DictConfig
 
-from fedlocal.config.partition import RI_SGD, splits_by_client_id
+from fedlocal.config.partition import RI_SGD, is_split_by_client_id
 from fedlocal.config.partitions_used import Partition
-from fedlocal.data.dataset import Dataset, owners_of
+from fedlocal.data.dataset import Dataset, list_client_ids
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
 from fedlocal.utils.run_warnings import get_logger, log_once
@@ -13,7 +13,7 @@ from fedlocal.utils.run_warnings import get_logger, log_once
 log = get_logger(__name__)
 
 
-def find_tested_owners(
+def find_test_client_ids(
     cfg: DictConfig, dataset: Dataset, partition: Partition
 ) -> list[IntArray] | None:
     """Return each client's client ids; None if the clients must hold out training examples."""
@@ -21,7 +21,7 @@ def find_tested_owners(
     if ids is None or dataset.test_client_ids is None:
         return None
     is_former = cfg.partition.get(FORMER_CLIENT_TESTS)
-    if is_former and splits_by_client_id(cfg):
+    if is_former and is_split_by_client_id(cfg):
         log_once(
             log,
             "this run or its sweep began before 0.8, so a client may be scored on other examples"
@@ -30,11 +30,11 @@ def find_tested_owners(
     if str(cfg.partition._target_).endswith(".natural"):
         skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_former
         parts = _list_first_chunks(partition) if skips_copies else partition
-        return [owners_of(ids, rows) for rows in parts]
+        return [list_client_ids(ids, rows) for rows in parts]
     # Other schemes keep owners whole only by chance, and a seed must not change the protocol.
-    if is_former or dataset.here is not None or not splits_by_client_id(cfg):
+    if is_former or dataset.here is not None or not is_split_by_client_id(cfg):
         return None
-    owners = _assign_owners(ids, partition)
+    owners = _assign_client_ids(ids, partition)
     if owners is not None and np.isin(dataset.test_client_ids, np.concatenate(owners)).any():
         return owners
     reason = "splits a named client" if owners is None else "uses no client id of the test set"
@@ -46,7 +46,7 @@ def find_tested_owners(
     return None
 
 
-def _assign_owners(ids: IntArray, partition: Partition) -> list[IntArray] | None:
+def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | None:
     """Give each id to the first client that has all its used examples; None if none has them."""
     is_used = np.zeros(len(ids), dtype=bool)
     for rows in partition:

@@ -10,15 +10,19 @@ import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal._compat.member_clashes import ours
-from fedlocal.config.client_optimizer import is_standard, unwrapped, with_inner
-from fedlocal.config.client_owners import find_tested_owners
+from fedlocal.config.client_optimizer import (
+    apply_client_optimizer,
+    has_standard_optimizer,
+    unwrap_optimizer,
+)
+from fedlocal.config.client_owners import find_test_client_ids
 from fedlocal.config.errors import OURS, instantiate_group
 from fedlocal.config.keys import EXTENSIONS, has_extensions
 from fedlocal.config.model import find_forward
 from fedlocal.config.partitions_used import Partition
-from fedlocal.config.rates import build_rate, warn_of_long_warmup
+from fedlocal.config.rates import build_lr_schedule, warn_of_long_warmup
 from fedlocal.config.run_length import warn_of_other_steps
-from fedlocal.config.target_lookup import function_of, locate
+from fedlocal.config.target_lookup import build_callable, locate_target
 from fedlocal.data.dataset import NO_TOKEN, Dataset
 from fedlocal.data.held_out import HeldOut
 from fedlocal.data.lazy.collated import CollatedInputs
@@ -43,7 +47,7 @@ log = get_logger(__name__)
 def strategy_of(cfg: DictConfig) -> Strategy:
     """Return the strategy with the chosen schedules and links, unless it fixes them itself."""
     make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
-    schedules = _schedules(cfg)
+    schedules = _build_schedules(cfg)
     strategy = make(**schedules)
     if not isinstance(strategy, Strategy):
         raise ValueError(
@@ -52,7 +56,7 @@ def strategy_of(cfg: DictConfig) -> Strategy:
         )
     _check_period(cfg, strategy, schedules.get("period"))
     warn_of_other_steps(cfg, strategy)
-    _check_regions(cfg, strategy)
+    _warn_of_unused_regions(cfg, strategy)
     # The clock only takes steps away from the innermost period.
     *_, period = layers(strategy.period)
     warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
@@ -61,15 +65,15 @@ def strategy_of(cfg: DictConfig) -> Strategy:
     chosen = [slot for slot in free if getattr(strategy, slot) == Identity()]
     links = {slot: instantiate_group(slot, cfg[slot]) for slot in chosen}
     for slot in set(free) - set(chosen):
-        _check_read(cfg, slot)
-    strategy = with_inner(cfg, strategy, partial(make, **schedules))
-    strategy = replace(strategy, correction=_correction(cfg, strategy), **links)
+        _check_compressor_used(cfg, slot)
+    strategy = apply_client_optimizer(cfg, strategy, partial(make, **schedules))
+    strategy = replace(strategy, correction=_build_correction(cfg, strategy), **links)
     for slot in ("uplink", "downlink"):
-        _check_feedback(cfg, slot, getattr(strategy, slot))
+        _warn_of_forced_feedback(cfg, slot, getattr(strategy, slot))
     return strategy
 
 
-def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
+def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     """Return the strategy's gradient correction, chained with the separately chosen one."""
     own, chosen = (
         strategy.correction,
@@ -86,7 +90,7 @@ def _correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     return Chain(*decay, chosen, *parts[len(decay) :])
 
 
-def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
+def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     """Return the component for personalized models; from a strategy, take its `companion`.
 
     The models use the optimizer settings of the method's local steps, unless the group sets them.
@@ -96,7 +100,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     """
     if (group := cfg.get("companion")) is None:
         return None
-    inner = unwrapped(strategy.inner)
+    inner = unwrap_optimizer(strategy.inner)
     # In a user-defined option, null keeps the meaning that the user gave it.
     is_ours = str(group._target_).startswith(OURS)
     steps = _steps(inner, decay_of(strategy.correction)) if is_ours else {}
@@ -111,7 +115,7 @@ def companion_of(cfg: DictConfig, strategy: Strategy) -> Companion | None:
     if part is None or "momentum" not in left_open or isinstance(inner, SGD):
         return part
     fresh = replace(inner, lr=1.0, buffers="reset") if isinstance(inner, Buffered) else inner
-    if isinstance(inner, Adam) or (is_standard(cfg) and "weight_decay" not in left_open):
+    if isinstance(inner, Adam) or (has_standard_optimizer(cfg) and "weight_decay" not in left_open):
         # The component has already put its weight decay into its optimizer or its gradient.
         fresh = replace(fresh, weight_decay=cast(Any, part).inner.weight_decay)
     return replace(part, inner=fresh)
@@ -126,12 +130,12 @@ def _steps(inner: InnerOptimiser, decay: float) -> dict[str, float]:
     }
 
 
-def names_loss(cfg: DictConfig) -> bool:
+def has_explicit_loss(cfg: DictConfig) -> bool:
     """Return whether the run has another loss than the default."""
-    return cfg.get("loss") is not None and locate("loss", cfg.loss._target_) is not loss_for
+    return cfg.get("loss") is not None and locate_target("loss", cfg.loss._target_) is not loss_for
 
 
-def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
+def build_loss(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     """Return the loss: a function with bound keywords, or an instance of a class.
 
     None defers the choice to the model's trial pass, if the targets are known only from a batch.
@@ -139,16 +143,16 @@ def loss_of(cfg: DictConfig, dataset: Dataset) -> Loss | None:
     Raises:
         ValueError: It does not take output and target, or does not fit the data.
     """
-    if not names_loss(cfg):
+    if not has_explicit_loss(cfg):
         is_unknown = isinstance(dataset.x_train, CollatedInputs) or find_forward(cfg)
-        return None if is_unknown else _loss_by_targets(dataset)
+        return None if is_unknown else _choose_default_loss(dataset)
     loss = loss_function(cfg.loss)
-    _check_takes_two(cfg.loss._target_, loss)
+    _check_loss_signature(cfg.loss._target_, loss)
     _check_loss(loss, dataset)
     return loss
 
 
-def _loss_by_targets(dataset: Dataset) -> Loss:
+def _choose_default_loss(dataset: Dataset) -> Loss:
     """Return the default loss for the kind of targets that a dataset declares."""
     sets = (y for y in (dataset.y_train, dataset.y_test, dataset.y_val) if y is not None)
     if dataset.has_token_targets and any(y.amin() == NO_TOKEN for y in sets):
@@ -162,13 +166,13 @@ def loss_function(group: DictConfig) -> Loss:
     group = deepcopy(group)
     with open_dict(group):
         by_name = group.pop(BY_NAME, False)
-    loss = function_of("loss", group)
+    loss = build_callable("loss", group)
     if by_name:
         setattr(loss, BY_NAME, True)
     return loss
 
 
-def _check_takes_two(path: str, loss: Any) -> None:
+def _check_loss_signature(path: str, loss: Any) -> None:
     try:
         signature(without_context(loss)).bind(None, None)
     except TypeError as error:
@@ -193,7 +197,7 @@ def _check_loss(loss: Any, dataset: Dataset) -> None:
         )
 
 
-def _check_read(cfg: DictConfig, slot: str) -> None:
+def _check_compressor_used(cfg: DictConfig, slot: str) -> None:
     """Raise ValueError for a compressor that the strategy does not use."""
     given = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
     if not given and instantiate_group(slot, cfg[slot]) != Identity():
@@ -203,7 +207,7 @@ def _check_read(cfg: DictConfig, slot: str) -> None:
         )
 
 
-def _check_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
+def _warn_of_forced_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
     """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback."""
     if cfg[slot].get("error_feedback") is False and has_error_feedback(made) and not made.lossless:
         log.warning(
@@ -212,9 +216,9 @@ def _check_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
         )  # fmt: skip
 
 
-def _schedules(cfg: DictConfig) -> dict[str, Component]:
+def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
     """Build the chosen period and learning rate schedules, keyed by the strategy's parameters."""
-    hints = get_type_hints(locate("strategy", cfg.strategy._target_))
+    hints = get_type_hints(locate_target("strategy", cfg.strategy._target_))
     given: dict[str, Component] = {}
     for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
         if cfg.get(group) is None:
@@ -231,7 +235,7 @@ def _schedules(cfg: DictConfig) -> dict[str, Component]:
                 " precedence; leave one of the two out"
             )
         if group == "rate":
-            given[setting] = build_rate(cfg)
+            given[setting] = build_lr_schedule(cfg)
         else:
             given[setting] = instantiate_group(group, cfg[group], _convert_="all")
     if cfg.get("outer_rate") is not None:
@@ -244,7 +248,7 @@ def _schedules(cfg: DictConfig) -> dict[str, Component]:
     return given
 
 
-def _check_regions(cfg: DictConfig, strategy: Strategy) -> None:
+def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn of links between regions that a method does not use."""
     if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
         log.warning(
@@ -270,7 +274,7 @@ def _check_period(cfg: DictConfig, strategy: Strategy, given: Component | None) 
         )
 
 
-def metrics_of(cfg: DictConfig) -> dict[str, Any]:
+def build_metrics(cfg: DictConfig) -> dict[str, Any]:
     """Return the chosen metrics by name: functions with bound keywords, or instances of classes.
 
     Raises:
@@ -282,37 +286,39 @@ def metrics_of(cfg: DictConfig) -> dict[str, Any]:
 
 
 def _build_metric(place: str, part: Any) -> Any:
-    metric = function_of(place, part)
+    metric = build_callable(place, part)
     # Binding its keywords has made a decorated function a plain one.
     if isinstance(target := getattr(metric, "func", None), ModelMetric):
         return ModelMetric(metric, target.higher_is_better)
     return metric
 
 
-def callbacks_of(cfg: DictConfig) -> list[Any]:
+def build_callbacks(cfg: DictConfig) -> list[Any]:
     """Return the callbacks.
 
     Raises:
         ValueError: A callback cannot be instantiated, or has none of the hooks.
     """
     return check_callbacks(
-        [function_of(f"callbacks.{name}", p) for name, p in _parts(cfg, "callbacks")]
+        [build_callable(f"callbacks.{name}", p) for name, p in _parts(cfg, "callbacks")]
     )
 
 
-def extensions_of(cfg: DictConfig) -> list[Any]:
+def build_extensions(cfg: DictConfig) -> list[Any]:
     """Return the user's own extensions.
 
     Raises:
         ValueError: One cannot be made.
     """
     parts = _parts(cfg, EXTENSIONS) if has_extensions(cfg) else ()
-    return [function_of(f"{EXTENSIONS}.{name}", part) for name, part in parts]
+    return [build_callable(f"{EXTENSIONS}.{name}", part) for name, part in parts]
 
 
-def client_test_of(cfg: DictConfig, dataset: Dataset, partition: Partition) -> HeldOut | None:
+def build_client_test_sets(
+    cfg: DictConfig, dataset: Dataset, partition: Partition
+) -> HeldOut | None:
     """Return the named test examples of each client; None where they are not used or not known."""
-    own = find_tested_owners(cfg, dataset, partition) if cfg.evaluate.clients else None
+    own = find_test_client_ids(cfg, dataset, partition) if cfg.evaluate.clients else None
     ids = dataset.test_client_ids
     if own is None or ids is None:
         return None

@@ -13,22 +13,22 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
-from fedlocal.config.arguments import digits_as_text, with_limit
+from fedlocal.config.arguments import allow_shared_keys, quote_numeric_names
 from fedlocal.config.early_warnings import get_config_warnings
-from fedlocal.config.errors import ConfigError, one_line
+from fedlocal.config.errors import ConfigError, format_error_line
 from fedlocal.config.hydra_state import borrow_hydra
 from fedlocal.config.missing_keys import print_dropped_keys
-from fedlocal.config.named_clients import OPEN, is_natural
-from fedlocal.config.own_clients import overrides_of
-from fedlocal.config.per_strategy import ordinary
+from fedlocal.config.named_clients import OPEN, has_natural_partition
+from fedlocal.config.own_clients import get_task_overrides
+from fedlocal.config.per_strategy import select_ordinary_overrides
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.resolvers import qualify_resolvers
-from fedlocal.config.unused_settings import tell_unread, used
+from fedlocal.config.unused_settings import used, warn_of_unread_settings
 from fedlocal.config.users_names import OWN
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import record_warnings
-from fedlocal.utils.used_settings import used_settings, with_used
+from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
 
 
 class Composed(NamedTuple):
@@ -49,21 +49,21 @@ def compose(line: str) -> Composed:
         ConfigError: The overrides are invalid.
     """
     try:
-        overrides = with_limit([*map(digits_as_text, shlex.split(line))])
+        overrides = allow_shared_keys([*map(quote_numeric_names, shlex.split(line))])
         with borrow_hydra():
             cfg = hydra_compose("config", overrides, return_hydra_config=True)
     except (HydraException, OmegaConfBaseException, YAMLError, ValueError) as error:
-        raise ConfigError(one_line(error)) from error
-    choices = group_choices(cfg.hydra.runtime.choices)
+        raise ConfigError(format_error_line(error)) from error
+    choices = select_group_choices(cfg.hydra.runtime.choices)
     record_warnings(get_config_warnings(cfg.hydra))
     print_dropped_keys(cfg.hydra, sys.stderr)
     # Composition may add an override.
-    own = overrides_of(cfg)
+    own = get_task_overrides(cfg)
     with open_dict(cfg):
         del cfg["hydra"]
     qualify_resolvers(cfg)
     composed = Composed(cfg, own, choices)
-    tell_unread(*composed)
+    warn_of_unread_settings(*composed)
     return composed
 
 
@@ -72,10 +72,11 @@ def is_command() -> bool:
     return HydraConfig.initialized()
 
 
-def filled_in(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
+def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str]:
     """Return overrides with the values of the settings that they refer to.
 
-    >>> filled_in(["H=${K}", "name=run ${K}", "spill=${x}"], OmegaConf.create({"K": 3, "x": None}))
+    >>> cfg = OmegaConf.create({"K": 3, "x": None})
+    >>> interpolate_overrides(["H=${K}", "name=run ${K}", "spill=${x}"], cfg)
     ['H=3', 'name=run 3', 'spill=null']
     """
     pairs = [one.partition("=") for one in overrides]
@@ -103,7 +104,7 @@ def _is_quoted_number(written: str, filled: str) -> bool:
     return is_call and is_number(filled[1:-1])
 
 
-def group_choices(choices: Mapping[str, str]) -> dict[str, str]:
+def select_group_choices(choices: Mapping[str, str]) -> dict[str, str]:
     """Return the chosen option of each group."""
     chosen = {str(k): v for k, v in choices.items() if v and "hydra/" not in str(k)}
     return {key.removeprefix(f"{OWN}."): option for key, option in chosen.items()}
@@ -121,12 +122,13 @@ def describe_run(composed: Composed) -> dict[str, Any]:
     config.pop(OPEN, None)
     published = {PUBLISHED: config.pop(RECORD)} if RECORD in config else {}
     choices = composed.choices
-    if choices.get("partition") in ("dirichlet", "iid") and is_natural(composed.cfg):
+    if choices.get("partition") in ("dirichlet", "iid") and has_natural_partition(composed.cfg):
         # The data have replaced the default.
         choices = choices | {"partition": "natural"}
     return {
         "name": str(
-            composed.cfg.name or run_name(with_used(ordinary(composed.overrides), instead))
+            composed.cfg.name
+            or run_name(apply_used_settings(select_ordinary_overrides(composed.overrides), instead))
         ),
         "overrides": composed.overrides,
         "choices": choices,
@@ -148,15 +150,15 @@ def run_name(overrides: Sequence[str]) -> str:
     return ",".join(description) or "fedlocal"
 
 
-def name_choices(about: Mapping[str, Any]) -> dict[str, Any]:
+def add_option_names(about: Mapping[str, Any]) -> dict[str, Any]:
     """Return the configuration of `about` as it is used, with each group's option as its `name`.
 
     >>> config = {"K": 2, "strategy": {"lr": 0.1}}
     >>> description = {"config": config, "choices": {"strategy": "fedavg"}}
-    >>> name_choices(description)
+    >>> add_option_names(description)
     {'K': 2, 'strategy': {'name': 'fedavg', 'lr': 0.1}}
     """
-    config: dict[str, Any] = about["config"] | used_settings(about)
+    config: dict[str, Any] = about["config"] | read_used_settings(about)
     groups = {key: name for key, name in about["choices"].items() if key in config}
     pairs = ((key, name, config[key]) for key, name in groups.items())
     return config | {key: {"name": name, **set_} for key, name, set_ in pairs if set_ is not None}

@@ -16,18 +16,18 @@ from omegaconf.errors import InterpolationResolutionError
 from torch import Tensor
 
 from fedlocal.config.arguments import OF_EVERY_DATASET
-from fedlocal.config.components import client_test_of, names_loss
+from fedlocal.config.components import build_client_test_sets, has_explicit_loss
 from fedlocal.config.data_function import DataFunction, has_data_function
 from fedlocal.config.errors import instantiate_group
 from fedlocal.config.model import find_forward
-from fedlocal.config.named_clients import assume_count, fill_open_settings
-from fedlocal.config.partition import splits_by_client_id
+from fedlocal.config.named_clients import assume_client_count, fill_open_settings
+from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition, credit
-from fedlocal.config.type_checks import takes
+from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import list_sizes
-from fedlocal.data.dataset import Dataset, owners_of
-from fedlocal.data.folds import Fold, Site, tested_on
+from fedlocal.data.dataset import Dataset, list_client_ids
+from fedlocal.data.folds import Fold, Site, split_off_test_set
 from fedlocal.data.held_out import hold_out
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_evaluation
@@ -36,7 +36,7 @@ from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 
 log = get_logger(__name__)
@@ -52,7 +52,7 @@ _shared: ContextVar[_Cache | None] = ContextVar("shared", default=None)
 
 
 @contextmanager
-def shared_datasets() -> Iterator[None]:
+def share_datasets() -> Iterator[None]:
     """Load equal datasets of this package once inside the context.
 
     Jobs of a stacked sweep are prepared in one process, and a dataset may take seconds and
@@ -65,7 +65,7 @@ def shared_datasets() -> Iterator[None]:
         _shared.reset(token)
 
 
-def dataset_of(
+def build_dataset(
     cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
 ) -> Dataset:
     """Return the dataset, with a part of its training examples as a validation set if asked.
@@ -99,21 +99,23 @@ def _load_once(shared: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset
     return dataset
 
 
-def load_and_decide(
+def load_data_and_fill_settings(
     cfg: DictConfig, open_keys: Collection[str], stored: Path | None, function: DataFunction | None
 ) -> tuple[Dataset, str]:
     """Load the data and fill the open settings; also return the advice of `fill_open_settings`.
 
     Data whose own settings refer to `K` are loaded again with the decided value.
     """
-    before = _resolve_dataset(cfg)
-    with assume_count(cfg) if before is None else nullcontext():
-        dataset = dataset_of(cfg, stored, function)
+    before = _format_dataset_settings(cfg)
+    with assume_client_count(cfg) if before is None else nullcontext():
+        dataset = build_dataset(cfg, stored, function)
     advice = fill_open_settings(cfg, open_keys, dataset)
-    return dataset if _resolve_dataset(cfg) == before else dataset_of(cfg, stored, function), advice
+    return dataset if _format_dataset_settings(cfg) == before else build_dataset(
+        cfg, stored, function
+    ), advice
 
 
-def _resolve_dataset(cfg: DictConfig) -> str | None:
+def _format_dataset_settings(cfg: DictConfig) -> str | None:
     """Return the dataset's settings as text; None if a reference cannot be resolved."""
     try:
         settings: Any = OmegaConf.to_container(cfg.dataset, resolve=True)
@@ -125,13 +127,13 @@ def _resolve_dataset(cfg: DictConfig) -> str | None:
     return repr(settings)
 
 
-def part_to_test(cfg: DictConfig) -> Fold | Site | None:
+def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
     """Return the examples that a run tests on in place of the dataset's own, if any.
 
     Raises:
         ValueError: The settings do not name one part.
     """
-    chosen = _chosen(cfg.dataset)
+    chosen = _select_shared_options(cfg.dataset)
     folds, fold, client = (chosen.get(key) for key in ("folds", "fold", "held_out"))
     if folds is None and fold is None:
         return None if client is None else Site(client)
@@ -141,10 +143,10 @@ def part_to_test(cfg: DictConfig) -> Fold | Site | None:
     return Fold(folds, fold, seed if isinstance(seed, int) else 0)  # type: ignore[arg-type]
 
 
-def _chosen(group: DictConfig) -> dict[str, Any]:
+def _select_shared_options(group: DictConfig) -> dict[str, Any]:
     """Return the settings for any dataset that the loader does not take itself."""
     keys = [key for key in (*OF_EVERY_DATASET, "seed") if key in group.keys()]
-    return {key: group[key] for key in keys if not takes("dataset", group, key)}
+    return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
 
 
 def _loaded(
@@ -152,14 +154,14 @@ def _loaded(
 ) -> Dataset:
     """Load the dataset, and apply its test part, size limits and validation split."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
-    group, chosen = deepcopy(cfg.dataset), _chosen(cfg.dataset)
+    group, chosen = deepcopy(cfg.dataset), _select_shared_options(cfg.dataset)
     fraction = group[VALIDATION]
     if stored is not None:
         with open_dict(group):
             group.stored = str(stored).replace("${", "\\${")
-    part, limit, train_limit = part_to_test(cfg), chosen.get("limit"), chosen.get("train_limit")
+    part, limit, train_limit = choose_test_part(cfg), chosen.get("limit"), chosen.get("train_limit")
     load = partial(_load, cfg, function)
-    dataset = load(group) if part is None else _tested_on(part, group, load)
+    dataset = load(group) if part is None else _load_with_test_part(part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, chosen)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `prepared` computes the inputs once the training examples are known.
@@ -173,7 +175,7 @@ def _loaded(
         _warn_of_overlap(dataset, key)
         if get_origin(dataset).is_random:
             warn_of_random_evaluation(key)
-    public = _is_public(dataset)
+    public = _has_public_preprocessing(dataset)
     cut = partial(limited, by_place=public, by_client=not has_optional_ids(dataset))
     dataset = dataset if limit is None else cut(dataset, limit)
     dataset = dataset if fraction == 0 else split_validation(dataset, fraction, public)
@@ -196,8 +198,8 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
     return {
         "is_single": max(list_sizes(cfg.batch_size)) == 1,
         "has_forward": bool(find_forward(cfg)),
-        "has_loss": names_loss(cfg),
-        "has_own_loss": names_loss(cfg) and not cfg.loss._target_.startswith("fedlocal."),
+        "has_loss": has_explicit_loss(cfg),
+        "has_own_loss": has_explicit_loss(cfg) and not cfg.loss._target_.startswith("fedlocal."),
         "has_own_model": not str(OmegaConf.select(cfg, "model._target_")).startswith("fedlocal."),
     }
 
@@ -213,7 +215,7 @@ def _bind_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
     """Return a group's loader with its arguments, and `as_dataset` with its options."""
-    chosen = _chosen(group)
+    chosen = _select_shared_options(group)
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
     if has_data_function(group):
         options |= select_opening_options(cfg)
@@ -228,8 +230,8 @@ def _bind_loader(
 
 def _needs_client_ids(cfg: DictConfig) -> bool:
     """Return whether a run holds out a named client, or partitions by client ids."""
-    with assume_count(cfg):
-        return isinstance(part_to_test(cfg), Site) or splits_by_client_id(cfg)
+    with assume_client_count(cfg):
+        return isinstance(choose_test_part(cfg), Site) or is_split_by_client_id(cfg)
 
 
 def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:
@@ -248,11 +250,11 @@ def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collectio
         log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
-def _is_public(dataset: Dataset) -> bool:
+def _has_public_preprocessing(dataset: Dataset) -> bool:
     return isinstance(dataset, Unprepared) and dataset.draft.public
 
 
-def _tested_on(
+def _load_with_test_part(
     part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
 ) -> Dataset:
     """Return the dataset with a part of all its examples as the test set."""
@@ -266,8 +268,8 @@ def _tested_on(
     by_clients = isinstance(part, Fold)
     ignores_ids = by_clients and has_optional_ids(whole)
     source = replace(whole, client_ids=None, client_names=None) if ignores_ids else whole
-    rows = part.rows(source, _is_public(whole))
-    if str(group._target_).startswith("fedlocal.") and takes("dataset", group, ROWS):
+    rows = part.rows(source, _has_public_preprocessing(whole))
+    if str(group._target_).startswith("fedlocal.") and can_take_parameter("dataset", group, ROWS):
         with open_dict(group):
             group[ROWS] = rows.tolist()
         dataset = load(group)
@@ -277,7 +279,7 @@ def _tested_on(
             "%s are computed from all examples, including the test examples",
             ", ".join(whole.learnt),
         )
-    return tested_on(whole, rows, by_clients)
+    return split_off_test_set(whole, rows, by_clients)
 
 
 def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
@@ -286,7 +288,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     Only a tabular dataset changes, and only if examples are held out for validation or to test the
     clients.
     """
-    tested = cfg.evaluate.clients and client_test_of(cfg, dataset, partition) is None
+    tested = cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
     if tested:
         _warn_of_overlap(dataset, "evaluate.clients")
     rows = (dataset.unprepared or dataset) if tested else dataset
@@ -302,7 +304,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     return _load_once(shared, key, partial(rows.prepared, clients.held))
 
 
-def digest_of(dataset: Dataset) -> Callable[[], str]:
+def build_digest_function(dataset: Dataset) -> Callable[[], str]:
     """Return a function that computes a digest of the examples, whatever seed and partition."""
     table = dataset.unprepared
     if not isinstance(table, Unprepared):
@@ -324,7 +326,7 @@ def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
     return None if x is None or y is None else (x, y)
 
 
-def split_public(
+def split_public_inputs(
     cfg: DictConfig, dataset: Dataset
 ) -> tuple[Tensor | None, tuple[Tensor, Tensor] | None]:
     """Return the public inputs, a fixed random part of the validation set, and the rest of it.
@@ -332,7 +334,10 @@ def split_public(
     Raises:
         ValueError: The validation set has too few examples.
     """
-    count, validation = _chosen(cfg.dataset).get(PUBLIC), pair(dataset.x_val, dataset.y_val)
+    count, validation = (
+        _select_shared_options(cfg.dataset).get(PUBLIC),
+        pair(dataset.x_val, dataset.y_val),
+    )
     if not count:
         return None, validation
     if dataset.here is not None:
@@ -344,7 +349,7 @@ def split_public(
     if validation is None or not 0 < count <= size:
         raise ValueError(
             f"dataset.{PUBLIC}={count} takes its inputs from the validation set, which has"
-            f" {count_of(size, 'example')}; raise dataset.validation_fraction, or take fewer"
+            f" {format_count(size, 'example')}; raise dataset.validation_fraction, or take fewer"
         )
     x, y = validation
     public, rest = map(np.sort, np.split(np.random.default_rng(0).permutation(size), [count]))
@@ -371,7 +376,7 @@ def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
     names, ids = dataset.client_names, dataset.client_ids
     if names is None or ids is None:
         return None
-    owners: list[list[int]] = [owners_of(ids, own).tolist() for own, *_ in partition.chunks]
+    owners: list[list[int]] = [list_client_ids(ids, own).tolist() for own, *_ in partition.chunks]
     if len({owner for each in owners for owner in each}) < sum(map(len, owners)):
         return None
     return tuple(", ".join(names[owner] for owner in each) for each in owners)

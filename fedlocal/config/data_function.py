@@ -12,8 +12,8 @@ from typing import Any
 import rich.style  # noqa: F401
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.named_clients import assume_count
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.named_clients import assume_client_count
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.user_modules import (
     get_import_states,
     list_libraries,
@@ -87,7 +87,7 @@ class DataFunction:
         self.replay = Replay(**plain) if plain else None
         self._cfg = cfg
         self._target = str(cfg.dataset._target_)
-        with assume_count(cfg):
+        with assume_client_count(cfg):
             seed = self._choose_seed()
         # The states after an import that no call has used yet, by its seed.
         self._imported = {seed: self._import_modules(seed)}
@@ -98,7 +98,7 @@ class DataFunction:
         run_seed = self._cfg.get("seed", 0) % (1 << 32)
         states = self._imported.get(seed) or self._import_modules(seed)
         self._imported.clear()
-        with _start_generators(states), track_imports(self._target, is_import=False):
+        with _use_generator_states(states), track_imports(self._target, is_import=False):
             if self.replay is None:
                 return call_once(*bind(group), run_seed)
             call = CALLS[self.replay.release]
@@ -117,7 +117,7 @@ class DataFunction:
         with _LOCK, seed_globals(seed):
             start = get_global_states()
         libraries = list_libraries()
-        with _start_generators(start):
+        with _use_generator_states(start):
             if failure := self._reload(start):
                 log.warning(
                     "%s; the job uses the earlier import, with whatever earlier jobs have changed"
@@ -135,12 +135,12 @@ class DataFunction:
         set_global_states(start)
         try:
             for place, path in self._list_targets().items():
-                locate(place, path)
+                locate_target(place, path)
         except ValueError as error:
             restore_modules(earlier)
             if not any(self._target.startswith(f"{name}.") for name in earlier):
                 raise
-            locate("dataset", self._target)
+            locate_target("dataset", self._target)
             set_global_states({**start, **get_import_states(self._target)})
             return str(error)
         return ""
@@ -172,7 +172,7 @@ def silence_warnings() -> Iterator[None]:
 
 
 @contextmanager
-def _start_generators(states: Mapping[str, Any]) -> Iterator[None]:
+def _use_generator_states(states: Mapping[str, Any]) -> Iterator[None]:
     """Set the global generators, and afterwards restore those that the block has left alone.
 
     The others keep their states, since a model may rely on a seed that the data's file has set.

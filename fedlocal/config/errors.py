@@ -21,13 +21,13 @@ from hydra.utils import instantiate
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
 
-from fedlocal._compat.package_shadowing import users_own, with_full_names
+from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_targets
 from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_RATE, OF_SEVERAL
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.users_names import OWN
-from fedlocal.config.usual_names import hint_for
+from fedlocal.config.usual_names import find_setting_hint
 from fedlocal.utils import spelling
-from fedlocal.utils.checks import did_you_mean, suggest
+from fedlocal.utils.checks import did_you_mean, format_suggestions
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.user_code import OUR_FOLDERS, is_user_file
@@ -47,8 +47,10 @@ class ConfigError(Exception):
 
 def instantiate_group(name: str, group: Any, **options: Any) -> Any:
     """Instantiate a group of the configuration; an error in it gets the group's name as a note."""
-    if isinstance(group, DictConfig) and any(map(users_own, ("strategies", "partitions"))):
-        group = with_full_names(OmegaConf.to_container(group, resolve=True))
+    if isinstance(group, DictConfig) and any(
+        map(find_shadowing_module, ("strategies", "partitions"))
+    ):
+        group = qualify_targets(OmegaConf.to_container(group, resolve=True))
     try:
         return instantiate(group, **options)
     except InstantiationException as error:
@@ -56,7 +58,7 @@ def instantiate_group(name: str, group: Any, **options: Any) -> Any:
         raise
 
 
-def one_line(error: BaseException) -> str:
+def format_error_line(error: BaseException) -> str:
     """Return the message of an error in one line, without Hydra's file paths."""
     return visible(_message(error)).replace(f"{OWN}.", "")
 
@@ -65,16 +67,16 @@ def _message(error: BaseException) -> str:
     """Return the user-facing message of an error, rewording those of Hydra and OmegaConf."""
     cause = error.__cause__
     if isinstance(error, MissingConfigException) and error.missing_cfg_file and error.options:
-        return _unknown_option(error.missing_cfg_file, list(error.options))
+        return _explain_unknown_option(error.missing_cfg_file, list(error.options))
     if isinstance(error, OverrideParseException):
-        return _malformed(error)
+        return _explain_malformed_override(error)
     if isinstance(error, HydraException) and (sweep := match(_SWEEP, str(error))):
         return _explain_sweep(sweep[1] or sweep[2], is_list=bool(sweep[1]))
     for one in (error, cause):
         if isinstance(one, ConfigAttributeError | ConfigKeyError):
-            return _unknown_key(one)
+            return _explain_unknown_key(one)
     if isinstance(error, InstantiationException) and cause is not None:
-        return with_place(error, one_line(cause))
+        return prefix_group_name(error, format_error_line(cause))
     theirs = isinstance(error, HydraException | OmegaConfBaseException)
     if isinstance(error, ConfigError | ValueError | OSError) and not theirs:
         # It has one line: a break is part of what the user typed.
@@ -82,7 +84,7 @@ def _message(error: BaseException) -> str:
     return "; ".join(_lines(error))
 
 
-def _unknown_option(given: str, options: list[str]) -> str:
+def _explain_unknown_option(given: str, options: list[str]) -> str:
     group, _, option = given.rpartition("/")
     # Hydra looks for .yaml only.
     if other := next((p for at in (".", "*") for p in Path().glob(f"{at}/{given}.yml")), None):
@@ -126,13 +128,13 @@ def _suggest_option(option: str, options: list[str]) -> str:
     name, plain = _normalize_name(option), {_normalize_name(one): one for one in options}
     elsewhere = [
         f"{group}={path.stem}"
-        for group in top_level()[1]
+        for group in read_top_level_names()[1]
         for path in (ROOT / "conf" / group).glob("*.yaml")
         # `none` and `own` mean something else in each group.
         if _normalize_name(path.stem) == name and name not in ("none", "own", *plain)
     ]
     near = get_close_matches(name, plain, n=1, cutoff=0.65)
-    return suggest([*elsewhere, *(plain[one] for one in near)])
+    return format_suggestions([*elsewhere, *(plain[one] for one in near)])
 
 
 def _normalize_name(option: str) -> str:
@@ -143,7 +145,7 @@ def _explain_sweep(override: str, is_list: bool) -> str:
     """Return the message for an override with several values in a command without `-m`."""
     key, _, value = override.partition("=")
     line = f"{override} has several values; add -m for a sweep with one run per value"
-    if not is_list or (key in top_level()[1] and key not in OF_SEVERAL):
+    if not is_list or (key in read_top_level_names()[1] and key not in OF_SEVERAL):
         return line
     if match(r"\d+,\d+$", value) and key.endswith("lr"):
         return f"{line}, or write the number as {key}={value.replace(',', '.')}"
@@ -151,46 +153,46 @@ def _explain_sweep(override: str, is_list: bool) -> str:
     return f"{line}, or write '{key}=[{value}]' for a list{text}"
 
 
-def _malformed(error: OverrideParseException) -> str:
+def _explain_malformed_override(error: OverrideParseException) -> str:
     return (
         f"cannot read the override {error.override!r}; it must be key=value without spaces, and"
         " quotes protect special characters: 'key=\"a, b\"'"
     )
 
 
-def with_place(error: Exception, line: str) -> str:
+def prefix_group_name(error: Exception, line: str) -> str:
     """Put the name of the group, if the error has it, before the message."""
     place = next(iter(getattr(error, "__notes__", ())), "")
     return line if line.startswith(place) else f"{place}: {line}"
 
 
-def _unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
+def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     parent = error.parent_node if isinstance(error.parent_node, DictConfig) else {}
     known = [str(key) for key in parent if key != "hydra" and not str(key).startswith("_")]
     place = str(error.full_key).rpartition(".")[0]
-    if str(error.full_key) in top_level()[1]:
+    if str(error.full_key) in read_top_level_names()[1]:
         return f"no option of {error.key} is chosen, so it has no keys; choose one: {error.key}=..."
     if not place:
         # Groups without a choice are not in the configuration.
-        known = [*dict.fromkeys([*known, *top_level()[1]])]
+        known = [*dict.fromkeys([*known, *read_top_level_names()[1]])]
     optional = {"dataset": OF_EVERY_DATASET, "rate": OF_EVERY_RATE}.get(place, {})
-    near = suggestion(parent, place, str(error.key), [*dict.fromkeys([*known, *optional])])
-    if not place and hint_for(str(error.key)):
+    near = suggest_key(parent, place, str(error.key), [*dict.fromkeys([*known, *optional])])
+    if not place and find_setting_hint(str(error.key)):
         return f"there is no key {error.full_key}{near}"
     return (
         f"there is no key {error.full_key}{near};"
         f" {place or 'the top level'} has {', '.join(known) or 'none'}"
-        f"{f'; +{error.full_key}=... passes it to your class' if _is_users(parent) else ''}"
+        f"{f'; +{error.full_key}=... passes it to your class' if _has_user_target(parent) else ''}"
     )
 
 
-def _is_users(group: Any) -> bool:
+def _has_user_target(group: Any) -> bool:
     """Return whether a group has an object of the user's, whose keywords no option lists."""
     plain: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     return not plain.get("_target_", OURS[0]).startswith(OURS)
 
 
-def suggestion(group: Any, place: str, key: str, known: Sequence[str]) -> str:
+def suggest_key(group: Any, place: str, key: str, known: Sequence[str]) -> str:
     """Return the likely key, in brackets; "" if there is none.
 
     Args:
@@ -206,8 +208,10 @@ def suggestion(group: Any, place: str, key: str, known: Sequence[str]) -> str:
     # A user's target has no aliases.
     same = same[:3] or [name for name in known if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.
-    hint = hint_for(key) if place in ("", "strategy") and not _is_users(group) else ""
-    return suggest(same) or (f" ({hint})" if hint else did_you_mean(key, known))
+    hint = (
+        find_setting_hint(key) if place in ("", "strategy") and not _has_user_target(group) else ""
+    )
+    return format_suggestions(same) or (f" ({hint})" if hint else did_you_mean(key, known))
 
 
 def _lines(error: BaseException) -> list[str]:
@@ -225,7 +229,7 @@ def list_frames(error: BaseException) -> list[traceback.FrameSummary]:
     return [frame for frame in frames if frame.filename != spelling.__file__]
 
 
-def own_failure(error: BaseException) -> str | None:
+def describe_user_code_error(error: BaseException) -> str | None:
     """Return file, line and error in a line if user code raised it, None if fedlocal did.
 
     An error that a library raises is attributed to the library's caller.

@@ -8,17 +8,17 @@ from omegaconf.errors import OmegaConfBaseException
 
 from fedlocal.config.baselines import override_key
 from fedlocal.config.missing_keys import record_dropped_keys
-from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.config.replaced_options import (
     ConfigFile,
+    can_have_replaced_options,
     delete_key,
-    find_setters,
     has_key,
     has_other_target,
     is_accepted,
-    is_typed,
-    may_replace,
-    select_unused,
+    is_set_by_override,
+    map_keys_to_files,
+    select_unused_keys,
 )
 from fedlocal.utils.published import PUBLISHED
 
@@ -48,7 +48,7 @@ def drop_experiment_keys(
         read_files: Returns its files, in the order in which they were merged.
         compose: Returns the configuration of some overrides.
     """
-    files = read_files() if may_replace(cfg, overrides) else []
+    files = read_files() if can_have_replaced_options(cfg, overrides) else []
     for key in chain(_list_unoffered_keys(cfg, compose), _list_refused_keys(cfg, overrides, files)):
         delete_key(cfg, key)
         # Released sweeps run without these keys of recipes, and must not be refused.
@@ -57,7 +57,7 @@ def drop_experiment_keys(
     refused = {key: part for key in keys if (part := _find_refused_part(cfg, key))}
     record_dropped_keys(cfg, refused)
     for part in {*refused.values()}:
-        if not is_typed(part, overrides_of(cfg)):
+        if not is_set_by_override(part, get_task_overrides(cfg)):
             delete_key(cfg, part)
 
 
@@ -68,7 +68,7 @@ def _list_unoffered_keys(
     block = cfg.get(PUBLISHED)
     if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
         return
-    typed = {*map(override_key, overrides_of(cfg))}
+    typed = {*map(override_key, get_task_overrides(cfg))}
     for group in _GROUPS:
         if group not in typed or not (option := cfg.hydra.runtime.choices.get(group)):
             continue
@@ -83,12 +83,12 @@ def _list_refused_keys(
 ) -> Iterator[str]:
     """Yield a recipe's keys that the target of a replaced part does not take."""
     refused = [key for key in _list_replaced_keys(cfg, files) if not is_accepted(cfg, key)]
-    yield from select_unused(cfg, refused, overrides)
+    yield from select_unused_keys(cfg, refused, overrides)
 
 
 def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
     """Yield the keys that a recipe sets or selects for a part that has since been replaced."""
-    setters = find_setters(files)
+    setters = map_keys_to_files(files)
     recipes = [file for file in files if file.is_recipe]
     for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
         if not (option := recipe.choices.get(group)) or not has_key(cfg, f"{group}._target_"):
@@ -110,7 +110,7 @@ def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator
     experiments = [file for file in files if file.path.startswith("experiment/")]
     offered = {key for file in files if file not in experiments for key in file.settings}
     choices = cfg.hydra.runtime.choices
-    typed = {*map(override_key, overrides_of(cfg))}
+    typed = {*map(override_key, get_task_overrides(cfg))}
     typed |= {key.partition("@")[0] for key in typed}
     places = {key: place for place, file in enumerate(experiments) for key in file.settings}
     for (key, place), group in product(places.items(), map(str, choices)):

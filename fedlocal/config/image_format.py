@@ -8,14 +8,14 @@ from typing import Any
 from omegaconf import DictConfig
 from torch import nn
 
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
-from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
+from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.image_input import ImageInput
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 
 _CHANNELS = (), (1,), (3,)
 # The loaders that bring files to `dataset.size`.
@@ -65,11 +65,11 @@ class ImageFormat:
         return json.dumps({"format": FORMAT, "images": asdict(self)}) + "\n"
 
 
-def image_format_of(
+def infer_image_format(
     dataset: Dataset, model: nn.Module, group: DictConfig | None = None
 ) -> ImageFormat | None:
     """Return the format of the images that a model's layers get; None if no format is known."""
-    scaling, conversion = scaling_of(dataset), vars(model).get("image_input")
+    scaling, conversion = get_image_scaling(dataset), vars(model).get("image_input")
     if not isinstance(conversion, ImageInput):
         if scaling is None:
             return None
@@ -85,13 +85,13 @@ def image_format_of(
 
 
 def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | None:
-    scaling, shape = scaling_of(dataset), dataset.input_shape
+    scaling, shape = get_image_scaling(dataset), dataset.input_shape
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
         return None
-    loader = getattr(locate("dataset", group._target_), "__module__", "")
+    loader = getattr(locate_target("dataset", group._target_), "__module__", "")
     fit = _FITS.get(loader.removeprefix("fedlocal.data.loaders.")) if group.get("size") else None
     background = tuple(group.background) if fit and group.get("background") else None
-    holder = dataset.preparation.target if dataset.preparation else vocabulary_of(dataset)
+    holder = dataset.preparation.target if dataset.preparation else get_vocabulary(dataset)
     names = getattr(holder, "classes", None) or ()
     names = names if len(names) == dataset.num_outputs else range(dataset.num_outputs)
     return ImageReading(shape, scaling, fit, background, tuple(map(str, names)))
@@ -104,7 +104,7 @@ def read_image_format(path: Path) -> ImageFormat:
         ValueError: The file is damaged, or has a later format.
     """
     content = read_json(path)
-    with parsing(path, "the image format of a run", "restore the file, or remove it"):
+    with explain_parse_errors(path, "the image format of a run", "restore the file, or remove it"):
         check_format(path, content["format"])
         images = content["images"]
         size, scaling = tuple(map(int, images["size"])), images["scaling"]

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary, vocabulary_of
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, get_vocabulary, read_vocabulary
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.utils.run_layout import PREPARATION, VOCABULARY
 from fedlocal.utils.run_warnings import get_logger
@@ -21,7 +21,7 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
     Raises:
         ValueError: The stored file is damaged.
     """
-    stored, now = _stored(weights.parent), _present(dataset)
+    stored, now = _read_stored_vocabulary(weights.parent), _present(dataset)
     if now is None:
         return
     if stored is None:
@@ -37,12 +37,15 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
         setting
         and f"dataset.{setting}={weights.with_name(VOCABULARY)} reuses the indices of that run"
     )
-    for difference in (_of_tokens(stored, now, reuse), _of_classes(stored, now, reuse)):
+    for difference in (
+        _describe_token_mismatch(stored, now, reuse),
+        _describe_class_mismatch(stored, now, reuse),
+    ):
         if difference:
             log.warning("%s was trained with %s", weights, difference)
 
 
-def _stored(folder: Path) -> Vocabulary | None:
+def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
     if (folder / VOCABULARY).exists():
         return read_vocabulary(folder / VOCABULARY)
     if (folder / PREPARATION).exists():
@@ -54,7 +57,7 @@ def _present(dataset: Dataset) -> Vocabulary | None:
     """Return the vocabulary of this run's dataset; for a table, its class names."""
     table = dataset.preparation
     return (
-        vocabulary_of(dataset) if table is None else Vocabulary(classes=table.target.classes or ())
+        get_vocabulary(dataset) if table is None else Vocabulary(classes=table.target.classes or ())
     )
 
 
@@ -65,7 +68,7 @@ def _kind(one: Vocabulary) -> str:
     return "characters" if one.characters else "words" if one.words else ""
 
 
-def _of_tokens(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+def _describe_token_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
     if stored.characters and now.characters:
         is_covered = {*now.characters} <= {*stored.characters}
         advice = reuse if is_covered else "train both runs with the same characters, or on bytes"
@@ -82,7 +85,7 @@ def _of_tokens(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
     )
 
 
-def _of_classes(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+def _describe_class_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
     if not (stored.classes and now.classes):
         return ""
     can_reuse = stored.words and {*now.classes} <= {*stored.classes}

@@ -9,7 +9,7 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.image_format import ImageFormat, read_image_format
 from fedlocal.data.pixels import Pixels
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import IMAGE_FORMAT, LEDGER, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -65,12 +65,14 @@ def _read_summary(folder: Path) -> dict[str, Any]:
     path = folder / SUMMARY
     if not (path.is_file() and (folder / LEDGER).exists()):
         return {}
-    with parsing(path, "the summary of a run"):
+    with explain_parse_errors(path, "the summary of a run"):
         return dict(read_json(path))
 
 
 def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resize: bool) -> None:
-    found = [*_image_differences(stored, now, "model.image_size" if can_resize else "dataset.size")]
+    found = [
+        *_list_image_differences(stored, now, "model.image_size" if can_resize else "dataset.size")
+    ]
     if not found:
         return
     differences, remedies = zip(*found, strict=True)
@@ -83,14 +85,14 @@ def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resi
     )
 
 
-def _image_differences(
+def _list_image_differences(
     stored: ImageFormat, now: ImageFormat, size_key: str
 ) -> Iterator[tuple[str, str]]:
     """Yield each difference, with the setting that removes it."""
     if stored.size and now.size and stored.size != now.size:
         before, after = ("x".join(map(str, each.size)) for each in (stored, now))
         yield f"their size was {before} and is {after}", f"{size_key}={stored.size[0]}"
-    if stored.scaling and now.scaling and not _are_close(stored.scaling, now.scaling):
+    if stored.scaling and now.scaling and not _is_same_scaling(stored.scaling, now.scaling):
         before, after = _format_scaling(stored.scaling), _format_scaling(now.scaling)
         remedy = "the model.name of that run" if now.pretrained else f"'{_SCALING_KEY}={before}'"
         yield f"their scaling was {before} and is {after}", remedy
@@ -99,7 +101,7 @@ def _image_differences(
         yield f"the network's {difference}", "the model of that run"
 
 
-def _are_close(one: Pixels, other: Pixels) -> bool:
+def _is_same_scaling(one: Pixels, other: Pixels) -> bool:
     """Return whether two scalings agree; a single constant stands for all channels."""
     first = [*zip(one.mean, one.std, strict=True)] * len(other.mean)
     second = [*zip(other.mean, other.std, strict=True)] * len(one.mean)

@@ -2,8 +2,8 @@
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.config.errors import ROOT, suggestion
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.errors import ROOT, suggest_key
+from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.protocol import RECORD
 from fedlocal.config.scoring import has_scoring
 from fedlocal.config.users_names import OWN
@@ -25,15 +25,16 @@ def has_extensions(cfg: DictConfig) -> bool:
     )
 
 
-def deterministic_of(cfg: DictConfig) -> bool | None:
+def read_deterministic_flag(cfg: DictConfig) -> bool | None:
     """Return the setting `deterministic`; None if it is a variable of the user, as before 0.5.
 
-    >>> deterministic_of(OmegaConf.create({"deterministic": 3, "H": "${deterministic}"})) is None
+    >>> cfg = OmegaConf.create({"deterministic": 3, "H": "${deterministic}"})
+    >>> read_deterministic_flag(cfg) is None
     True
     """
     if cfg.deterministic is None or isinstance(cfg.deterministic, bool):
         return cfg.deterministic
-    # Without a reference to it, the value is a mistake that `cudnn_mode` refuses.
+    # Without a reference to it, the value is a mistake that `use_cudnn_mode` refuses.
     is_variable = "${deterministic" in str(OmegaConf.to_container(cfg, resolve=False))
     return None if is_variable else cfg.deterministic
 
@@ -50,7 +51,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
     Raises:
         ValueError: Names the key.
     """
-    keys, groups = top_level()
+    keys, groups = read_top_level_names()
     text = "".join(str(OmegaConf.to_container(one, resolve=False)) for one in (cfg, *readers))
     for variable in cfg.get(OWN) or ():
         if f"${{{OWN}.{variable}" not in text:
@@ -61,7 +62,7 @@ def check_top_level(cfg: DictConfig, *readers: DictConfig) -> None:
         if key == "scoring" and has_scoring(cfg):
             continue
         if key not in (*keys, *groups) and f"${{{key}" not in text:
-            near = suggestion(cfg, "", key, [*keys, *groups])
+            near = suggest_key(cfg, "", key, [*keys, *groups])
             log.warning("nothing reads the key %s%s", key, near)
             continue
         value = None if OmegaConf.is_interpolation(cfg, key) else cfg.get(key)

@@ -10,7 +10,7 @@ from fedlocal.utils.reading import read_text
 
 
 @cache
-def top_level() -> tuple[tuple[str, ...], tuple[str, ...]]:
+def read_top_level_names() -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the keys of conf/config.yaml, and its groups."""
     main = OmegaConf.create(read_text(Path(str(files("fedlocal.conf") / "config.yaml"))))
     assert isinstance(main, DictConfig)

@@ -16,29 +16,29 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal._compat.added_keys import is_added
+from fedlocal._compat.added_keys import is_added_key
 from fedlocal._compat.recipes_v4 import LEGACY, LEGACY_KEY
 from fedlocal._compat.recipes_v5 import CHANGED_IN
-from fedlocal.config.aliases import Aliases, resolve_composition
+from fedlocal.config.aliases import Aliases, resolve_aliases_in_place
 from fedlocal.config.arguments import OF_EVERY_RATE
 from fedlocal.config.dotted_strategy import allow_strategy_keys
 from fedlocal.config.early_warnings import attach_config_warnings
 from fedlocal.config.experiment_keys import drop_experiment_keys
 from fedlocal.config.legacy_layers import find_legacy_layer
-from fedlocal.config.method_composition import with_method_settings
+from fedlocal.config.method_composition import compose_per_strategy
 from fedlocal.config.missing_keys import compose_sweep, record_dropped_keys
 from fedlocal.config.named_clients import mark_open_settings
-from fedlocal.config.nested_choices import ChoiceRepository, name_choice
+from fedlocal.config.nested_choices import ChoiceRepository, format_choice_key
 from fedlocal.config.nesting import check_override_depth
-from fedlocal.config.own_clients import overrides_of, with_own_clients
+from fedlocal.config.own_clients import compose_for_named_clients, get_task_overrides
 from fedlocal.config.protocol import record_published
 from fedlocal.config.replaced_options import (
     ConfigFile,
     drop_added_keys,
-    drop_overridden_method_settings,
+    drop_shadowed_per_strategy,
 )
 from fedlocal.config.stored_conf import USE_STORED, StoredConf
-from fedlocal.config.users_names import CONF, OWN, namespace_user_keys, users_variables
+from fedlocal.config.users_names import CONF, OWN, find_user_variables, namespace_user_keys
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 from fedlocal.utils.published import PUBLISHED
@@ -90,7 +90,7 @@ class Loader(ConfigLoaderImpl):
             cfg = self._with_clients(config_name, given, run_mode, *more, **named)
             if prefers_files:
                 read_files = partial(self._read_files, config_name, given)
-                drop_overridden_method_settings(cfg, overrides, read_files)
+                drop_shadowed_per_strategy(cfg, overrides, read_files)
             return cfg
 
         @cache
@@ -101,16 +101,16 @@ class Loader(ConfigLoaderImpl):
         def protocol(given: tuple[str, ...]) -> DictConfig:
             given = (*given, *_select_sources(overrides))
             if given not in self._protocols:
-                self._protocols[given] = with_method_settings(load, given, strategies)
+                self._protocols[given] = compose_per_strategy(load, given, strategies)
                 # A protocol replaces no target, so its files need not be read.
                 drop_experiment_keys(self._protocols[given], given, lambda: [], protocol)
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:
-            return with_method_settings(
+            return compose_per_strategy(
                 partial(compose_sweep, load), overrides, strategies, is_sweep=True
             )
-        cfg = with_method_settings(load, overrides, strategies)
+        cfg = compose_per_strategy(load, overrides, strategies)
         if any(map(ALIAS.search, [*overrides, *loaded[-1]])):
             aliases = Aliases.from_config(cfg)
             if (resolved := aliases.resolve_overrides(overrides)) != [*overrides]:
@@ -181,10 +181,10 @@ class Loader(ConfigLoaderImpl):
 
         if run_mode != RunMode.RUN:
             return composed()
-        cfg = with_own_clients(composed, is_chosen)
+        cfg = compose_for_named_clients(composed, is_chosen)
         with open_dict(cfg):
             cfg.pop(LEGACY_KEY, None)
-        typed = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in overrides_of(cfg)}
+        typed = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_task_overrides(cfg)}
         mark_open_settings(cfg, lambda: {*typed, *self._set_by_files(config_name, overrides)})
         return cfg
 
@@ -204,19 +204,21 @@ class Loader(ConfigLoaderImpl):
         files: list[ConfigFile] = []
         _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
         defaults = self.compute_defaults_list(config_name, overrides, RunMode.RUN).defaults
-        resolve_composition(defaults, repo)
+        resolve_aliases_in_place(defaults, repo)
         for entry in defaults:
             path = str(entry.config_path)
             if path.startswith("hydra/") or (file := repo.load_config(path)) is None:
                 continue
             written: Any = OmegaConf.to_container(file.config, resolve=False)
-            choices = {name_choice(one): getattr(one, "value", None) for one in file.defaults_list}
+            choices = {
+                format_choice_key(one): getattr(one, "value", None) for one in file.defaults_list
+            }
             placed = {entry.package: written} if entry.package else written
             files.append(ConfigFile(path, flatten(placed), choices))
         return files
 
     def _compose_config_from_defaults_list(self, defaults: list[Any], repo: Any) -> DictConfig:
-        resolve_composition(defaults, repo)
+        resolve_aliases_in_place(defaults, repo)
         return super()._compose_config_from_defaults_list(defaults, repo)
 
     def _parse_overrides_and_create_caching_repo(
@@ -235,10 +237,10 @@ class Loader(ConfigLoaderImpl):
             # Hydra has read the installed config.yaml to find the search path.
             repo.cache.clear()
         repo.delegate.has_legacy_recipes = LEGACY in overrides
-        if variables := known | {*users_variables(given, repo)}:
+        if variables := known | {*find_user_variables(given, repo)}:
             repo.delegate.variables = variables
         led = [namespace_user_keys(one, variables) for one in given]
-        if (lines := allow_strategy_keys([*map(_with_optional_plus, led)])) != given:
+        if (lines := allow_strategy_keys([*map(_make_plus_optional, led)])) != given:
             parsed = OverridesParser.create().parse_overrides(lines)
             for one, line in zip(parsed, led, strict=True):
                 # Runs store what was given.
@@ -259,17 +261,17 @@ def _open_stored_conf(overrides: list[str]) -> StoredConf | None:
     return StoredConf(Path(str(OverridesParser.create().parse_override(given).value())))
 
 
-def _with_optional_plus(override: str) -> str:
+def _make_plus_optional(override: str) -> str:
     """Let `+KEY=...` set a key that earlier versions lacked, so that their commands still run.
 
     The optional keys `scoring.*` need no plus. conf/config.yaml lacks them, because they would
     be merged into a user's own `scoring`. The optional keys of a warm-up need none either.
 
-    >>> _with_optional_plus("+deterministic=true")
+    >>> _make_plus_optional("+deterministic=true")
     '++deterministic=true'
     """
     key = override.partition("=")[0]
     if key.startswith("scoring.") or key in (f"rate.{name}" for name in OF_EVERY_RATE):
         return f"++{override}"
-    is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added(key[1:]))
+    is_later = key.startswith("+") and (key[1:] in LATER_DEFAULTS or is_added_key(key[1:]))
     return f"+{override}" if is_later else override

@@ -8,26 +8,26 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.config.baselines import override_key
 from fedlocal.config.missing_keys import (
     Load,
-    compose_known,
+    compose_known_keys,
     record_dropped_keys,
     restore_overrides,
 )
-from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.config.per_strategy import (
     PER_STRATEGY,
-    for_strategy,
-    is_users_variable,
-    method_setting,
-    method_settings,
-    no_effect,
-    ordinary,
+    collect_strategy_settings,
+    describe_unused_setting,
+    has_per_strategy_reference,
+    parse_strategy_setting,
+    select_ordinary_overrides,
+    select_strategy_overrides,
 )
 from fedlocal.utils.run_warnings import get_logger, log_once
 
 log = get_logger(__name__)
 
 
-def with_method_settings(
+def compose_per_strategy(
     load: Load,
     overrides: Sequence[str],
     strategies: Callable[[], Collection[str]],
@@ -42,39 +42,42 @@ def with_method_settings(
         is_sweep: Whether this is the configuration of a whole sweep, which only checks the settings
             and passes them on to its jobs.
     """
-    plain = ordinary(overrides)
+    plain = select_ordinary_overrides(overrides)
     cfg = load(plain)
     if plain == [*overrides] and PER_STRATEGY not in cfg.keys():
         return cfg
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     # A stored run has values in place of the references to a variable.
     is_scalar = plain == [*overrides] and not isinstance(written[PER_STRATEGY], dict)
-    if is_scalar or is_users_variable(written, *overrides):
+    if is_scalar or has_per_strategy_reference(written, *overrides):
         return load([*overrides])
-    settings = method_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
+    settings = collect_strategy_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
     if is_sweep:
-        return _with_overrides(cfg, overrides)
+        return _record_typed_overrides(cfg, overrides)
     strategy = cfg.hydra.runtime.choices.get("strategy")
-    for setting in filter(None, map(method_setting, overrides)):
+    for setting in filter(None, map(parse_strategy_setting, overrides)):
         if setting.strategy != strategy:
-            log_once(log, no_effect(setting))
+            log_once(log, describe_unused_setting(setting))
     own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
-    given, typed = for_strategy(overrides, strategy), [*map(method_setting, overrides)]
+    given, typed = (
+        select_strategy_overrides(overrides, strategy),
+        [*map(parse_strategy_setting, overrides)],
+    )
     of_recipe = [one.applied for one in own if one not in typed]
     if own:
         replaced = {*map(override_key, plain)} - {"strategy"}
         optional = [one for one in of_recipe if one.partition(".")[0] in replaced]
-        applied = [*ordinary(given), *(one.applied for one in own)]
-        cfg, missing = compose_known(load, applied, optional)
+        applied = [*select_ordinary_overrides(given), *(one.applied for one in own)]
+        cfg, missing = compose_known_keys(load, applied, optional)
         record_dropped_keys(cfg, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
-    return _with_overrides(cfg, given, of_recipe)
+    return _record_typed_overrides(cfg, given, of_recipe)
 
 
-def _with_overrides(
+def _record_typed_overrides(
     cfg: DictConfig, given: Sequence[str], of_recipe: Collection[str] = ()
 ) -> DictConfig:
     """Record the typed `per_strategy` settings as overrides, and none of a recipe's settings."""
-    recorded = [one for one in overrides_of(cfg) if one not in of_recipe]
-    return restore_overrides(cfg, recorded, given, [*filter(method_setting, given)])
+    recorded = [one for one in get_task_overrides(cfg) if one not in of_recipe]
+    return restore_overrides(cfg, recorded, given, [*filter(parse_strategy_setting, given)])

@@ -9,8 +9,8 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import ConfigAttributeError, ConfigKeyError
 
 from fedlocal.config.baselines import override_key
-from fedlocal.config.known_keys import top_level
-from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.known_keys import read_top_level_names
+from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.outputs import NOTICES
 from fedlocal.utils.spelling import respell
@@ -21,7 +21,7 @@ Load = Callable[[list[str]], DictConfig]
 _DROPPED = "dropped_keys"
 
 
-def sets_nested_key(override: str) -> bool:
+def is_nested_override(override: str) -> bool:
     """Return whether an override sets a key or choice inside a group, without `+`, `++` or `~`."""
     return re.match(r"(?!hydra\.|per_strategy\.)(\w+@)?\w+(\.\w+)+=", override) is not None
 
@@ -35,7 +35,7 @@ def get_group(key: str) -> str:
     return key.rpartition("@")[2].partition(".")[0]
 
 
-def compose_known(
+def compose_known_keys(
     load: Load, overrides: Sequence[str], optional: Collection[str]
 ) -> tuple[DictConfig, list[str]]:
     """Return the configuration, and the `optional` overrides whose keys it does not have."""
@@ -52,7 +52,7 @@ def compose_known(
 
 
 def _is_cause(override: str, error: Exception) -> bool:
-    if not sets_nested_key(override):
+    if not is_nested_override(override):
         return False
     if "@" in override_key(override):
         return str(error).startswith(f"Could not override '{override_key(override)}'")
@@ -64,16 +64,16 @@ def _is_cause(override: str, error: Exception) -> bool:
 
 def compose_sweep(load: Load, overrides: list[str]) -> DictConfig:
     """Compose a whole sweep. A grid over options passes on the keys that the defaults lack."""
-    cfg, missing = compose_known(load, overrides, overrides)
+    cfg, missing = compose_known_keys(load, overrides, overrides)
     if not missing:
         return cfg
     sweeper = cfg.hydra.sweeper
     keys = [*map(override_key, overrides), *(sweeper.get("params") or ())]
-    has_options = any(key.partition("@")[0] in top_level()[1] for key in keys)
+    has_options = any(key.partition("@")[0] in read_top_level_names()[1] for key in keys)
     if not has_options or not sweeper._target_.endswith(".GridSweeper"):
         # This raises Hydra's error.
         return load(overrides)
-    return restore_overrides(cfg, overrides_of(cfg), overrides, missing)
+    return restore_overrides(cfg, get_task_overrides(cfg), overrides, missing)
 
 
 def restore_overrides(

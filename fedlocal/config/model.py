@@ -14,18 +14,18 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fedlocal.config.arguments import OF_EVERY_MODEL
-from fedlocal.config.errors import instantiate_group, own_failure
-from fedlocal.config.image_format import image_format_of
+from fedlocal.config.errors import describe_user_code_error, instantiate_group
+from fedlocal.config.image_format import infer_image_format
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import check_source_run
-from fedlocal.config.target_lookup import locate
-from fedlocal.config.type_checks import takes
+from fedlocal.config.target_lookup import locate_target
+from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.custom import get_origin
-from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
+from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import Pixels
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.models.causal import CausalLM, causal_lm
@@ -37,7 +37,7 @@ from fedlocal.objective.network.quantized import find_quantized_layers, guard_lo
 from fedlocal.objective.options import ModelOptions
 from fedlocal.runs.results.adapter_only import check_whole_model, request_adapter_only
 from fedlocal.utils.model_size import refusing_huge_models
-from fedlocal.utils.reading import parsing, regular_file
+from fedlocal.utils.reading import explain_parse_errors, require_regular_file
 from fedlocal.utils.run_layout import PREPARATION
 from fedlocal.utils.run_warnings import get_logger
 
@@ -53,14 +53,18 @@ _RESCALING = ("fedlocal.models.torchvision", "fedlocal.models.timm")
 def model_of(
     cfg: DictConfig, dataset: Dataset, loss: Loss | None, client: int | None = None
 ) -> nn.Module:
-    """Build the model for the shapes of the dataset, and for a client if it `takes_client_id`.
+    """Build the model for the dataset's shapes, and for a client if it takes `client_id`.
 
     Raises:
         FileNotFoundError: There is no file of initial weights.
         ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
     """
-    make = model_maker(cfg) if client is None else partial(model_maker(cfg), client_id=client)
-    make = partial(make, **select_scaling(cfg, scaling_of(dataset)))
+    make = (
+        build_model_factory(cfg)
+        if client is None
+        else partial(build_model_factory(cfg), client_id=client)
+    )
+    make = partial(make, **select_scaling(cfg, get_image_scaling(dataset)))
     # For two classes, binary cross-entropy needs a single logit.
     one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
     given: list[Any] = [dataset.input_shape, 1 if one else dataset.num_outputs]
@@ -69,7 +73,7 @@ def model_of(
         "num_tokens" not in cfg.model or dataset.num_tokens is not None
     )
     if takes_tokens or str(cfg.model._target_).startswith("fedlocal."):
-        _check_kind(takes_tokens, dataset)
+        _check_input_kind(takes_tokens, dataset)
     _check_positions(str(cfg.model._target_), dataset)
     if takes_tokens and "num_tokens" not in cfg.model:
         given.append(dataset.num_tokens)
@@ -78,9 +82,10 @@ def model_of(
     except TypeError as error:
         raise ValueError(
             f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), which"
-            f" fails: {error}{'; only a fedlocal.Method gives client_id' * takes_client_id(cfg)}"
+            f" fails: {error}"
+            f"{'; only a fedlocal.Method gives client_id' * has_client_id_parameter(cfg)}"
         ) from error
-    if client is None and takes_client_id(cfg):
+    if client is None and has_client_id_parameter(cfg):
         log.warning(
             "all clients get the model of %s's default client_id: only a fedlocal.Method has a"
             " model per client",
@@ -91,14 +96,14 @@ def model_of(
         try:
             model = make(*given)
         except Exception as error:
-            if said := own_failure(error):
+            if said := describe_user_code_error(error):
                 raise ValueError(f"model._target_={cfg.model._target_}: {said}") from error
             raise
     if cfg.model._target_ in _RESCALING and cfg.model.get("pretrained"):
         _check_pretrained_input(cfg, dataset, model)
     if cfg.model.initial_weights is not None:
         load_weights(model, weights := Path(cfg.model.initial_weights))
-        check_source_run(weights, cfg, image_format_of(dataset, model))
+        check_source_run(weights, cfg, infer_image_format(dataset, model))
         if isinstance(model, CausalLM):
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
@@ -118,24 +123,24 @@ def select_scaling(cfg: DictConfig, pixels: Pixels | None) -> dict[str, Any]:
 def find_forward(cfg: DictConfig) -> Any:
     """Return the function of `model.forward`; None without one, or if the model takes that key."""
     path = _select_shared_options(cfg).get("forward") if "forward" in cfg.model else None
-    return None if path is None else locate("model", path, "forward")
+    return None if path is None else locate_target("model", path, "forward")
 
 
 def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
     """Return the settings of `OF_EVERY_MODEL` that the model's function does not get."""
     group = cfg.model
     given = [key for key in OF_EVERY_MODEL if key in group.keys()]
-    keys = {key for key in given if not takes("model", group, key)}
+    keys = {key for key in given if not can_take_parameter("model", group, key)}
     # Without adapters, only `model.frozen` says which parameters are frozen.
-    if locate("model", group._target_) is causal_lm and group.get("lora") is None:
+    if locate_target("model", group._target_) is causal_lm and group.get("lora") is None:
         keys |= {*given} & {"frozen_dtype"}
     return {key: group[key] for key in keys}
 
 
-def takes_client_id(cfg: DictConfig) -> bool:
+def has_client_id_parameter(cfg: DictConfig) -> bool:
     """Return whether the chosen model has an argument `client_id` without a value."""
     try:
-        parameters = inspect.signature(locate("model", cfg.model._target_)).parameters
+        parameters = inspect.signature(locate_target("model", cfg.model._target_)).parameters
     except (TypeError, ValueError):
         return False
     return "client_id" in parameters and "client_id" not in cfg.model
@@ -153,7 +158,7 @@ def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
             *(of_data, of_data),
         )
         return
-    words = [*vocabulary.words] if (vocabulary := vocabulary_of(dataset)) else []
+    words = [*vocabulary.words] if (vocabulary := get_vocabulary(dataset)) else []
     if words and read_word_vectors(of_model, len(words))[0] != words:
         log.warning(
             "model.word_vectors=%s lists other words than the dataset's vocabulary, so words get"
@@ -188,7 +193,7 @@ def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
     if weights is None:
         return
     check_whole_model(Path(weights))
-    check_vocabulary(regular_file(Path(weights)), dataset)
+    check_vocabulary(require_regular_file(Path(weights)), dataset)
     stored = Path(weights).parent / PREPARATION
     if preparation is None or not stored.exists():
         return
@@ -214,23 +219,25 @@ def load_weights(model: nn.Module, path: Path) -> None:
         ValueError: The file is damaged, or its tensors have other names or shapes.
     """
     check_whole_model(path)
-    safe = regular_file(path).suffix == ".safetensors"
+    safe = require_regular_file(path).suffix == ".safetensors"
     advice = (
         "write the weights with torch.save(model.state_dict(), FILE), or name the file"
         " *.safetensors"
     )
-    wanted = {name: _form(tensor) for name, tensor in model.state_dict().items()}
-    with parsing(path, "tensors by name", advice):
+    wanted = {name: _format_tensor_shape(tensor) for name, tensor in model.state_dict().items()}
+    with explain_parse_errors(path, "tensors by name", advice):
         content: Any = load_file(path) if safe else torch.load(path, "cpu", weights_only=True)
         given: dict[str, Tensor] = content.get("state_dict", content)
         if not any(name.startswith("module.") for name in wanted):
             given = {name.removeprefix("module."): tensor for name, tensor in given.items()}
-        forms = {name: _form(tensor) for name, tensor in given.items()}
+        forms = {name: _format_tensor_shape(tensor) for name, tensor in given.items()}
     for name in (*wanted, *forms):
         if forms.get(name) != wanted.get(name):
             raise ValueError(
-                f"model.initial_weights={path} has {_described(name, forms)}, and the model has"
-                f" {_described(name, wanted)}; use the file of a run with the same model and data"
+                f"model.initial_weights={path} has"
+                f" {_describe_tensor(name, forms)}, and the model has"
+                f" {_describe_tensor(name, wanted)}; use the"
+                " file of a run with the same model and data"
             )
     for layer in find_quantized_layers(model).values():
         # Only an 8-bit layer that has not been called can load another base.
@@ -239,17 +246,17 @@ def load_weights(model: nn.Module, path: Path) -> None:
     model.load_state_dict(given)
 
 
-def _form(tensor: Tensor) -> str:
+def _format_tensor_shape(tensor: Tensor) -> str:
     """Return the shape of a tensor and the kind of its numbers; their precision may differ."""
     kind = "complex numbers" if tensor.is_complex() else "integers"
     return f"{list(tensor.shape)}" + ("" if tensor.is_floating_point() else f" of {kind}")
 
 
-def _described(name: str, forms: dict[str, str]) -> str:
+def _describe_tensor(name: str, forms: dict[str, str]) -> str:
     return f"{name} of shape {forms[name]}" if name in forms else f"no {name}"
 
 
-def model_maker(cfg: DictConfig) -> Callable[..., nn.Module]:
+def build_model_factory(cfg: DictConfig) -> Callable[..., nn.Module]:
     """Return the chosen model as a function of (input_shape, num_outputs), without run options."""
     # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
     own = deepcopy(cfg.model)
@@ -259,7 +266,7 @@ def model_maker(cfg: DictConfig) -> Callable[..., nn.Module]:
     return instantiate_group("model", own, _convert_="all")
 
 
-def model_options(cfg: DictConfig) -> ModelOptions:
+def read_model_options(cfg: DictConfig) -> ModelOptions:
     """Return the options of the group `model` that configure the run."""
     given = OmegaConf.to_container(cfg.model, resolve=True)
     return ModelOptions(**{key: given[key] for key in MODEL_OPTIONS})  # type: ignore[index, call-overload]
@@ -281,7 +288,7 @@ def _check_positions(target: str, dataset: Dataset) -> None:
         )
 
 
-def _check_kind(takes_tokens: bool, dataset: Dataset) -> None:
+def _check_input_kind(takes_tokens: bool, dataset: Dataset) -> None:
     """Raise ValueError if the model and the dataset disagree on token or numeric inputs."""
     is_structured = isinstance(dataset.x_train, CollatedInputs) or get_origin(dataset).is_structured
     if is_structured and (takes_tokens or not dataset.input_shape):

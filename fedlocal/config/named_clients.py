@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from omegaconf import DictConfig, ListConfig, OmegaConf, open_dict
 
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_text
 from fedlocal.utils.run_warnings import get_logger
 
@@ -39,7 +39,7 @@ def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) ->
         cfg: A composed configuration; changed in place.
         given: Returns the top-level keys that the command line or a user's file sets.
     """
-    take_open_settings(cfg)
+    pop_open_settings(cfg)
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     ours = str(target).startswith("fedlocal.")
     if target is None or (ours and target.rpartition(".")[2] not in _MAY_NAME):
@@ -48,7 +48,7 @@ def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) ->
     if not ours and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
         # These data depend on K.
         fixed.add("K")
-    if refers_to_partition(cfg):
+    if has_partition_reference(cfg):
         # Another scheme may lack the setting that is referred to.
         fixed.add("partition")
     if keys := [key for key in ("partition", "K") if key not in fixed]:
@@ -56,19 +56,19 @@ def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) ->
             cfg[OPEN] = keys
 
 
-def refers_to_partition(settings: DictConfig | ListConfig) -> bool:
+def has_partition_reference(settings: DictConfig | ListConfig) -> bool:
     """Return whether settings or overrides have a reference such as `${partition.alpha}`."""
     return re.search(r"\$\{\s*\.*partition\b", str(OmegaConf.to_container(settings))) is not None
 
 
-def refers_to_count(cfg: DictConfig) -> bool:
+def has_client_count_reference(cfg: DictConfig) -> bool:
     """Return whether a setting refers to `K`, other than a loader's `num_clients`."""
     text = str(OmegaConf.to_container(cfg)).replace("'num_clients': '${K}'", "")
     return re.search(r"\$\{[^{}]*\bK\b", text) is not None
 
 
 @contextmanager
-def assume_count(cfg: DictConfig) -> Iterator[None]:
+def assume_client_count(cfg: DictConfig) -> Iterator[None]:
     """Let a `K` of null have the default value inside the context, so that references resolve."""
     if cfg.K is not None:
         yield
@@ -80,7 +80,7 @@ def assume_count(cfg: DictConfig) -> Iterator[None]:
         cfg.K = None
 
 
-def take_open_settings(cfg: DictConfig) -> list[str]:
+def pop_open_settings(cfg: DictConfig) -> list[str]:
     """Remove the list of open settings from a configuration, and return it."""
     with open_dict(cfg):
         return [*cfg.pop(OPEN, ())]
@@ -92,18 +92,18 @@ def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset
     Returns:
         A line that says how to get the default split of version 0.4; "" if the run has that split.
     """
-    count, earlier = _count_named(cfg, dataset), _describe_split(cfg)
+    count, earlier = _count_named_clients(cfg, dataset), _describe_split(cfg)
     if cfg.K is None:
-        cfg.K = count or _default_count(dataset)
+        cfg.K = count or _choose_client_count(dataset)
         earlier = _describe_split(cfg)
     if not count:
         return ""
     # Another scheme may be unable to fill as many clients as the data name.
     can_fill = count * (cfg.partition.get("min_size") or 0) <= len(dataset.y_train)
-    if "K" in keys and ("partition" in keys or is_natural(cfg) or can_fill):
+    if "K" in keys and ("partition" in keys or has_natural_partition(cfg) or can_fill):
         cfg.K = count
     if "partition" in keys and count >= cfg.K:
-        use_natural(cfg)
+        use_natural_partition(cfg)
     if (split := _describe_split(cfg)) == earlier:
         return ""
     chosen, advice = (" ".join(one[key] for key in keys) for one in (split, earlier))
@@ -119,14 +119,14 @@ def _describe_split(cfg: DictConfig) -> dict[str, str]:
     return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
 
 
-def is_natural(cfg: DictConfig) -> bool:
+def has_natural_partition(cfg: DictConfig) -> bool:
     """Return whether a configuration has `partition=natural`."""
     return OmegaConf.select(cfg, "partition._target_") == NATURAL
 
 
-def use_natural(cfg: DictConfig) -> None:
+def use_natural_partition(cfg: DictConfig) -> None:
     """Replace the partition of a configuration by `partition=natural`."""
-    if not is_natural(cfg):
+    if not has_natural_partition(cfg):
         option = Path(str(files("fedlocal.conf") / "partition" / "natural.yaml"))
         settings: Any = OmegaConf.create(read_text(option))
         cfg.partition = settings
@@ -140,7 +140,7 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
         dataset: Its data.
         by_client_id: Whether the partition keeps the examples of a named client together.
     """
-    count = _count_named(cfg, dataset)
+    count = _count_named_clients(cfg, dataset)
     if not count:
         return
     client, path = cfg.dataset.get("client"), cfg.dataset.get("path")
@@ -150,7 +150,7 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
         log.warning(
             "the run does not use the clients of %s; to use them, set partition=natural and K=%d."
             " This run pools their examples and splits them by %s over %s",
-            *(source, count, cfg.partition._target_, count_of(cfg.K, "client")),
+            *(source, count, cfg.partition._target_, format_count(cfg.K, "client")),
         )
     elif count > cfg.K:
         log.warning(
@@ -158,7 +158,7 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
         )
 
 
-def _count_named(cfg: DictConfig, dataset: "Dataset") -> int:
+def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
     """Return the number of clients that the data name; 0 if a loader made them from `K`."""
     is_made = str(cfg.dataset._target_).startswith("fedlocal.") and "num_clients" in cfg.dataset
     if dataset.here is not None or (is_made and dataset.client_names is None):
@@ -166,7 +166,7 @@ def _count_named(cfg: DictConfig, dataset: "Dataset") -> int:
     return _count_ids(dataset)
 
 
-def _default_count(dataset: "Dataset") -> int:
+def _choose_client_count(dataset: "Dataset") -> int:
     """Return the number of client ids; without any 8, or fewer if there are fewer examples."""
     examples = len(dataset.x_train) if dataset.ties is None else dataset.ties.count
     return _count_ids(dataset) or min(DEFAULT_COUNT, examples)

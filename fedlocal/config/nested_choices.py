@@ -26,7 +26,9 @@ class ChoiceRepository(UsersFirst):
         loaded = super().load_config(config_path)
         if loaded is not None and config_path.startswith("experiment/"):
             loaded.defaults_list = [
-                one for one in loaded.defaults_list if name_choice(one) not in self.dropped_choices
+                one
+                for one in loaded.defaults_list
+                if format_choice_key(one) not in self.dropped_choices
             ]
         return loaded
 
@@ -52,7 +54,7 @@ class ChoiceRepository(UsersFirst):
             self.dropped_choices = before
 
 
-def name_choice(entry: Any) -> str:
+def format_choice_key(entry: Any) -> str:
     """Return the group of an entry of a defaults list; GROUP@PACKAGE for a nested choice."""
     group = str(getattr(entry, "group", "")).lstrip("/")
     package = str(entry.package).removeprefix("_global_.")

@@ -15,7 +15,7 @@ TABLE = "fedlocal.data.csv"
 NAMING = (TABLE, "fedlocal.data.huggingface", "fedlocal.data.instructions")
 
 
-def with_own_clients(
+def compose_for_named_clients(
     composed: Callable[..., DictConfig], is_chosen: Callable[[], bool]
 ) -> DictConfig:
     """Compose a run; add `partition=natural` if its data name clients, unless overruled.
@@ -27,7 +27,7 @@ def with_own_clients(
         is_chosen: Returns whether a file of the configuration chooses the partition.
     """
     cfg = composed()
-    typed = {one.lstrip("+").partition("=")[0] for one in overrides_of(cfg)}
+    typed = {one.lstrip("+").partition("=")[0] for one in get_task_overrides(cfg)}
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     if "partition" in typed or target not in NAMING:
         return cfg
@@ -45,7 +45,7 @@ def with_own_clients(
     return natural if {*natural.partition} <= {"_target_", "_partial_", "min_size", "seed"} else cfg
 
 
-def overrides_of(cfg: DictConfig) -> list[str]:
+def get_task_overrides(cfg: DictConfig) -> list[str]:
     """Return the overrides of a configuration as they are written; they may refer to settings."""
     written: Any = OmegaConf.to_container(cfg.hydra.overrides.task, resolve=False)
     return written

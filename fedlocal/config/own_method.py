@@ -7,10 +7,10 @@ from typing import Any
 
 from omegaconf import DictConfig, open_dict
 
-from fedlocal.config.client_optimizer import is_standard
+from fedlocal.config.client_optimizer import has_standard_optimizer
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.rates import build_rate
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.rates import build_lr_schedule
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import OF_EVERY_METHOD, OF_STEPS, is_method_class
 from fedlocal.methods.method import Method
 from fedlocal.methods.protocol import RunProtocol
@@ -39,7 +39,7 @@ def check_constructor(cfg: DictConfig) -> None:
         )
 
 
-def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
+def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     """Return the configuration's method and protocol if its `_target_` is a `Method` class.
 
     Raises:
@@ -50,7 +50,7 @@ def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     period = instantiate_group("period", cfg.get("period"), _convert_="all")
     length = _convert_period(period)
     try:
-        method, settings = _construct(cfg.strategy, length)
+        method, settings = _construct_method(cfg.strategy, length)
     except TypeError as error:
         raise ValueError(
             f"strategy={cfg.strategy._target_} cannot be instantiated: {error}; give an argument as"
@@ -64,12 +64,12 @@ def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
             stacklevel=2,
         )
     refused = {group: cfg.get(group) is not None for group in _OF_SLOTS} | {
-        "inner": cfg.get("inner") is not None and not is_standard(cfg),
+        "inner": cfg.get("inner") is not None and not has_standard_optimizer(cfg),
         "downlink": instantiate_group("downlink", cfg.downlink) != Identity(),
         "period": period is not None and not length,
         "runtime.secure_aggregation": cfg.runtime.get("secure_aggregation"),
     }
-    rate = build_rate(cfg)
+    rate = build_lr_schedule(cfg)
     return method, RunProtocol(
         inner=_build_optimizer(cfg, {key: settings[key] for key in OF_STEPS if key in settings}),
         rate=None if type(rate) is ConstantRate and rate.lr == method.lr else rate,
@@ -83,7 +83,7 @@ def build_own_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
     )
 
 
-def _construct(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
+def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
     """Return the method, and the settings of the protocol that its constructor does not take.
 
     Only a call shows what a constructor does with its `**settings`.
@@ -104,7 +104,11 @@ def _construct(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[
 
 def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
     """Return the optimizer of `inner=` with the strategy's settings, as `fedavg` would have it."""
-    choice = instantiate_group("inner", cfg.inner, _convert_="all") if is_standard(cfg) else None
+    choice = (
+        instantiate_group("inner", cfg.inner, _convert_="all")
+        if has_standard_optimizer(cfg)
+        else None
+    )
     if choice is None or choice.func is sgd:
         own = choice.keywords if choice else {}
         for key in (key for key in own if settings.get(key)):
@@ -133,7 +137,7 @@ def _warn_of_defaults(method: Method) -> None:
 
 
 def _locate_strategy(cfg: DictConfig) -> Any:
-    return locate("strategy", cfg.strategy._target_)
+    return locate_target("strategy", cfg.strategy._target_)
 
 
 def _convert_period(period: Any) -> dict[str, Any]:

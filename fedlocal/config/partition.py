@@ -59,14 +59,14 @@ def warn_of_other_labels(dataset: Dataset, task: Task | None) -> None:
         )
 
 
-def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -> Partition:
+def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -> Partition:
     """Split the training examples by the chosen scheme.
 
     Raises:
         ValueError: The scheme or its seed does not fit the data or the number of clients.
     """
-    scheme, seed = _scheme(cfg)
-    column = dataset.client_ids if _by_client_id(scheme) else labels
+    scheme, seed = _build_scheme(cfg)
+    column = dataset.client_ids if _is_client_id_scheme(scheme) else labels
     kind = str(cfg.partition._target_).removeprefix("partitions.")
     base = str(OmegaConf.select(cfg.partition, "base._target_")).removeprefix("partitions.")
     is_structured = isinstance(dataset.x_train, CollatedInputs) or (
@@ -114,7 +114,7 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
             f"partition._target_={cfg.partition._target_} is called with (labels, num_clients,"
             f" seed=...), which fails: {error}"
         ) from error
-    split = _with_copies(cfg, scheme)
+    split = _wrap_in_redundant(cfg, scheme)
     try:
         found = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
@@ -122,13 +122,13 @@ def partition_of(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]) -
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
     _check_copies(cfg, dataset)
     check_mixed_loaders(dataset, found)
-    warn_of_other_clients(cfg, dataset, _by_client_id(scheme))
-    return found if ties is None else _of_examples(found, ties)
+    warn_of_other_clients(cfg, dataset, _is_client_id_scheme(scheme))
+    return found if ties is None else _expand_groups_to_examples(found, ties)
 
 
-def splits_by_client_id(cfg: DictConfig) -> bool:
+def is_split_by_client_id(cfg: DictConfig) -> bool:
     """Return whether the chosen scheme gets the client ids of the examples, not their labels."""
-    return _by_client_id(_scheme(cfg)[0])
+    return _is_client_id_scheme(_build_scheme(cfg)[0])
 
 
 def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
@@ -144,7 +144,7 @@ def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
             )
 
 
-def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
     """Return the scheme, which `strategy=ri_sgd` wraps in `redundant`.
 
     Raises:
@@ -165,14 +165,14 @@ def _with_copies(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., A
     return partial(instantiate_group("partition", wrapper, _partial_=True), base=base)
 
 
-def _of_examples(groups: Partition, ties: Ties) -> Partition:
+def _expand_groups_to_examples(groups: Partition, ties: Ties) -> Partition:
     """Expand a partition of groups to their examples; shared chunks stay shared."""
     chunks = {id(chunk): chunk for own in groups.chunks for chunk in own}
     rows = dict(zip(chunks, ties.examples(*chunks.values()), strict=True))
     return Partition.from_chunks([rows[id(chunk)] for chunk in own] for own in groups.chunks)
 
 
-def _scheme(cfg: DictConfig) -> tuple[Any, int]:
+def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
     """Return the partition scheme, called as scheme(labels, K, seed=seed), and its seed.
 
     Raises:
@@ -197,11 +197,11 @@ def _scheme(cfg: DictConfig) -> tuple[Any, int]:
     return instantiate_group("partition", scheme), cfg.seed if given is None else given
 
 
-def _by_client_id(scheme: "partial[Any] | Callable[..., Any]") -> bool:
+def _is_client_id_scheme(scheme: "partial[Any] | Callable[..., Any]") -> bool:
     """Return whether the scheme, or the base it is built on, splits by client ids."""
     if isinstance(scheme, partial):
         if scheme.func is flwr_partition:
             return scheme.keywords.get("name") in BY_OWNER
         base = scheme.keywords.get("base")
-        return _by_client_id(base if base is not None else scheme.func)
+        return _is_client_id_scheme(base if base is not None else scheme.func)
     return next(iter(inspect.signature(scheme).parameters)) == "client_ids"

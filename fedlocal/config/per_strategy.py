@@ -10,10 +10,10 @@ from collections.abc import Collection, Mapping, Sequence
 from importlib.resources import files
 from typing import Any, NamedTuple
 
-from fedlocal.config.arguments import override_text, with_limit
+from fedlocal.config.arguments import allow_shared_keys, format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.dotted_strategy import DOTTED
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.flat_config import flatten
 
@@ -38,13 +38,13 @@ class MethodSetting(NamedTuple):
     @property
     def applied(self) -> str:
         """The ordinary override that gives a run this setting."""
-        return with_limit([f"{self.key}={self.value}"])[0]
+        return allow_shared_keys([f"{self.key}={self.value}"])[0]
 
 
-def method_setting(override: str) -> MethodSetting | None:
+def parse_strategy_setting(override: str) -> MethodSetting | None:
     """Return the setting of one strategy that an override gives; None for other overrides.
 
-    >>> method_setting("+per_strategy.fedprox.strategy.mu=0.01")
+    >>> parse_strategy_setting("+per_strategy.fedprox.strategy.mu=0.01")
     MethodSetting(strategy='fedprox', key='strategy.mu', value='0.01')
     """
     found = _OVERRIDE.fullmatch(override)
@@ -57,7 +57,7 @@ def _split_name(first: str, rest: str) -> tuple[str, str]:
     >>> _split_name("mine", "Mine.strategy.mu"), _split_name("fedavg", "variable.lr")
     (('mine.Mine', 'strategy.mu'), ('fedavg', 'variable.lr'))
     """
-    parts, known = rest.split("."), {name for names in top_level() for name in names}
+    parts, known = rest.split("."), {name for names in read_top_level_names() for name in names}
     start = next((at for at, part in enumerate(parts) if part in known), 0)
     is_builtin = start and files("fedlocal.conf").joinpath(f"strategy/{first}.yaml").is_file()
     if is_builtin and not parts[start - 1][:1].isupper():
@@ -65,17 +65,17 @@ def _split_name(first: str, rest: str) -> tuple[str, str]:
     return ".".join([first, *parts[:start]]), ".".join(parts[start:])
 
 
-def ordinary(overrides: Sequence[str]) -> list[str]:
+def select_ordinary_overrides(overrides: Sequence[str]) -> list[str]:
     """Return the overrides that are not settings of one strategy."""
-    return [one for one in overrides if method_setting(one) is None]
+    return [one for one in overrides if parse_strategy_setting(one) is None]
 
 
-def is_users_variable(*texts: object) -> bool:
+def has_per_strategy_reference(*texts: object) -> bool:
     """Return whether settings refer to `${per_strategy}`, which makes it a variable of the user."""
     return any(re.search(rf"\$\\?\{{\s*\.*{PER_STRATEGY}\b", str(text)) for text in texts)
 
 
-def method_settings(
+def collect_strategy_settings(
     overrides: Sequence[str], recipe: Any, strategies: Collection[str]
 ) -> list[MethodSetting]:
     """Return the typed settings, and the settings of a recipe that no typed key overrides.
@@ -88,8 +88,8 @@ def method_settings(
     Raises:
         ValueError: A setting names an unknown strategy, no key, or a key that cannot differ.
     """
-    typed = [setting for one in overrides if (setting := method_setting(one))]
-    keys = {*map(override_key, ordinary(overrides))}
+    typed = [setting for one in overrides if (setting := parse_strategy_setting(one))]
+    keys = {*map(override_key, select_ordinary_overrides(overrides))}
     taken = {(one.strategy, one.key) for one in typed}
     from_files = [
         one
@@ -110,23 +110,23 @@ def _of_recipe(recipe: Any) -> list[MethodSetting]:
     if not isinstance(recipe, Mapping) or not all(isinstance(x, Mapping) for x in recipe.values()):
         raise ValueError(
             f"{PER_STRATEGY} needs a strategy and a key, as in +{PER_STRATEGY}.fedprox.lr=0.01;"
-            f" got {override_text(recipe)}"
+            f" got {format_override_value(recipe)}"
         )
     return [
-        MethodSetting(*_split_name(strategy, key), override_text(value))
+        MethodSetting(*_split_name(strategy, key), format_override_value(value))
         for strategy, settings in recipe.items()
         for key, value in flatten(settings).items()
     ]
 
 
-def for_strategy(overrides: Sequence[str], strategy: str) -> list[str]:
+def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[str]:
     """Remove the settings of other strategies, and the keys that this strategy sets itself.
 
     >>> given = ["lr=0.1", "H=5", "+per_strategy.fedavg.lr=0.3", "+per_strategy.mime.H=1"]
-    >>> for_strategy(given, "fedavg")
+    >>> select_strategy_overrides(given, "fedavg")
     ['H=5', '+per_strategy.fedavg.lr=0.3']
     """
-    settings = {one: method_setting(one) for one in overrides}
+    settings = {one: parse_strategy_setting(one) for one in overrides}
     own = {one.key for one in settings.values() if one and one.strategy == strategy}
     return [
         one
@@ -135,7 +135,7 @@ def for_strategy(overrides: Sequence[str], strategy: str) -> list[str]:
     ]
 
 
-def without_other_methods(jobs: Sequence[Sequence[str]]) -> tuple[list[list[str]], list[str]]:
+def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[str]], list[str]]:
     """Return the jobs of a sweep with only the settings of their own strategies, and warnings.
 
     Jobs that differed only in the removed settings become one job.
@@ -143,15 +143,19 @@ def without_other_methods(jobs: Sequence[Sequence[str]]) -> tuple[list[list[str]
     kept, seen = list[list[str]](), set[tuple[str, ...]]()
     for job in jobs:
         chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        own = for_strategy(job, chosen[-1]) if chosen and ordinary(job) != [*job] else [*job]
+        own = (
+            select_strategy_overrides(job, chosen[-1])
+            if chosen and select_ordinary_overrides(job) != [*job]
+            else [*job]
+        )
         if own == [*job] or (*own,) not in seen:
             kept.append(own)
             seen.add((*own,))
     used = {one for job in kept for one in job}
-    unused = (method_setting(one) for job in jobs for one in job if one not in used)
-    return kept, [*dict.fromkeys(no_effect(one) for one in unused if one)]
+    unused = (parse_strategy_setting(one) for job in jobs for one in job if one not in used)
+    return kept, [*dict.fromkeys(describe_unused_setting(one) for one in unused if one)]
 
 
-def no_effect(setting: MethodSetting) -> str:
+def describe_unused_setting(setting: MethodSetting) -> str:
     """Return the warning about a typed setting whose strategy does not run."""
     return f"{setting.override} has no effect, because no run has strategy={setting.strategy}"

@@ -10,7 +10,7 @@ from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.data import VALIDATION
 from fedlocal.data.dataset import Dataset
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.leakage import non_private_cost
+from fedlocal.rounds.privacy.leakage import build_non_private_cost
 from fedlocal.runs.results.model_privacy import UNPROTECTED, get_guarantee, read_guarantee
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.reading import FileRefused, read_json
@@ -35,7 +35,7 @@ def find_held_out_sets(dataset: Dataset, target: str) -> tuple[str, ...] | None:
 def find_preprocessing_costs(dataset: Dataset) -> Iterator[PrivacyCost]:
     """Yield the privacy cost of the preprocessing statistics of the clients' examples."""
     if dataset.learnt:
-        yield non_private_cost(dataset.learnt)
+        yield build_non_private_cost(dataset.learnt)
 
 
 def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:

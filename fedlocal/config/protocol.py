@@ -12,7 +12,7 @@ from typing import Any
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal.config.arguments import override_text
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.named_clients import OPEN
 from fedlocal.config.unused_settings import unread
 from fedlocal.utils.flat_config import flatten
@@ -44,7 +44,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
     Raises:
         ValueError: The block is malformed.
     """
-    block = _written(cfg)[PUBLISHED] if PUBLISHED in cfg.keys() else None
+    block = _read_unresolved(cfg)[PUBLISHED] if PUBLISHED in cfg.keys() else None
     # Anything else of this name is a variable of the user.
     if not isinstance(block, dict) or "sources" not in block:
         return
@@ -52,9 +52,11 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         del cfg[PUBLISHED]
     try:
         _check_keys(block)
-        deviations = [*_deviations(block.get("deviations", ()), cfg)]
-        reasons = [*_deviations(block.get("incomparable", ()), cfg)]
-        found = [(cell, one) for cell, one in _results(block["sources"]) if _selects(cell, cfg)]
+        deviations = [*_list_deviations(block.get("deviations", ()), cfg)]
+        reasons = [*_list_deviations(block.get("incomparable", ()), cfg)]
+        found = [
+            (cell, one) for cell, one in _results(block["sources"]) if _has_settings(cell, cfg)
+        ]
     except (TypeError, ValueError) as error:
         raise ValueError(f"the block {PUBLISHED} of the experiment: {error}") from error
     record = {"recipe": block["recipe"], "results": [], "deviations": [], "changed": []}
@@ -62,7 +64,9 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         # A result that names more settings is the more specific one.
         cell = max((cell for cell, _ in found), key=len)
         protocol = compose((f"experiment={block['recipe']}", *cell))
-        is_npz = _choice(cfg, "dataset") == "npz" != _choice(protocol, "dataset")
+        is_npz = (
+            _get_chosen_option(cfg, "dataset") == "npz" != _get_chosen_option(protocol, "dataset")
+        )
         # The shape is that of the recipe's own dataset.
         shape = None if any(one.startswith("dataset") for one in cell) else block.get("examples")
         is_npz = is_npz and len(shape or ()) == _IMAGE_AXES
@@ -84,7 +88,9 @@ def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
         cfg[RECORD].changed = [*cfg[RECORD].changed, *added]
 
 
-def with_examples(record: Mapping[str, Any], shape: Sequence[int], tests: int) -> dict[str, Any]:
+def complete_published_record(
+    record: Mapping[str, Any], shape: Sequence[int], tests: int
+) -> dict[str, Any]:
     """Complete a run's record once its data are known: other training examples are a change.
 
     Args:
@@ -126,7 +132,7 @@ def _results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResul
             yield shlex.split(str(cell)), PublishedResult(**named, **about)
 
 
-def _deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
+def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
     """Yield the deviations of a run; an entry {overrides: text} applies to the runs it selects."""
     for entry in entries:
         if not isinstance(entry, dict):
@@ -136,14 +142,14 @@ def _deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
             if "=" not in str(cell):
                 # A sentence with a colon.
                 yield f"{cell}: {text}"
-            elif _selects(shlex.split(str(cell)), cfg):
+            elif _has_settings(shlex.split(str(cell)), cfg):
                 yield str(text)
 
 
-def _selects(cell: Sequence[str], cfg: DictConfig) -> bool:
+def _has_settings(cell: Sequence[str], cfg: DictConfig) -> bool:
     """Return whether a run has the settings of a result."""
     return all(
-        (_choice(cfg, one.key_or_group) or _value(cfg, one.key_or_group)) == one.value()
+        (_get_chosen_option(cfg, one.key_or_group) or _value(cfg, one.key_or_group)) == one.value()
         for one in OverridesParser.create().parse_overrides([*cell])
     )
 
@@ -158,27 +164,27 @@ def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[st
     for group in dict.fromkeys([*cfg.hydra.runtime.choices, *protocol.hydra.runtime.choices]):
         is_free = "@" in group or group.partition("/")[0] in _FREE
         is_free = is_free or (is_npz and group == "dataset")
-        if not is_free and _choice(cfg, group) != _choice(protocol, group):
+        if not is_free and _get_chosen_option(cfg, group) != _get_chosen_option(protocol, group):
             ignored.append(group)
-            yield f"{group}={_choice(cfg, group) or 'null'}"
+            yield f"{group}={_get_chosen_option(cfg, group) or 'null'}"
     # As written, so that a changed key is named without the keys that refer to it.
-    ours, theirs = (flatten(_written(one)) for one in (cfg, protocol))
+    ours, theirs = (flatten(_read_unresolved(one)) for one in (cfg, protocol))
     for key in dict.fromkeys([*theirs, *ours]):
         if _is_within(key, ignored) or ours.get(key) == theirs.get(key):
             continue
         if (value := _value(cfg, key)) != _value(protocol, key):
-            yield f"{key}={override_text(value)}"
+            yield f"{key}={format_override_value(value)}"
 
 
 def _is_within(key: str, groups: Sequence[str]) -> bool:
     return any(f"{key}.".startswith(f"{group}.") for group in groups)
 
 
-def _written(cfg: DictConfig) -> Any:
+def _read_unresolved(cfg: DictConfig) -> Any:
     return OmegaConf.to_container(cfg, resolve=False)
 
 
-def _choice(cfg: DictConfig, group: str) -> str | None:
+def _get_chosen_option(cfg: DictConfig, group: str) -> str | None:
     return cfg.hydra.runtime.choices.get(group)
 
 

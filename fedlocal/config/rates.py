@@ -8,16 +8,16 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 
 from fedlocal.config.arguments import OF_EVERY_RATE
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.type_checks import takes
+from fedlocal.config.type_checks import can_take_parameter
 from fedlocal.slots.inner.base import ConstantRate, Rate
 from fedlocal.slots.inner.lr_schedules import CosineRate, LinearRate, WarmupRate
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def build_rate(cfg: DictConfig) -> Any:
+def build_lr_schedule(cfg: DictConfig) -> Any:
     """Return the schedule of the group `rate`; None if no option is chosen.
 
     Raises:
@@ -51,7 +51,7 @@ def _read_warmup(group: Any) -> dict[str, Any]:
     if not isinstance(group, DictConfig) or "_target_" not in group:
         return {}
     given = [key for key in OF_EVERY_RATE if key in group.keys()]
-    return {key: group[key] for key in given if not takes("rate", group, key)}
+    return {key: group[key] for key in given if not can_take_parameter("rate", group, key)}
 
 
 def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
@@ -66,7 +66,7 @@ def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
 
 
 def _add_warmup(rate: Rate | float, steps: int, first: float, by_round: bool) -> WarmupRate:
-    check_whole("rate.warmup_steps", steps, 0)
+    check_integer("rate.warmup_steps", steps, 0)
     if not 0 <= first <= 1:
         raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {first}")
     if isinstance(rate, WarmupRate):

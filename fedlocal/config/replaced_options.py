@@ -10,15 +10,20 @@ from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, OmegaConf, open_dict
 
-from fedlocal._compat.added_keys import PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED, added_keys, is_added
-from fedlocal._compat.recipes_v4 import as_legacy_file
+from fedlocal._compat.added_keys import (
+    PASSED_IF_ACCEPTED,
+    PASSED_IF_REQUIRED,
+    added_keys,
+    is_added_key,
+)
+from fedlocal._compat.recipes_v4 import to_legacy_path
 from fedlocal._compat.recipes_v5 import CHANGED_SETTINGS
-from fedlocal.config.arguments import override_text
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import OURS
-from fedlocal.config.own_clients import overrides_of
+from fedlocal.config.own_clients import get_task_overrides
 from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.published import PUBLISHED
 from fedlocal.utils.run_warnings import get_logger, log_once
@@ -34,7 +39,7 @@ class ConfigFile(NamedTuple):
     Attributes:
         path: Its name, such as "model/cnn".
         settings: The values that it sets, by their dotted keys in the whole configuration.
-        choices: The options that its defaults list selects, by `name_choice`.
+        choices: The options that its defaults list selects, by `format_choice_key`.
     """
 
     path: str
@@ -44,7 +49,7 @@ class ConfigFile(NamedTuple):
     @property
     def is_recipe(self) -> bool:
         """Whether the file has a block `published`, or was changed to follow its source."""
-        return f"{PUBLISHED}.recipe" in self.settings or as_legacy_file(self.path) != self.path
+        return f"{PUBLISHED}.recipe" in self.settings or to_legacy_path(self.path) != self.path
 
 
 def drop_added_keys(
@@ -57,24 +62,24 @@ def drop_added_keys(
         overrides: The overrides that it was composed from.
         read_files: Returns its files, in the order in which they were merged.
     """
-    if not may_replace(cfg, overrides):
+    if not can_have_replaced_options(cfg, overrides):
         return
     files = read_files()
-    setters = find_setters(files)
-    unexpected = [key for file in files for key in _of_later_releases(cfg, file, setters)]
+    setters = map_keys_to_files(files)
+    unexpected = [key for file in files for key in _list_unpassed_added_keys(cfg, file, setters)]
     for key, former in _find_changed_settings(cfg, files, setters):
-        if is_added(key):
+        if is_added_key(key):
             # A recipe's `per_strategy` value is among the overrides.
             overrides = [one for one in overrides if override_key(one) != key]
             unexpected += [] if _is_required(cfg, key) else [key]
         else:
             OmegaConf.update(cfg, key, former)
-    for key in select_unused(cfg, unexpected, overrides):
-        _warn_of_own_default(cfg, key, _read_settings(cfg).get(key))
+    for key in select_unused_keys(cfg, unexpected, overrides):
+        _warn_of_target_default(cfg, key, _read_settings(cfg).get(key))
         delete_key(cfg, key)
 
 
-def drop_overridden_method_settings(
+def drop_shadowed_per_strategy(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
     """Remove the `per_strategy` settings of a repaired recipe whose keys an extending file sets.
@@ -96,7 +101,7 @@ def drop_overridden_method_settings(
 
     def is_overridden(strategy: str, key: str) -> bool:
         place = places.get(f"{PER_STRATEGY}.{strategy}.{key}", 0)
-        is_repaired = as_legacy_file(files[place].path) != files[place].path
+        is_repaired = to_legacy_path(files[place].path) != files[place].path
         return is_repaired and places.get(key, 0) > place
 
     written: Any = OmegaConf.to_container(cfg, resolve=False)
@@ -107,24 +112,25 @@ def drop_overridden_method_settings(
             cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
         for key in sorted(overridden) if strategy == cfg.hydra.runtime.choices.strategy else ():
             file, own = files[places[key]], f"{PER_STRATEGY}.{strategy}.{key}"
-            is_given = is_typed(key, overrides) or is_typed(own, overrides)
+            is_given = is_set_by_override(key, overrides) or is_set_by_override(own, overrides)
             if not is_given and file.settings[key] != flat[key]:
                 log_once(
                     log,
-                    f"in a new run, {key}={override_text(file.settings[key])} of {file.path}.yaml"
+                    f"in a new run, {key}={format_override_value(file.settings[key])}"
+                    f" of {file.path}.yaml"
                     f" also applies to strategy={strategy}; for the recipe's value, which fedlocal"
-                    f" 0.5 used, give +{own}={override_text(flat[key])}",
+                    f" 0.5 used, give +{own}={format_override_value(flat[key])}",
                 )
 
 
-def find_setters(files: Sequence[ConfigFile]) -> dict[str, ConfigFile]:
+def map_keys_to_files(files: Sequence[ConfigFile]) -> dict[str, ConfigFile]:
     """Return the last file that sets each key, which decides its value."""
     return {key: file for file in files for key in file.settings}
 
 
-def select_unused(cfg: DictConfig, keys: Sequence[str], overrides: Sequence[str]) -> list[str]:
+def select_unused_keys(cfg: DictConfig, keys: Sequence[str], overrides: Sequence[str]) -> list[str]:
     """Return the distinct keys that no override sets and no setting refers to."""
-    untyped = (key for key in dict.fromkeys(keys) if not is_typed(key, overrides))
+    untyped = (key for key in dict.fromkeys(keys) if not is_set_by_override(key, overrides))
     return [key for key in untyped if f"${{{key}}}" not in str(_read_settings(cfg))]
 
 
@@ -140,7 +146,7 @@ def _read_settings(cfg: DictConfig) -> dict[str, Any]:
     return flatten({key: value for key, value in written.items() if key != "hydra"})
 
 
-def may_replace(cfg: DictConfig, overrides: Sequence[str]) -> bool:
+def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool:
     """Return whether an option or target may be replaced, so that the files must be read again."""
     settings = _read_settings(cfg)
     targets = (str(value) for key, value in settings.items() if key.endswith(_TARGET))
@@ -152,7 +158,7 @@ def may_replace(cfg: DictConfig, overrides: Sequence[str]) -> bool:
     )
 
 
-def _of_later_releases(
+def _list_unpassed_added_keys(
     cfg: DictConfig, file: ConfigFile, setters: Mapping[str, ConfigFile]
 ) -> Iterator[str]:
     """Yield the keys that the option in a file has gained, and that its new target does not get."""
@@ -173,7 +179,7 @@ def _find_changed_settings(
     for target, (key, former, present) in CHANGED_SETTINGS.items():
         group = key.partition(".")[0]
         own = [file for file in files if file.settings.get(f"{group}.{_TARGET}") == target][:1]
-        if not own or key not in setters or is_typed(key, overrides_of(cfg)):
+        if not own or key not in setters or is_set_by_override(key, get_task_overrides(cfg)):
             continue
         is_ours = has_key(cfg, key) and (setters[key] in own or setters[key].is_recipe)
         if is_ours and has_other_target(cfg, group, *own):
@@ -195,13 +201,15 @@ def has_other_target(cfg: DictConfig, group: str, *files: ConfigFile) -> bool:
     if target is None or target in originals:
         return False
     try:
-        return all(locate(group, one) is not locate(group, target) for one in originals)
+        return all(
+            locate_target(group, one) is not locate_target(group, target) for one in originals
+        )
     except ValueError:
         # Building the run reports it.
         return False
 
 
-def is_typed(key: str, overrides: Sequence[str]) -> bool:
+def is_set_by_override(key: str, overrides: Sequence[str]) -> bool:
     """Return whether an override sets a key, a part of it, or a mapping that contains it."""
     entry = re.compile(rf"[{{,]\s*{re.escape(key.rpartition('.')[2])}\s*:")
     return any(
@@ -237,7 +245,7 @@ def _find_target(cfg: DictConfig, key: str) -> Any:
     """Return the class or function that gets a key; None if it cannot be imported."""
     group = key.rpartition(".")[0]
     try:
-        return locate(group, OmegaConf.select(cfg, f"{group}.{_TARGET}"))
+        return locate_target(group, OmegaConf.select(cfg, f"{group}.{_TARGET}"))
     except ValueError:
         return None
 
@@ -250,12 +258,12 @@ def _find_parameter(cfg: DictConfig, key: str) -> Parameter | None:
         return None
 
 
-def _warn_of_own_default(cfg: DictConfig, key: str, value: Any) -> None:
+def _warn_of_target_default(cfg: DictConfig, key: str, value: Any) -> None:
     """Warn if a target's own default differs from the value in the option."""
     if (parameter := _find_parameter(cfg, key)) is not None and parameter.default != value:
         target = OmegaConf.select(cfg, f"{key.rpartition('.')[0]}.{_TARGET}")
         log_once(
             log,
             f"in a new run, {target} keeps its own default {parameter.name}={parameter.default!r};"
-            f" for the default of the option, give {key}={override_text(value)}",
+            f" for the default of the option, give {key}={format_override_value(value)}",
         )

@@ -10,7 +10,7 @@ from typing import Any
 
 from omegaconf import DictConfig, ListConfig, OmegaConf
 
-from fedlocal.config.search import optimization_direction
+from fedlocal.config.search import choose_search_direction
 from fedlocal.utils.run_layout import HYDRA_RECORDS, ORIGIN
 
 # Characters that are special in a path, in a shell or on Windows.
@@ -47,7 +47,7 @@ def goal_metric(personal: Sequence[str] | None, buffers: str, clients: bool | No
 
 def search_direction(metric: str | None, mode: str, *, _root_: DictConfig | None = None) -> str:
     """Return whether a search maximizes or minimizes the goal's metric."""
-    return optimization_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
+    return choose_search_direction(DictConfig({}) if _root_ is None else _root_, metric, mode)
 
 
 RESOLVERS: dict[str, Callable[..., Any]] = {
@@ -83,12 +83,12 @@ def qualify_resolvers(cfg: DictConfig) -> None:
     ({'a': [{'b': '${fedlocal.div:1,${fedlocal.add:1,3}}'}]}, 0.25)
     """
     register_resolvers(_NAMESPACE)
-    _qualify(cfg, OmegaConf.to_container(cfg, resolve=False))
+    _qualify_node(cfg, OmegaConf.to_container(cfg, resolve=False))
 
 
-def _qualify(node: DictConfig | ListConfig, written: Any) -> None:
+def _qualify_node(node: DictConfig | ListConfig, written: Any) -> None:
     for key, value in written.items() if isinstance(written, dict) else enumerate(written):
         if isinstance(value, dict | list):
-            _qualify(node[key], value)
+            _qualify_node(node[key], value)
         elif isinstance(value, str) and _CALL.search(value):
             node[key] = _CALL.sub(rf"\1{_NAMESPACE}", value)

@@ -8,14 +8,14 @@ from fedlocal.config.build import Job
 from fedlocal.data.clients import held_mask
 from fedlocal.methods.simulation import get_decision
 from fedlocal.rounds.attacks import Attack, NoAttack
-from fedlocal.rounds.extensions.attack import attack_of
+from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.goal import find_budget
-from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
+from fedlocal.rounds.memory_needs import find_group_runner, old_state_readers, single_update_readers
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
+from fedlocal.runs.callbacks.progress_checks import list_snapshot_keepers
 from fedlocal.runs.results.devices import describe_devices
-from fedlocal.runtime.distributed import divides_clients
+from fedlocal.runtime.distributed import can_shard_clients
 from fedlocal.slots import Period
 from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
@@ -24,7 +24,7 @@ from fedlocal.slots.period.divided import Divided
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.opt_in import opted_in
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import record_warning
 from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.trees import leaves
@@ -37,8 +37,8 @@ PERSONAL = (
 _TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 
-def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
-    """Print the preprocessing of tabular data, and what the run trains; see `headline`.
+def print_run_banner(job: Job, about: Mapping[str, Any]) -> None:
+    """Print the preprocessing of tabular data, and what the run trains; see `format_headline`.
 
     `about` is the run's description, from `fedlocal.config.compose.describe_run`.
     """
@@ -52,11 +52,11 @@ def print_first_lines(job: Job, about: Mapping[str, Any]) -> None:
         get_decision(job.simulation).describe(),
     )
     _record_table_warnings(job)
-    for line in (*_describe_table(job), headline(job, choices), *notes):
+    for line in (*_describe_table(job), format_headline(job, choices), *notes):
         print(visible(line), flush=True)
 
 
-def print_sweep_lines(job: Job) -> None:
+def print_sweep_banner(job: Job) -> None:
     """Print the preprocessing of tabular data, the device and the scoring, once per sweep."""
     lines = (
         *_describe_table(job, alone=False),
@@ -104,7 +104,7 @@ def _describe_evaluations(job: Job, choices: Mapping[str, str]) -> tuple[str, ..
     windows = ", ".join(f"{len(y):,} {name}" for name, y in sizes.items())
     count = -(-sim.rounds // sim.evaluate.every)
     return (
-        f"{count_of(count, 'evaluation')} of {sum(y.numel() for y in sizes.values()):,} tokens"
+        f"{format_count(count, 'evaluation')} of {sum(y.numel() for y in sizes.values()):,} tokens"
         f"{'' if count == 1 else ' each'}: {windows} windows"
         " (evaluate.every, evaluate.train_examples, dataset.test_windows)",
     )
@@ -118,7 +118,7 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     members = ceil(sim.participation * len(sim.clients))
     if not isinstance(sim, Simulation) or not is_large(members, len(sim.start)):
         return
-    is_streamed = job.engine is None and (trains_in_groups(sim) or divides_clients(sim))
+    is_streamed = job.engine is None and (find_group_runner(sim) or can_shard_clients(sim))
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
     if not has_cohorts(sim):
         readers, runtime = ["timing=asynchronous"], []
@@ -130,18 +130,18 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
             f" ({decimal(members * sim.start.nbytes)} and copies), for {', '.join(readers)}"
         )
     best = [] if sim.keep_best is None else ["checkpoint.best"]
-    callbacks = [f"the callback {name}" for name in snapshot_keepers(job.callbacks)]
+    callbacks = [f"the callback {name}" for name in list_snapshot_keepers(job.callbacks)]
     state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
     if state and (readers := old_state_readers(sim) + callbacks + best + runtime):
         yield (
             f"memory: a round also holds earlier states of its clients"
             f" ({decimal(members * state)}), for {', '.join(readers)}"
         )
-    if state and callbacks and divides_clients(sim):
+    if state and callbacks and can_shard_clients(sim):
         yield f"memory: every process holds the states of all clients, for {', '.join(callbacks)}"
 
 
-def headline(job: Job, choices: Mapping[str, str]) -> str:
+def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     """Return one line that says what a run trains, and on which device.
 
     Args:
@@ -156,23 +156,23 @@ def headline(job: Job, choices: Mapping[str, str]) -> str:
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
     if isinstance(sim, Simulation):
         note = PERSONAL if sim.has_personal and not held_out else ""
-        parameters = count_of(len(sim.start), "parameter", ",")
+        parameters = format_count(len(sim.start), "parameter", ",")
     else:
         note = "; each client keeps its own model" * sim.keeps_models
-        parameters = count_of(sim.trained_size, "parameter", ",") + " on client 0" * (
+        parameters = format_count(sim.trained_size, "parameter", ",") + " on client 0" * (
             sim.model is None
         )
-    length = count_of(sim.rounds, "round")
+    length = format_count(sim.rounds, "round")
     if sim.max_steps is not None:
-        length = f"{count_of(sim.max_steps, 'local step')} in at most {length}"
+        length = f"{format_count(sim.max_steps, 'local step')} in at most {length}"
     if budget := find_budget(sim.goal):
         length = f"until {budget} or {length}"
-    attack = attack_of(sim) if isinstance(sim, Simulation) else sim.protocol.attack
+    attack = get_attack(sim) if isinstance(sim, Simulation) else sim.protocol.attack
     note += "" if attack is None else f"; {_describe_attack(attack, choices)}"
-    examples = count_of(int(held_mask(sim.clients).sum()), "example", ",")
+    examples = format_count(int(held_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
-        f" {count_of(len(sim.clients), 'client')} by {split} partition, {method},"
+        f" {format_count(len(sim.clients), 'client')} by {split} partition, {method},"
         f" {_describe_period(sim.period)}, {length}{note};"
         f" {describe_devices(sim, job.engine)}"
     )
@@ -196,7 +196,7 @@ def _describe_period(period: Period) -> str:
     if isinstance(period, PeriodWrapper):
         return f"{'' if isinstance(period, Grace) else 'up to '}{_describe_period(period.within)}"
     if isinstance(period, Divided):
-        return f"H={period.period} over {count_of(period.parts, 'round')}"
+        return f"H={period.period} over {format_count(period.parts, 'round')}"
     if not isinstance(period, SwitchPeriod):
         return str(period)
     first = f" (at first {period.before})" if period.at else ""

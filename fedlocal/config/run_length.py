@@ -5,7 +5,7 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal.rounds.cost_budget import sets_budget
+from fedlocal.rounds.cost_budget import is_budget_goal
 from fedlocal.slots.period.adacomm import AdaComm
 from fedlocal.slots.period.around import layers
 from fedlocal.slots.strategy import Strategy
@@ -19,7 +19,7 @@ def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int
 
     `cfg.rounds` keeps its value, and so do the defaults that refer to it.
     """
-    if sets_budget(cfg.get("goal")):
+    if is_budget_goal(cfg.get("goal")):
         _warn_of_schedules(cfg, f"the budget of {cfg.goal.metric}")
     if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
         return cfg.rounds
@@ -35,7 +35,7 @@ def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
     """Warn if the rounds counted from `steps` take another number of local steps."""
     if cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds") or strategy.rounds:
         return
-    if sets_budget(cfg.get("goal")):
+    if is_budget_goal(cfg.get("goal")):
         return
     if (needed := _count_rounds(strategy, cfg.steps)) not in (None, cfg.rounds):
         log.warning(

@@ -6,7 +6,7 @@ from typing import Any
 from omegaconf import DictConfig, open_dict
 
 from fedlocal.config.errors import instantiate_group
-from fedlocal.config.type_checks import offers_arrivals
+from fedlocal.config.type_checks import has_arrivals_option
 from fedlocal.rounds.clock import Clock
 from fedlocal.rounds.clock.arrivals import RealClock, StoredClock
 from fedlocal.utils.run_warnings import get_logger, log_once
@@ -17,7 +17,7 @@ log = get_logger(__name__)
 def instantiate_runtime(cfg: DictConfig) -> Any:
     """Return the runtime or the engine."""
     group = cfg.runtime
-    if offers_arrivals(group):
+    if has_arrivals_option(group):
         group = deepcopy(group)
         with open_dict(group):
             group.pop("arrivals", None)
@@ -27,7 +27,7 @@ def instantiate_runtime(cfg: DictConfig) -> Any:
 def instantiate_clock(cfg: DictConfig) -> Clock:
     """Return the clock; raise ValueError if the run asks for a stored order and for a new one."""
     clock = instantiate_group("clock", cfg.clock)
-    if cfg.runtime.get("arrivals") != "real" or not offers_arrivals(cfg.runtime):
+    if cfg.runtime.get("arrivals") != "real" or not has_arrivals_option(cfg.runtime):
         return clock
     if isinstance(clock, StoredClock):
         raise ValueError("clock=arrivals follows a stored order; leave runtime.arrivals=real out")

@@ -6,7 +6,7 @@ from hydra.core.config_store import ConfigStore
 from hydra.core.plugins import Plugins
 from omegaconf import DictConfig
 
-from fedlocal.rounds.cost_budget import sets_budget
+from fedlocal.rounds.cost_budget import is_budget_goal
 from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.goal import Goal, KeepBest, find_budget
 
@@ -34,9 +34,9 @@ def choose_search_metric(goal: Goal, best: KeepBest | None) -> KeepBest:
     return best or KeepBest(Goal().column, "max")
 
 
-def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
+def choose_search_direction(cfg: DictConfig, metric: str | None, mode: str) -> str:
     """Return "maximize" or "minimize", by the mode, the declaration of the metric or its name."""
-    if sets_budget(cfg.get("goal")):
+    if is_budget_goal(cfg.get("goal")):
         metric = cfg.checkpoint.best
         mode = cfg.checkpoint.mode if metric else "auto"
     column = metric or Goal().column
@@ -49,10 +49,10 @@ def optimization_direction(cfg: DictConfig, metric: str | None, mode: str) -> st
 def _build_metrics(cfg: DictConfig) -> Mapping[str, object]:
     """Return the configured metrics by name."""
     # Every command imports this file, and few need it.
-    from fedlocal.config.components import metrics_of
+    from fedlocal.config.components import build_metrics
 
     try:
-        return metrics_of(cfg)
+        return build_metrics(cfg)
     except Exception:
         # Every trial reports why its metrics cannot be built.
         return {}

@@ -23,7 +23,7 @@ from fedlocal.utils.formats import (
     with_former_settings,
     with_present_targets,
 )
-from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_text
 from fedlocal.utils.run_warnings import get_logger, log_once
 from fedlocal.utils.version import __version__
 
@@ -58,7 +58,7 @@ class StoredConf(ReadOnce):
     def __init__(self, file: Path) -> None:
         super().__init__("main", CONF)
         advice = "restore it, or delete it to use the installed defaults and recipes"
-        with parsing(file, "the defaults and recipes of a sweep", advice):
+        with explain_parse_errors(file, "the defaults and recipes of a sweep", advice):
             content = json.loads(file.read_bytes())
             check_format(file, content["format"])
             self.texts: dict[str, str] = dict(content["files"])

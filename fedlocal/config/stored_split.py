@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from omegaconf import DictConfig, open_dict
 
-from fedlocal.config.arguments import override_text
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.build import Job, build
 from fedlocal.config.data_function import REPLAY, Replay, has_data_function, silence_warnings
 from fedlocal.config.errors import ConfigError
@@ -28,7 +28,7 @@ from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
 from fedlocal.runs.checkpoints.fingerprint import Identity, examples_digest
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.utils.formats import check_format, parse_release
-from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 from fedlocal.utils.run_layout import CHECKPOINT, ORIGIN, PARTITION, SPLIT, SUMMARY, SWEEP
 from fedlocal.utils.run_warnings import get_logger
 
@@ -62,13 +62,13 @@ def keep_split(cfg: DictConfig, folder: Path) -> list[str]:
         return []
     with open_dict(cfg.dataset):
         cfg.dataset[REPLAY] = plain = asdict(replay) | {"earlier": [*replay.earlier]}
-    return [f"dataset.{REPLAY}={override_text(plain)}"]
+    return [f"dataset.{REPLAY}={format_override_value(plain)}"]
 
 
 def has_stored_partition(job: Job, folder: Path) -> bool:
     """Return whether each client has the positions and the class counts that the folder records."""
     path = folder / PARTITION
-    with parsing(path, "a partition", "run again in another folder"):
+    with explain_parse_errors(path, "a partition", "run again in another folder"):
         if digest(load_npz(path)) != digest(job.partition):
             return False
         with np.load(path, allow_pickle=False) as arrays:
@@ -77,7 +77,9 @@ def has_stored_partition(job: Job, folder: Path) -> bool:
 
 
 def _read_replay(folder: Path) -> Replay | None:
-    with parsing(folder / SPLIT, "the record of a split", "remove it to let the run find its rows"):
+    with explain_parse_errors(
+        folder / SPLIT, "the record of a split", "remove it to let the run find its rows"
+    ):
         record = json.loads((folder / SPLIT).read_bytes())
         check_format(folder / SPLIT, record["format"])
         return None if record["replay"] is None else Replay(**record["replay"])
@@ -127,7 +129,7 @@ class _StoredRun:
 
     def _match(self, job: Job) -> tuple[_Match, str]:
         if (saved := self._read_identity()) is None:
-            with parsing(self._folder / SUMMARY, "the summary of a run"):
+            with explain_parse_errors(self._folder / SUMMARY, "the summary of a run"):
                 stored = read_json(self._folder / SUMMARY).get("data_sha256")
             # A finished run that cannot be compared is left as it is.
             data = stored and job.digest() if job.digest else stored
@@ -175,7 +177,9 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
 
 def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial]]:
     """Yield each repeatable way in which the run may have got its rows, with its trial."""
-    with parsing(folder / ORIGIN, "the origin of a run", "run again in another folder"):
+    with explain_parse_errors(
+        folder / ORIGIN, "the origin of a run", "run again in another folder"
+    ):
         origin = read_json(folder / ORIGIN)
         release = parse_release(origin["versions"]["fedlocal"])
         histories = _list_histories(folder, origin["config"]["dataset"])

@@ -11,8 +11,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal._compat.package_shadowing import PACKAGES, full_name, users_own
-from fedlocal.config.errors import instantiate_group, own_failure
+from fedlocal._compat.package_shadowing import PACKAGES, find_shadowing_module, qualify_target
+from fedlocal.config.errors import describe_user_code_error, instantiate_group
 from fedlocal.config.user_modules import track_imports
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import collect_warnings, record_warnings
@@ -23,7 +23,7 @@ SHOWN = 8
 _IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
 
 
-def locate(place: str, path: str, key: str = "_target_") -> Any:
+def locate_target(place: str, path: str, key: str = "_target_") -> Any:
     """Return the callable of a dotted path.
 
     Args:
@@ -34,17 +34,17 @@ def locate(place: str, path: str, key: str = "_target_") -> Any:
     Raises:
         ValueError: No such module, nothing of that name in it, or a module that fails on import.
 
-    >>> locate("model", "fractions.Fraction")
+    >>> locate_target("model", "fractions.Fraction")
     <class 'fractions.Fraction'>
     """
-    given, (first, *names) = f"{place}.{key}={path}", full_name(str(path)).split(".")
+    given, (first, *names) = f"{place}.{key}={path}", qualify_target(str(path)).split(".")
     found: Any = _imported(given, first)
     for name in names:
         module = f"{found.__name__}.{name}" if hasattr(found, "__path__") else ""
         if module and not hasattr(found, name) and find_spec(module):
             _imported(given, module)
         if not hasattr(found, name):
-            raise ValueError(f"{given}: {_without(found, name)}")
+            raise ValueError(f"{given}: {_explain_missing_name(found, name)}")
         found = getattr(found, name)
     if not callable(found):
         raise ValueError(f"{given} is {found!r}, which cannot be called")
@@ -69,14 +69,16 @@ def search_working_directory() -> Iterator[None]:
         yield
     finally:
         new = sys.modules.keys() - known
-        local = {name for name in new if "." not in name and _is_in(sys.modules[name], folder)}
+        local = {
+            name for name in new if "." not in name and _is_in_folder(sys.modules[name], folder)
+        }
         sys.path.remove(str(folder))
         for name in new:
             if name.partition(".")[0] in local:
                 del sys.modules[name]
 
 
-def _is_in(module: ModuleType, folder: Path) -> bool:
+def _is_in_folder(module: ModuleType, folder: Path) -> bool:
     """Return whether a module's file, or a package's folder, lies directly in a folder."""
     members = getattr(module, "__dict__", {})
     places = members.get("__path__") or [members.get("__file__") or ""]
@@ -86,12 +88,14 @@ def _is_in(module: ModuleType, folder: Path) -> bool:
 def _imported(given: str, module: str) -> ModuleType:
     """Import a module; on failure raise a ValueError that quotes the setting `given`."""
     package = module.partition(".")[0]
-    is_ours = package == "fedlocal" or (package in PACKAGES and users_own(package) is None)
+    is_ours = package == "fedlocal" or (
+        package in PACKAGES and find_shadowing_module(package) is None
+    )
     try:
         with nullcontext() if is_ours or module in sys.modules else track_imports(module):
             return _import_with_warnings(module)
     except Exception as error:
-        reason = own_failure(error) or str(error).partition("\n")[0]
+        reason = describe_user_code_error(error) or str(error).partition("\n")[0]
         if isinstance(error, ModuleNotFoundError) and error.name == module:
             reason = (
                 f"there is no module {module} in {Path.cwd()}, the working directory, nor among"
@@ -111,7 +115,7 @@ def _import_with_warnings(module: str) -> ModuleType:
         return import_module(module)
 
 
-def _without(found: Any, name: str) -> str:
+def _explain_missing_name(found: Any, name: str) -> str:
     """Say that a module or class lacks a name, and what a module defines."""
     home = getattr(found, "__name__", repr(found))
     # The file shows whether a package of the same name hides the user's own.
@@ -122,14 +126,14 @@ def _without(found: Any, name: str) -> str:
     return f"{home}{file} has no {name}{did_you_mean(name, own)}{has}"
 
 
-def function_of(place: str, part: Any) -> Any:
+def build_callable(place: str, part: Any) -> Any:
     """Return the function of a `_target_` with its keywords, or an instance of a class.
 
     Raises:
         ValueError: The class cannot be made from its keywords.
     """
     make = instantiate_group(place, part, _convert_="all", _partial_=True)
-    if not isinstance(locate(place, part._target_), type):
+    if not isinstance(locate_target(place, part._target_), type):
         return make
     try:
         return make()

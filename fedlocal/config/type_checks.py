@@ -15,8 +15,8 @@ from omegaconf import DictConfig, OmegaConf
 
 from fedlocal.config.arguments import OF_EVERY_DATASET, OF_EVERY_MODEL, OF_EVERY_RATE
 from fedlocal.config.data_function import has_data_function
-from fedlocal.config.errors import suggestion
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.errors import suggest_key
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.data.clients.batch_sizes import check_batch_size, is_per_client
 from fedlocal.methods.method import Method
 from fedlocal.objective.options import ModelOptions
@@ -62,14 +62,14 @@ def check_settings(cfg: DictConfig) -> None:
             continue
         if key == "batch_size" and is_per_client(value):
             check_batch_size(value)
-        elif not _suits(value, int) or value < least:
+        elif not _has_type(value, int) or value < least:
             raise ValueError(
                 f"{key} must be a whole number >= {least}, got {value!r}; for example"
                 f" {key}={example}"
             )
     check_seed(cfg.seed)
     for key, kind in TYPES.items():
-        _require(key, cfg[key], kind)
+        _check_type(key, cfg[key], kind)
     for key in sorted(OmegaConf.missing_keys(cfg)):
         raise ValueError(f"{key} must be given; add {key}=... to the command line")
     for key, value in cfg.items():
@@ -83,13 +83,13 @@ def _check_group(name: str, group: Any) -> None:
     hints = _list_hints(name, group)
     for key in _keys(group):
         if key not in hints and Parameter.VAR_KEYWORD not in hints.values():
-            near = suggestion(group, name, key, [*hints])
+            near = suggest_key(group, name, key, [*hints])
             # The advice for a usual name may be this very key.
             near = "" if f" {name}.{key}=" in near else near
             raise ValueError(
                 f"{name} has no setting {key}{near}; it takes {', '.join(hints) or 'none'}"
             )
-        _require(f"{name}.{key}", group[key], hints.get(key, Any))
+        _check_type(f"{name}.{key}", group[key], hints.get(key, Any))
         _check_group(f"{name}.{key}", group[key])
 
 
@@ -97,19 +97,25 @@ def _list_hints(name: str, group: DictConfig) -> dict[str, Any]:
     """Return `_settings`, and those that the run applies for a user's method or data function."""
     hints = _settings(name, group)
     if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
-        if is_method_class(locate(name, group._target_)):
+        if is_method_class(locate_target(name, group._target_)):
             hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
-    if name == "dataset" and has_data_function(group) and not takes(name, group, "seed"):
+    if (
+        name == "dataset"
+        and has_data_function(group)
+        and not can_take_parameter(name, group, "seed")
+    ):
         hints["seed"] = int | None
-    if name == "runtime" and offers_arrivals(group):
+    if name == "runtime" and has_arrivals_option(group):
         hints["arrivals"] = Literal["simulated", "real"]
     return hints
 
 
-def offers_arrivals(runtime: DictConfig) -> bool:
+def has_arrivals_option(runtime: DictConfig) -> bool:
     """Return whether a runtime is an engine, for which the run applies the key `arrivals`."""
-    is_engine = "_target_" in runtime and hasattr(locate("runtime", runtime._target_), "run_job")
-    return is_engine and not takes("runtime", runtime, "arrivals")
+    is_engine = "_target_" in runtime and hasattr(
+        locate_target("runtime", runtime._target_), "run_job"
+    )
+    return is_engine and not can_take_parameter("runtime", runtime, "arrivals")
 
 
 def list_accepted_keys(name: str, group: DictConfig, given: Sequence[str]) -> list[str]:
@@ -138,20 +144,30 @@ def _settings(name: str, group: DictConfig) -> dict[str, Any]:
     """Return the annotation of each setting that a group may have."""
     if "_target_" not in group:
         return dict.fromkeys(_keys(group), Any)
-    hints = _parameters(locate(name, group["_target_"])) | _seed(name, _keys(group))
+    hints = _parameters(locate_target(name, group["_target_"])) | _seed(name, _keys(group))
     if name == "companion":
         # Null means the value of the method's local steps.
         hints |= {key: hints[key] | None for key in OF_STEPS if key in hints}
     if name == "model":
         # The group has options of the run in addition to the model's arguments.
         hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
-        hints |= {key: kind for key, kind in OF_EVERY_MODEL.items() if not takes(name, group, key)}
+        hints |= {
+            key: kind
+            for key, kind in OF_EVERY_MODEL.items()
+            if not can_take_parameter(name, group, key)
+        }
     if name == "rate":
-        hints |= {key: kind for key, kind in OF_EVERY_RATE.items() if not takes(name, group, key)}
+        hints |= {
+            key: kind
+            for key, kind in OF_EVERY_RATE.items()
+            if not can_take_parameter(name, group, key)
+        }
     if name == "dataset":
         hints |= {"validation_fraction": float}
         hints |= {
-            key: kind for key, kind in OF_EVERY_DATASET.items() if not takes(name, group, key)
+            key: kind
+            for key, kind in OF_EVERY_DATASET.items()
+            if not can_take_parameter(name, group, key)
         }
     return hints
 
@@ -161,22 +177,22 @@ def _seed(name: str, keys: list[str]) -> dict[str, Any]:
     return {"seed": int | None} if name.split(".")[0] == "partition" and "seed" in keys else {}
 
 
-def takes(name: str, group: DictConfig, key: str) -> bool:
+def can_take_parameter(name: str, group: DictConfig, key: str) -> bool:
     """Return whether the target of a group has a parameter `key`, or takes any."""
-    found = _parameters(locate(name, group["_target_"]))
+    found = _parameters(locate_target(name, group["_target_"]))
     return key in found or Parameter.VAR_KEYWORD in found.values()
 
 
 def _parameters(target: Any) -> dict[str, Any]:
     """Return the annotation of each parameter."""
-    hints = _hints(target)
+    hints = _read_type_hints(target)
     return {
         key: parameter.kind if parameter.kind == Parameter.VAR_KEYWORD else hints.get(key, Any)
-        for key, parameter in _signature(target).items()
+        for key, parameter in _read_signature(target).items()
     }
 
 
-def _hints(target: Any) -> dict[str, Any]:
+def _read_type_hints(target: Any) -> dict[str, Any]:
     made = target.__init__ if isinstance(target, type) and not is_dataclass(target) else target
     try:
         return get_type_hints(made)
@@ -185,7 +201,7 @@ def _hints(target: Any) -> dict[str, Any]:
         return {}
 
 
-def _signature(target: Any) -> Mapping[str, Parameter]:
+def _read_signature(target: Any) -> Mapping[str, Parameter]:
     try:
         return signature(target).parameters
     except ValueError:
@@ -193,16 +209,18 @@ def _signature(target: Any) -> Mapping[str, Parameter]:
         return {"keywords": Parameter("keywords", Parameter.VAR_KEYWORD)}
 
 
-def _require(key: str, value: Any, hint: Any) -> None:
-    if not _suits(value, hint):
-        words = dict.fromkeys(_word(kind) for kind in _kinds(hint))
+def _check_type(key: str, value: Any, hint: Any) -> None:
+    if not _has_type(value, hint):
+        words = dict.fromkeys(_describe_type(kind) for kind in _list_allowed_types(hint))
         allowed = " or ".join(word for word in words if word) or "another kind of value"
-        raise ValueError(f"{key} must be {allowed}, got {value!r}{_as_list(key, value, hint)}")
+        raise ValueError(
+            f"{key} must be {allowed}, got {value!r}{_suggest_list_syntax(key, value, hint)}"
+        )
 
 
-def _as_list(key: str, value: Any, hint: Any) -> str:
+def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
     """Return advice on quotes for a key that takes a list of texts; "" for other keys."""
-    if not any(_item(kind) in (str, Any) for kind in _kinds(hint)):
+    if not any(_get_item_type(kind) in (str, Any) for kind in _list_allowed_types(hint)):
         return ""
     given = value if isinstance(value, Sequence) and not isinstance(value, str) else [value]
     if not given or not all(isinstance(each, str | int | float) for each in given):
@@ -213,40 +231,42 @@ def _as_list(key: str, value: Any, hint: Any) -> str:
     return f"; quote numbers: '{key}=[{quoted}]'"
 
 
-def _word(kind: Any) -> str:
-    if not (item := _item(kind)):
+def _describe_type(kind: Any) -> str:
+    if not (item := _get_item_type(kind)):
         return WORDS.get(kind, "")
-    return f"a list in which each item is {_word(item)}" if _word(item) else "a list"
+    return (
+        f"a list in which each item is {_describe_type(item)}" if _describe_type(item) else "a list"
+    )
 
 
-def _suits(value: Any, hint: Any) -> bool:
-    kinds = _kinds(hint)
+def _has_type(value: Any, hint: Any) -> bool:
+    kinds = _list_allowed_types(hint)
     if Any in kinds:
         return True
     if isinstance(value, Mapping):
         # A nested component is checked on its own.
-        return "_target_" in value or any(map(_maps, kinds))
+        return "_target_" in value or any(map(_is_mapping_type, kinds))
     if isinstance(value, Sequence) and not isinstance(value, str):
-        items = [_item(kind) for kind in kinds if _item(kind)]
-        return any(all(_suits(one, item) for one in value) for item in items)
+        items = [_get_item_type(kind) for kind in kinds if _get_item_type(kind)]
+        return any(all(_has_type(one, item) for one in value) for item in items)
     accepted_by = {int: {int, float}, str: {str, Path}}
     return bool(accepted_by.get(type(value), {type(value)}) & set(kinds))
 
 
-def _kinds(hint: Any) -> tuple[Any, ...]:
+def _list_allowed_types(hint: Any) -> tuple[Any, ...]:
     """Return the members of a union, or the types of the values of a Literal."""
     if get_origin(hint) is Literal:
         return tuple(type(value) for value in get_args(hint))
     if get_origin(hint) in (Union, UnionType):
-        return tuple(kind for member in get_args(hint) for kind in _kinds(member))
+        return tuple(kind for member in get_args(hint) for kind in _list_allowed_types(member))
     return (hint,)
 
 
-def _maps(kind: Any) -> bool:
+def _is_mapping_type(kind: Any) -> bool:
     return (get_origin(kind) or kind) in (dict, Mapping)
 
 
-def _item(kind: Any) -> Any:
+def _get_item_type(kind: Any) -> Any:
     """Return the type of the items of a list or tuple, None for other types."""
     sequences = (list, tuple, Sequence)
     return get_args(kind)[0] if get_origin(kind) in sequences else None

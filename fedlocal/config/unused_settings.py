@@ -64,12 +64,14 @@ def unread(cfg: DictConfig) -> dict[str, str]:
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
-    left = {*TOP, *_replaced(plain)} - ({"steps"} if plain.get("stop_at_steps") else set())
+    left = {*TOP, *_find_superseded_settings(plain)} - (
+        {"steps"} if plain.get("stop_at_steps") else set()
+    )
     texts = [str(raw[key]) for key in raw if key not in left and key.split(".")[0] not in ABOUT]
     while texts:
         text = texts.pop()
         names = re.findall(r"[\w.]+", text) if "${" in text else []
-        read = {key for key in left if any(_refers(name, key) for name in names)}
+        read = {key for key in left if any(_can_refer_to(name, key) for name in names)}
         left -= read
         texts += [str(raw[key]) for key in read if key in raw]
     known = {key for key, value in raw.items() if value is not None} - left
@@ -80,7 +82,7 @@ def unread(cfg: DictConfig) -> dict[str, str]:
     }
 
 
-def _replaced(config: Mapping[str, Any]) -> set[str]:
+def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
     """Return the settings of the method that a schedule or a number of epochs overrides."""
     strategy = config.get("strategy") or {}
     ours = str(strategy.get("_target_")).startswith(OURS)
@@ -89,17 +91,23 @@ def _replaced(config: Mapping[str, Any]) -> set[str]:
     return {key for key, other in found.items() if other}
 
 
-def _refers(name: str, key: str) -> bool:
+def _can_refer_to(name: str, key: str) -> bool:
     """Return whether a name in an interpolation may be that of a key, or of its group.
 
-    >>> _refers("strategy.lr", "strategy.lr"), _refers("strategy.lr", "lr"), _refers("..lr", "lr")
-    (True, False, True)
+    >>> _can_refer_to("strategy.lr", "strategy.lr")
+    True
+    >>> _can_refer_to("strategy.lr", "lr")
+    False
+    >>> _can_refer_to("..lr", "lr")
+    True
     """
     relative = name.startswith(".") and f".{key}".endswith(f".{name.lstrip('.')}")
     return key == name or key.startswith(f"{name}.") or relative
 
 
-def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str, str]) -> None:
+def warn_of_unread_settings(
+    cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str, str]
+) -> None:
     """Warn of each given setting that the run does not read, and name the effective key."""
     given = {one.partition("=")[0].lstrip("+") for one in overrides}
     for key, other in unread(cfg).items():
@@ -120,13 +128,13 @@ def tell_unread(cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str,
             advice = "; add period=constant" if (key, option) == ("H", "epochs") else ""
             log.warning("%s=%s has no effect with %s=%s%s", key, value, group, option, advice)
     for key in sorted(given):
-        _tell_alone(cfg, key)
+        _warn_of_inactive_setting(cfg, key)
     if OmegaConf.select(cfg, "inner._target_") == SGD and "betas" in cfg.strategy:
         for key in sorted(given.intersection(OF_ADAMW)):
             log.warning("%s=%s has no effect with inner=sgd", key, OmegaConf.select(cfg, key))
 
 
-def _tell_alone(cfg: DictConfig, key: str) -> None:
+def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
     """Warn of a given setting that takes effect only with another setting of its group."""
     group, _, name = key.rpartition(".")
     target = OmegaConf.select(cfg, f"{group}._target_") if group else None
@@ -144,7 +152,7 @@ def _tell_alone(cfg: DictConfig, key: str) -> None:
 def used(cfg: DictConfig) -> dict[str, Any]:
     """Return the effective values of the settings that a run does not read; None if unused.
 
-    The numbers of local steps follow from the method, see `with_lengths`.
+    The numbers of local steps follow from the method, see `fill_step_counts`.
     """
     found = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
@@ -153,20 +161,20 @@ def used(cfg: DictConfig) -> dict[str, Any]:
     }
     # The number of processes that read streamed data changes no result.
     is_streamed = OmegaConf.select(cfg, "dataset.stream") is True
-    return found | {"dataset.workers": None} if is_streamed and _has_our_workers(cfg) else found
+    return found | {"dataset.workers": None} if is_streamed and _has_builtin_workers(cfg) else found
 
 
-def _has_our_workers(cfg: DictConfig) -> bool:
+def _has_builtin_workers(cfg: DictConfig) -> bool:
     """Return False if `dataset.workers` is an argument of a user's loader."""
     # Import late: `type_checks` imports torch, which `--help` must not wait for.
-    from fedlocal.config.type_checks import takes
+    from fedlocal.config.type_checks import can_take_parameter
 
-    return str(cfg.dataset._target_).startswith(OURS) or not takes(
+    return str(cfg.dataset._target_).startswith(OURS) or not can_take_parameter(
         "dataset", cfg.dataset, "workers"
     )
 
 
-def with_lengths(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
+def fill_step_counts(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
     """Fill in `steps` and `H` of `used`; `H` is None unless all rounds have equally many steps."""
     steps_in, rounds = sim.period.steps_in, sim.rounds
     steps, first = steps_in(rounds), steps_in(1)

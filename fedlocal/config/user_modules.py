@@ -7,7 +7,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from fedlocal.utils.user_code import get_module_file, get_package, is_our_module, is_user_file
+from fedlocal.utils.user_code import get_module_file, get_package, is_fedlocal_module, is_user_file
 
 _tracked = set[str]()
 # The states in which the import of each top-level package left the generators that it changed.
@@ -111,7 +111,7 @@ def _find_file(name: str) -> Path | None:
     if not _has_foreign_code(name):
         return None
     file = Path(vars(sys.modules[name])["__file__"])
-    return None if is_our_module(name) else file
+    return None if is_fedlocal_module(name) else file
 
 
 def _has_foreign_code(name: str) -> bool:

@@ -100,10 +100,10 @@ TERMS = (
 # fmt: on
 
 
-def hint_for(name: str) -> str:
+def find_setting_hint(name: str) -> str:
     """Return how to set what other projects call by this name; "" for an unknown name.
 
-    >>> hint_for("num-server-rounds")
+    >>> find_setting_hint("num-server-rounds")
     'communication rounds: write for example rounds=200'
     """
     usual = name.lower().replace("-", "_")

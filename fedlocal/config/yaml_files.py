@@ -71,7 +71,11 @@ def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
     check_yaml_depth(_stream(text, path))
     config, header = OmegaConf.load(_stream(text, path)), source._get_header_dict(text[:512])
     # Hydra does not expand these two names, and ignores them below another comment.
-    if (package := _package(text)) and "_group_" not in package and "_name_" not in package:
+    if (
+        (package := _parse_package_directive(text))
+        and "_group_" not in package
+        and "_name_" not in package
+    ):
         header["package"] = package
     return ConfigResult(source.provider, f"{source.scheme()}://{source.path}", config, header)
 
@@ -83,7 +87,7 @@ def _stream(text: str, path: Path) -> io.StringIO:
     return stream
 
 
-def _package(text: str) -> str | None:
+def _parse_package_directive(text: str) -> str | None:
     """Return the package that a comment before the first setting names."""
     for line in text.splitlines():
         if found := _PACKAGE.fullmatch(line):

@@ -61,7 +61,7 @@ def as_tensor(values: Any, label: str) -> Tensor:
     Raises:
         ValueError: Not an array of real numbers, or one without a first dimension.
     """
-    tensor = values.detach() if isinstance(values, Tensor) else of_array(values, label)
+    tensor = values.detach() if isinstance(values, Tensor) else array_to_tensor(values, label)
     if tensor.layout != torch.strided:
         raise ValueError(f"{label} is sparse; pass it dense: .to_dense()")
     if tensor.dtype not in (*_NARROW, *_FLOATS, *_WHOLE):
@@ -71,7 +71,7 @@ def as_tensor(values: Any, label: str) -> Tensor:
     return tensor.float() if tensor.dtype in _NARROW else tensor
 
 
-def as_numbers(values: NDArray[Any], label: str) -> Tensor:
+def as_float_tensor(values: NDArray[Any], label: str) -> Tensor:
     """Convert the inputs of a file to floats; uint8 values are pixels and are divided by 255.
 
     Other whole numbers become float32, and floats keep their precision.
@@ -101,7 +101,7 @@ def is_channels_last(shape: tuple[int, ...]) -> bool:
     return len(shape) == 4 and shape[3] in (1, 3, 4) and min(shape[1:3]) > 4
 
 
-def channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
+def to_channels_first(x: NDArray[Any], label: str) -> NDArray[Any]:
     """Convert channels-last images [n, H, W, C] to [n, C, H, W]; return other inputs as is."""
     if not is_channels_last(x.shape):
         return x
@@ -135,7 +135,7 @@ def check_finite(values: Tensor, label: str) -> None:
         raise ValueError(message)
 
 
-def reports_missing(error: ValueError, allows_nan: bool = False) -> bool:
+def is_missing_value_error(error: ValueError, allows_nan: bool = False) -> bool:
     """Return whether an error reports a masked array, or NaN or inf unless `allows_nan`."""
     return _MASKED in str(error) or (_NOT_FINITE in str(error) and not allows_nan)
 
@@ -158,7 +158,7 @@ def place_like(values: Tensor, like: Tensor, label: str) -> Tensor:
     return moved
 
 
-def of_array(values: Any, label: str) -> Tensor:
+def array_to_tensor(values: Any, label: str) -> Tensor:
     """Convert a number, an array or a nested list to a tensor; float16 stays float16.
 
     Raises:
@@ -179,7 +179,7 @@ def of_array(values: Any, label: str) -> Tensor:
     if isinstance(values, float):
         return torch.tensor(values)
     if array.dtype.kind not in "fiub" or array.dtype.itemsize > 8:
-        raise ValueError(f"{label} is an array of {_as_numbers(array)}")
+        raise ValueError(f"{label} is an array of {_explain_non_numeric(array)}")
     if array.dtype.kind == "u" and array.dtype != np.uint8:
         if array.size and array.max() > np.iinfo(np.int64).max:
             raise ValueError(f"{label} has {array.max()}, which is too large for int64")
@@ -188,7 +188,7 @@ def of_array(values: Any, label: str) -> Tensor:
     return torch.from_numpy(array if array.flags.writeable else array.copy())
 
 
-def _as_numbers(array: NDArray[Any]) -> str:
+def _explain_non_numeric(array: NDArray[Any]) -> str:
     """Describe the type of a non-numeric array, and how to convert it to numbers."""
     kind, name = array.dtype.kind, array.dtype.name
     if kind in "SU" or (kind == "O" and all(isinstance(each, str) for each in array.flat)):

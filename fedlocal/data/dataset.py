@@ -347,7 +347,7 @@ def get_categories(dataset: Dataset) -> NDArray[np.int64] | None:
     return dataset.categories if isinstance(dataset, CategorizedDataset) else None
 
 
-def of_fields(given: object, source: str) -> Dataset:
+def dataset_from_fields(given: object, source: str) -> Dataset:
     """Validate a loader's result, and convert an object with the same fields to a `Dataset`.
 
     Args:
@@ -375,7 +375,7 @@ def of_fields(given: object, source: str) -> Dataset:
     return Dataset(str(getattr(given, "name", source)), **needed, **optional)
 
 
-def owners_of(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
+def list_client_ids(ids: NDArray[np.int64], rows: NDArray[np.int64]) -> NDArray[np.int64]:
     """Return the distinct client ids of some examples, sorted, without copying all ids."""
     parts = np.array_split(rows, 1 + (len(rows) >> 18))
     return np.unique(np.concatenate([np.unique(ids[part]) for part in parts]))

@@ -13,10 +13,10 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 from fedlocal.data.arrays import (
+    array_to_tensor,
     as_inputs,
     as_targets,
     as_tensor,
-    of_array,
     place_like,
     short,
 )
@@ -24,7 +24,7 @@ from fedlocal.data.hf_columns import (
     columns_of,
     is_hugging_face,
     read_columns,
-    transformed_items,
+    read_transformed_items,
 )
 from fedlocal.data.loaders.class_lists import compare_dataset_classes
 from fedlocal.data.memory_check import check_data_fit
@@ -85,7 +85,7 @@ def one_each(clients: Any) -> list[Any]:
     Raises:
         ValueError: A dict, a single pair, a single dataset, or no client.
     """
-    if _is_splits(clients):
+    if _is_dataset_dict(clients):
         raise ValueError(
             f"clients is a DatasetDict of {', '.join(clients)}; pass a list of partitions, for"
             ' example [clients["train"].shard(8, k) for k in range(8)]'
@@ -129,11 +129,12 @@ def report_columns(given: Any, name: str) -> None:
 def check_alike(pairs: Sequence[tuple[Tensor, Tensor]], names: Sequence[str]) -> None:
     """Raise ValueError if two sets have examples of different shapes, dtypes or devices."""
     for part, tensors in zip("xy", zip(*pairs, strict=True), strict=True):
-        first = _form(tensors[0])
+        first = _describe_tensor(tensors[0])
         for name, tensor in zip(names, tensors, strict=True):
-            if _form(tensor) != first:
+            if _describe_tensor(tensor) != first:
                 raise ValueError(
-                    f"{name} has {part} of {_form(tensor)}, and {names[0]} of {first}; all must"
+                    f"{name} has {part} of {_describe_tensor(tensor)},"
+                    f" and {names[0]} of {first}; all must"
                     " have examples of one shape and dtype, on one device"
                 )
 
@@ -149,7 +150,7 @@ def place_examples(
     return inputs, targets
 
 
-def check_single(test: Any, inputs: Tensor, name: str = "test") -> None:
+def check_single_set(test: Any, inputs: Tensor, name: str = "test") -> None:
     """Raise ValueError for a list of whole test sets, whose items would be read as examples.
 
     Args:
@@ -187,9 +188,9 @@ def pair(given: Any, name: str) -> tuple[Any, Any]:
         )
     if is_hugging_face(given):
         columns = columns_of(given, name)
-        items = transformed_items(given, columns, name)
+        items = read_transformed_items(given, columns, name)
         return read_columns(given, columns, name) if items is None else _stacked(items, name)
-    if _is_splits(given):
+    if _is_dataset_dict(given):
         raise ValueError(
             f"{name} is a DatasetDict of {', '.join(given)}; pass one of them, as given[NAME]"
         )
@@ -199,7 +200,7 @@ def pair(given: Any, name: str) -> tuple[Any, Any]:
     raise ValueError(f"{name} is a {_kind(given)}{cause}; pass {_SHOULD_BE}")
 
 
-def _is_splits(given: Any) -> bool:
+def _is_dataset_dict(given: Any) -> bool:
     """Return whether this is a `DatasetDict` of Hugging Face, such as train and test."""
     return isinstance(given, Mapping) and any(map(is_hugging_face, given.values()))
 
@@ -229,7 +230,7 @@ def _value(value: Any, label: str) -> Tensor:
     """Convert one example's input or target to a tensor; reject PIL images."""
     if type(value).__module__.startswith("PIL."):
         raise ValueError(f"{label} is a PIL image; give the dataset transform=ToTensor()")
-    return value.detach() if isinstance(value, Tensor) else of_array(value, label)
+    return value.detach() if isinstance(value, Tensor) else array_to_tensor(value, label)
 
 
 def _stack(values: list[Tensor], label: str) -> Tensor:
@@ -244,7 +245,7 @@ def _stack(values: list[Tensor], label: str) -> Tensor:
     return torch.stack(values)
 
 
-def _form(tensor: Tensor) -> str:
+def _describe_tensor(tensor: Tensor) -> str:
     device = "" if tensor.device.type == "cpu" else f" on {tensor.device}"
     return f"{short(tensor.dtype)} {list(tensor.shape[1:])}{device}"
 

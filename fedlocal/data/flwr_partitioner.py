@@ -8,7 +8,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from fedlocal.data.loaders.huggingface_folders import check_datasets_version
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.row_indices import all_rows
+from fedlocal.utils.row_indices import make_row_indices
 
 # Partitioners that keep the examples of one owner together.
 BY_OWNER = ("NaturalIdPartitioner", "GroupedNaturalIdPartitioner")
@@ -62,7 +62,7 @@ def flwr_partition(
         )
     kind = getattr(partitioner, name)
     column, known = np.asarray(labels), signature(kind).parameters
-    rows = all_rows(len(column))
+    rows = make_row_indices(len(column))
     if "seed" not in known and name not in BY_OWNER:
         np.random.default_rng(seed).shuffle(rows)
     common = {"num_partitions": num_clients, "partition_by": "label", "seed": seed}
@@ -76,10 +76,10 @@ def flwr_partition(
     chosen.dataset = Dataset(pyarrow.table(columns), fingerprint="rows").with_format("arrow")
     if (count := chosen.num_partitions) != num_clients:
         raise ValueError(f"{name} makes {count} parts here, not {num_clients}; give K={count}")
-    return [_rows_of(chosen.load_partition(k)) for k in range(num_clients)]
+    return [_read_row_indices(chosen.load_partition(k)) for k in range(num_clients)]
 
 
-def _rows_of(partition: Any) -> NDArray[np.int64]:
+def _read_row_indices(partition: Any) -> NDArray[np.int64]:
     """Return the indices of a partition's examples."""
     rows = np.empty(len(partition), np.int64)
     for first in range(0, len(rows), _BLOCK):

@@ -5,10 +5,10 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.stratified_split import select_training
+from fedlocal.data.stratified_split import select_training_rows
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole, did_you_mean
+from fedlocal.utils.checks import check_integer, did_you_mean
 from fedlocal.utils.row_indices import rows_where
 from fedlocal.utils.run_warnings import get_logger
 
@@ -31,10 +31,10 @@ class Fold:
 
     def __post_init__(self) -> None:
         """Raise ValueError unless the fold is one of at least two."""
-        check_whole("dataset.folds", self.folds, 2, "; dataset.fold selects one of the folds")
+        check_integer("dataset.folds", self.folds, 2, "; dataset.fold selects one of the folds")
         every = ",".join(map(str, range(self.folds))) if self.folds <= 10 else "'range(0,FOLDS)'"
         advice = f"; to run all folds, use a sweep: -m dataset.fold={every}"
-        check_whole("dataset.fold", self.fold, 0, advice)
+        check_integer("dataset.fold", self.fold, 0, advice)
         if self.fold >= self.folds:
             raise ValueError(f"dataset.fold counts from 0 to {self.folds - 1}, got {self.fold}")
 
@@ -117,7 +117,7 @@ class Site:
         return np.flatnonzero(ids == owner)
 
 
-def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
+def split_off_test_set(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
     """Return the dataset with some of its training examples as the test set.
 
     If a group has examples in the test set, its other examples are not used for training.
@@ -138,7 +138,7 @@ def tested_on(dataset: Dataset, rows: IntArray, by_clients: bool) -> Dataset:
         log.warning("the %d test examples of %s are not used", len(dataset.y_test), dataset.name)
     return replace(
         dataset,
-        **select_training(dataset, train),
+        **select_training_rows(dataset, train),
         x_test=subset_of(dataset.x_train, rows),
         y_test=subset_of(dataset.y_train, rows),
         test_client_ids=ids[rows] if by_clients and ids is not None else None,

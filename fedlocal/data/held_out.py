@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedlocal.data.clients import Clients
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import all_rows
+from fedlocal.utils.row_indices import make_row_indices
 from fedlocal.vectors.rng import Purpose, generator
 
 
@@ -67,33 +67,33 @@ def hold_out(clients: Clients, fraction: float, seed: int) -> tuple[Clients, Hel
         fraction: Share of a client's examples that it holds out, in (0, 1), rounded up.
         seed: Seed of the order.
     """
-    held = [*map(_distinct, clients.chunks)]
-    out = _is_held_out(clients, held, fraction, seed)
+    held = [*map(_list_unique_rows, clients.chunks)]
+    out = _draw_held_out_mask(clients, held, fraction, seed)
     holders = np.zeros(len(clients.x), np.min_scalar_type(len(clients)))
     for rows in held:
         holders[rows] += 1
     tests = tuple(rows[out[rows]] for rows in held)
     trained = replace(
         clients,
-        chunks=tuple(_without(chunks, out) for chunks in clients.chunks),
+        chunks=tuple(_drop_held_out(chunks, out) for chunks in clients.chunks),
         counts=clients.counts
         - [float(np.divide(1, holders[rows], dtype=float).sum()) for rows in tests],
     )
     return trained, HeldOut(clients.x, clients.y, tests)
 
 
-def _distinct(chunks: tuple[IntArray, ...]) -> IntArray:
+def _list_unique_rows(chunks: tuple[IntArray, ...]) -> IntArray:
     """Return a client's sorted, distinct examples; without a copy if they already are."""
     rows = chunks[0] if len(chunks) == 1 else np.sort(np.concatenate(chunks))
     return rows if (rows[1:] > rows[:-1]).all() else np.unique(rows)
 
 
-def _is_held_out(
+def _draw_held_out_mask(
     clients: Clients, held: list[IntArray], fraction: float, seed: int
 ) -> NDArray[np.bool_]:
     """Return whether any client holds out each example of the pool, [n]; see `hold_out`."""
     ties = clients.ties
-    order = all_rows(len(clients.x) if ties is None else ties.count)
+    order = make_row_indices(len(clients.x) if ties is None else ties.count)
     generator(seed, Purpose.HELD_OUT).shuffle(order)
     if ties is not None and ties.times is not None:
         order = np.argsort(np.lexsort((order, -ties.begins())))
@@ -110,7 +110,7 @@ def _is_held_out(
     return chosen if ties is None else chosen[ties.groups]
 
 
-def _without(chunks: tuple[IntArray, ...], out: NDArray[np.bool_]) -> tuple[IntArray, ...]:
+def _drop_held_out(chunks: tuple[IntArray, ...], out: NDArray[np.bool_]) -> tuple[IntArray, ...]:
     """Return a client's chunks without held-out examples, dropping chunks that become empty."""
     kept = (chunk[~out[chunk]] for chunk in chunks)
     return tuple(chunk for chunk in kept if len(chunk))

@@ -13,8 +13,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_numbers
-from fedlocal.data.hf_images import images_in
+from fedlocal.data.arrays import as_float_tensor
+from fedlocal.data.hf_images import read_image_column
 
 _TARGETS = ("label", "labels", "target", "y")
 ID_NAME = re.compile(r"(.*_)?(id|idx|index)|__index_level_\d+__", re.IGNORECASE)
@@ -73,13 +73,13 @@ def columns_of(
     Raises:
         ValueError: The target or the inputs are ambiguous.
     """
-    kinds = _kinds(given)
+    kinds = _classify_columns(given)
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
     target = target or _target(kinds)
     if target is None or target not in kinds:
         raise ValueError(f"{name}: which column is the target? There are {listed}; {how}")
     others = {key: kind for key, kind in kinds.items() if key != target}
-    inputs = _inputs(others, ids)
+    inputs = _choose_input_columns(others, ids)
     if not inputs:
         raise ValueError(
             f"{name}: which columns are the input for the target {target}? There are {listed};"
@@ -91,17 +91,17 @@ def columns_of(
 
 def find_target(given: Any) -> str | None:
     """Return the name of the target column; None if it is ambiguous."""
-    return _target(_kinds(given))
+    return _target(_classify_columns(given))
 
 
-def table_columns(given: Any, target: str | None) -> list[str]:
+def list_scalar_columns(given: Any, target: str | None) -> list[str]:
     """Return the scalar columns except the target; [] if the input is an image, text or array."""
-    kinds = {key: kind for key, kind in _kinds(given).items() if key != target}
-    is_table = all(kinds[key] == "number" for key in _inputs(kinds))
+    kinds = {key: kind for key, kind in _classify_columns(given).items() if key != target}
+    is_table = all(kinds[key] == "number" for key in _choose_input_columns(kinds))
     return [key for key in kinds if is_table and kinds[key] in ("number", "text")]
 
 
-def _kinds(given: Any) -> dict[str, str]:
+def _classify_columns(given: Any) -> dict[str, str]:
     shown = given.format["columns"]
     return {key: _kind(value) for key, value in given.features.items() if key in shown}
 
@@ -116,7 +116,9 @@ def _target(kinds: Mapping[str, str]) -> str | None:
     return None
 
 
-def _inputs(kinds: Mapping[str, str], ids: Collection[str] | None = None) -> tuple[str, ...]:
+def _choose_input_columns(
+    kinds: Mapping[str, str], ids: Collection[str] | None = None
+) -> tuple[str, ...]:
     """Return the names of the input columns; empty if they are ambiguous."""
     images = [key for key, kind in kinds.items() if kind == "image"]
     if images:
@@ -142,7 +144,7 @@ def _kind(feature: Any) -> str:
 
 
 def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
-    """Return inputs [n, ...] and targets [n, ...] of a client, as `inputs_of` and `column_of` do.
+    """Return the inputs [n, ...] and targets [n, ...] of a client; see `read_input_columns`.
 
     Raises:
         ValueError: Text, whose indices depend on the examples of all clients; or any cause listed
@@ -158,10 +160,10 @@ def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
             f"{name}: the input {columns.inputs[0]} is text; add its tokens as a column input_ids,"
             " lists of one length, or save the dataset for dataset=huggingface"
         )
-    return inputs_of(given, columns, name), column_of(given, columns.target, name)
+    return read_input_columns(given, columns, name), column_of(given, columns.target, name)
 
 
-def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) -> Tensor:
+def read_input_columns(given: Any, columns: Columns, name: str, size: int | None = None) -> Tensor:
     """Return inputs that are not text, [n, ...].
 
     Images become float32 [n, C, H, W] from 0 to 1, as by ToTensor of torchvision; tokens int64;
@@ -179,16 +181,16 @@ def inputs_of(given: Any, columns: Columns, name: str, size: int | None = None) 
     """
     first = columns.inputs[0]
     if columns.kind == "image":
-        return images_in(given, first, f"{name}: {first}", size)
+        return read_image_column(given, first, f"{name}: {first}", size)
     arrays = [column_of(given, column, name) for column in columns.inputs]
     if first in _TOKENS and arrays[0].dtype.kind in "iu":
         return torch.from_numpy(arrays[0].astype(np.int64))
     if columns.kind == "numbers":
-        return as_numbers(arrays[0], f"{name}: {first}")
+        return as_float_tensor(arrays[0], f"{name}: {first}")
     # Widen to int64, since uint8 would be treated as pixels.
     wide = (each if each.dtype.kind == "f" else each.astype(np.int64) for each in arrays)
     parts = zip(columns.inputs, wide, strict=True)
-    return torch.cat([as_numbers(each[:, None], f"{name}: {key}") for key, each in parts], 1)
+    return torch.cat([as_float_tensor(each[:, None], f"{name}: {key}") for key, each in parts], 1)
 
 
 def column_of(given: Any, column: str, name: str) -> NDArray[Any]:
@@ -221,7 +223,7 @@ def column_of(given: Any, column: str, name: str) -> NDArray[Any]:
     return array.astype(str) if _kind(given.features[column]) == "text" else array
 
 
-def transformed_items(given: Any, columns: Columns, name: str) -> list[tuple[Any, Any]] | None:
+def read_transformed_items(given: Any, columns: Columns, name: str) -> list[tuple[Any, Any]] | None:
     """Return the pairs (x, y) that a dataset with a transform gives; None without a transform.
 
     Raises:

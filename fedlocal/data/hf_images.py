@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.arrays import is_channels_last
-from fedlocal.data.loaders.vision.image_cache import is_deep, stretch
+from fedlocal.data.loaders.vision.image_cache import has_high_bit_depth, stretch
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -22,13 +22,13 @@ _CMYK = "are CMYK and became RGB without a color profile"
 _DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"
 
 
-def images_in(given: Any, column: str, label: str, size: int | None) -> Tensor:
-    """Decode an image column to float32 [n, C, H, W]; see `inputs_of` in `hf_columns`."""
+def read_image_column(given: Any, column: str, label: str, size: int | None) -> Tensor:
+    """Decode an image column to float32 [n, C, H, W]; see `read_input_columns` in `hf_columns`."""
     rows = given.select_columns([column]).with_format(None)
     # `datasets` converts while it decodes, so only the files tell what was lost.
     files = (each[column][0].as_py() for each in rows.with_format("arrow"))
     losses = [_loss(file, f"{label} in row {row}") for row, file in enumerate(files)]
-    x = _images((row[column] for row in rows), label, size)
+    x = _stack_images((row[column] for row in rows), label, size)
     for loss in (_CMYK, _DEEP):
         if count := losses.count(loss):
             first = losses.index(loss)
@@ -55,13 +55,13 @@ def _loss(file: dict[str, Any] | None, label: str) -> str | None:
         return None
     with Image.open(BytesIO(file["bytes"]) if file["bytes"] else file["path"]) as image:
         if image.mode[0] in "IF" and np.asarray(image).max() > 255:
-            raise ValueError(_not_read(label, f"of mode {image.mode}"))
+            raise ValueError(_explain_bad_image(label, f"of mode {image.mode}"))
         if image.mode == "CMYK":
             return _CMYK
-        return _DEEP if image.mode[0] not in "IF" and is_deep(image) else None
+        return _DEEP if image.mode[0] not in "IF" and has_high_bit_depth(image) else None
 
 
-def _not_read(label: str, found: str) -> str:
+def _explain_bad_image(label: str, found: str) -> str:
     return (
         f"{label} is {found}; grayscale or RGB images of 8 bits per channel and without"
         " transparent pixels are needed: scale other images to 0..255, or load the raw values with"
@@ -69,12 +69,12 @@ def _not_read(label: str, found: str) -> str:
     )
 
 
-def _images(decoded: Iterable[Any], label: str, size: int | None) -> Tensor:
+def _stack_images(decoded: Iterable[Any], label: str, size: int | None) -> Tensor:
     images = []
     for row, image in enumerate(decoded):
         if image is None or image.mode not in _MODES or _is_transparent(image):
             found = "missing" if image is None else f"of mode {image.mode}"
-            raise ValueError(_not_read(f"{label} in row {row}", found))
+            raise ValueError(_explain_bad_image(f"{label} in row {row}", found))
         plain = image.convert("L" if image.mode in _GREY else "RGB")
         images.append(np.atleast_3d(np.asarray(plain if size is None else stretch(plain, size))))
     sizes = sorted({image.shape[1::-1] for image in images})

@@ -10,7 +10,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 
-def standardise(images: NDArray[np.uint8], mean: Sequence[float], std: Sequence[float]) -> Tensor:
+def standardize_bytes(
+    images: NDArray[np.uint8], mean: Sequence[float], std: Sequence[float]
+) -> Tensor:
     """Scale bytes to 0..1, then subtract `mean` and divide by `std`, channel by channel.
 
     Args:
@@ -23,10 +25,10 @@ def standardise(images: NDArray[np.uint8], mean: Sequence[float], std: Sequence[
     """
     x = torch.from_numpy(images.astype(np.float32, order="C"))
     # In place: `x` is a copy, and an image set is the largest thing in memory.
-    return standardise_in_place(x.div_(255.0), mean, std)
+    return standardize_in_place(x.div_(255.0), mean, std)
 
 
-def standardise_in_place(x: Tensor, mean: Sequence[float], std: Sequence[float]) -> Tensor:
+def standardize_in_place(x: Tensor, mean: Sequence[float], std: Sequence[float]) -> Tensor:
     """Subtract `mean` from float images [n, C, H, W] and divide by `std`, channel by channel."""
     dtype = torch.promote_types(x.dtype, torch.get_default_dtype())
     x.sub_(torch.tensor(mean, dtype=dtype).view(-1, 1, 1))

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from fedlocal.data.dataset import Dataset, get_categories
 from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.row_indices import Rows, all_rows, blocks, encode_groups, rows_where
+from fedlocal.utils.row_indices import Rows, blocks, encode_groups, make_row_indices, rows_where
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -41,11 +41,13 @@ def stratified_split(
     >>> len(train), np.bincount(np.array([0, 0, 0, 0, 1, 1, 1, 1])[test]).tolist()
     (6, [1, 1])
     """
-    is_test = _is_test(labels, test_fraction, seed)
+    is_test = _draw_test_mask(labels, test_fraction, seed)
     return np.flatnonzero(~is_test), np.flatnonzero(is_test)
 
 
-def _is_test(labels: NDArray[np.integer], test_fraction: float, seed: int) -> NDArray[np.bool_]:
+def _draw_test_mask(
+    labels: NDArray[np.integer], test_fraction: float, seed: int
+) -> NDArray[np.bool_]:
     """Return the test set of `stratified_split` as a mask, [n]."""
     check_test_fraction(test_fraction)
     codes, counts = encode_groups(np.asarray(labels))
@@ -63,7 +65,7 @@ def _is_test(labels: NDArray[np.integer], test_fraction: float, seed: int) -> ND
     return is_test
 
 
-def split_by_place(
+def split_by_position(
     owners: IntArray | None, count: int, test_fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
     """Split each client's examples by position, independently of contents and other clients.
@@ -80,7 +82,7 @@ def split_by_place(
     Returns:
         Sorted train indices and sorted test indices.
 
-    >>> train, test = split_by_place(np.array([0, 0, 1, 0, 0, 1]), 6, 0.5, seed=0)
+    >>> train, test = split_by_position(np.array([0, 0, 1, 0, 0, 1]), 6, 0.5, seed=0)
     >>> len(train), len(test)
     (3, 3)
     """
@@ -100,7 +102,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     """Return the dataset with a share of its training examples as the validation set.
 
     The split is the same for all seeds of the run, and stratified by class unless `by_place` is
-    set, see `split_by_place`. It takes whole groups, and the latest ones if there are times.
+    set, see `split_by_position`. It takes whole groups, and the latest ones if there are times.
 
     Raises:
         ValueError: A share outside (0, 1), or data that have a validation set or are on other
@@ -127,9 +129,9 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         late = ties.begins() >= ties.cut(fraction)
         train, validation = np.flatnonzero(~late), np.flatnonzero(late)
     elif by_place:
-        train, validation = split_by_place(owners, len(owners), fraction, seed=0)
+        train, validation = split_by_position(owners, len(owners), fraction, seed=0)
     else:
-        is_validation = _is_test(labels, fraction, seed=0)
+        is_validation = _draw_test_mask(labels, fraction, seed=0)
         train, validation = rows_where(~is_validation), rows_where(is_validation)
     if ties is not None:
         train, validation = ties.examples(train, validation)
@@ -141,7 +143,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
         raise ValueError(f"dataset.validation_fraction={fraction} leaves no example to train on")
     return replace(
         dataset,
-        **select_training(dataset, train),
+        **select_training_rows(dataset, train),
         x_val=subset_of(dataset.x_train, validation),
         y_val=subset_of(dataset.y_train, validation),
         set_aside=(*dataset.set_aside, "validation"),
@@ -150,7 +152,7 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
     )
 
 
-def select_training(dataset: Dataset, rows: Rows) -> dict[str, Any]:
+def select_training_rows(dataset: Dataset, rows: Rows) -> dict[str, Any]:
     """Return the fields that have a value per training example, for some of these examples."""
     columns = {"client_ids": dataset.client_ids, "categories": get_categories(dataset)}
     return {
@@ -211,14 +213,14 @@ def limited(
     changed: dict[str, Any] = {"optimum": None}
     for part, y in sets.items():
         ids = owners[part]
-        rows = all_rows(len(y)) if ids is None else rows_where(np.isin(ids, kept))
+        rows = make_row_indices(len(y)) if ids is None else rows_where(np.isin(ids, kept))
         classes = np.zeros(len(y), np.int8)
         if dataset.has_labels and not by_place:
             classes = y.numpy(force=True)
         groups = classes if ids is None else ids
-        rows = _some(rows, groups, max(1, round(limit * len(y) / total)), rng)
+        rows = _sample_stratified(rows, groups, max(1, round(limit * len(y) / total)), rng)
         if part == "train":
-            changed |= select_training(dataset, rows)
+            changed |= select_training_rows(dataset, rows)
             continue
         for name in (f"x_{part}", f"y_{part}"):
             changed[name] = subset_of(getattr(dataset, name), rows)
@@ -230,7 +232,9 @@ def limited(
     return replace(dataset, **changed)
 
 
-def _some(rows: Rows, groups: NDArray[Any], count: int, rng: np.random.Generator) -> Rows:
+def _sample_stratified(
+    rows: Rows, groups: NDArray[Any], count: int, rng: np.random.Generator
+) -> Rows:
     """Sample `count` rows, sorted, in proportion to group size and at least one per group.
 
     If there are more than `count` groups, some groups get no row.
@@ -247,10 +251,12 @@ def _some(rows: Rows, groups: NDArray[Any], count: int, rng: np.random.Generator
     codes = encode_groups(groups)[0][rows]
     rows[:] = rows[np.argsort(codes, kind="stable")]
     sizes = np.bincount(codes)
-    return np.sort(rows[_first_of_groups(sizes, min(count, len(rows)), rng)])
+    return np.sort(rows[_mark_first_in_groups(sizes, min(count, len(rows)), rng)])
 
 
-def _first_of_groups(sizes: IntArray, count: int, rng: np.random.Generator) -> NDArray[np.bool_]:
+def _mark_first_in_groups(
+    sizes: IntArray, count: int, rng: np.random.Generator
+) -> NDArray[np.bool_]:
     """Return a mask of the `count` examples that come earliest in their groups, ties at random.
 
     The examples are sorted by group, and the groups have these sizes, [G].

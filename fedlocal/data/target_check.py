@@ -50,15 +50,19 @@ def single(y: NDArray[Any]) -> NDArray[Any]:
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 
 
-def first_label(labels: ArrayLike, num_classes: int | None) -> int:
+def detect_label_offset(labels: ArrayLike, num_classes: int | None) -> int:
     """Return 1 if labels are 1 to the number of classes, else 0.
 
     Args:
         labels: Integer labels of all examples, [n].
         num_classes: None if every class has an example.
 
-    >>> first_label([3, 1, 2, 1], None), first_label([3, 1, 0], None), first_label([3, 1], 3)
-    (1, 0, 1)
+    >>> detect_label_offset([3, 1, 2, 1], None)
+    1
+    >>> detect_label_offset([3, 1, 0], None)
+    0
+    >>> detect_label_offset([3, 1], 3)
+    1
     """
     found = np.unique(np.asarray(labels))
     return int(len(found) > 0 and found[0] > 0 and found[-1] == (num_classes or len(found)))
@@ -82,7 +86,7 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
     """
     outputs, classes = output_shape[-1], max(output_shape[-1], 2)
     wanted = list(output_shape[1:-1])
-    if targets.dim() == len(wanted) + 2 and _one_hot(targets, classes):
+    if targets.dim() == len(wanted) + 2 and _is_one_hot(targets, classes):
         raise ValueError(
             f"{name} is one-hot {_rows(targets)}; cross_entropy takes class indices:"
             f" pass {name}.argmax({targets.dim() - 1})"
@@ -91,7 +95,8 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
         fix = f": pass {name}.squeeze(-1)" if list(targets.shape[1:]) == [*wanted, 1] else ""
         fix = fix.replace(".squeeze", ".long().squeeze") if targets.is_floating_point() else fix
         raise ValueError(
-            f"{name} is {_rows(targets)} and the model's output [n, {_commas(output_shape[1:])}];"
+            f"{name} is {_rows(targets)} and the model's"
+            f" output [n, {_format_dims(output_shape[1:])}];"
             f" cross_entropy takes class indices {_rows(targets, wanted)}{fix}"
         )
     if targets.is_floating_point():
@@ -126,14 +131,15 @@ def check_indices(
     each, outputs = list(targets.shape[1:]), list(output_shape[1:])
     if not outputs or (targets.is_floating_point() and each == outputs):
         return
-    if each == outputs and _one_hot(targets.movedim(1, -1), outputs[0]):
+    if each == outputs and _is_one_hot(targets.movedim(1, -1), outputs[0]):
         raise ValueError(
             f"{name} is one-hot {_rows(targets)}; the loss takes class indices: pass"
             f" {name}.argmax(1)"
         )
     if each == [*outputs[1:], 1]:
         raise ValueError(
-            f"{name} is {_rows(targets)} and the model's output [n, {_commas(outputs)}]; the loss"
+            f"{name} is {_rows(targets)} and the model's"
+            f" output [n, {_format_dims(outputs)}]; the loss"
             f" takes class indices {_rows(targets, outputs[1:])}: pass {name}.squeeze(-1)"
         )
     if each != outputs[1:]:
@@ -155,14 +161,14 @@ def are_classes(targets: Tensor, classes: int) -> bool:
     return targets.numel() == 0 or 0 <= int(targets.amin()) <= int(targets.amax()) < classes
 
 
-def contains(targets: Tensor, value: int) -> bool:
+def has_target_value(targets: Tensor, value: int) -> bool:
     """Return whether any target has this value, without a copy of all targets."""
     if targets.numel() == 0 or value < targets.amin().item() or value > targets.amax().item():
         return False
-    return any((block == value).any() for block in blocks_of(targets))
+    return any((block == value).any() for block in iterate_target_blocks(targets))
 
 
-def blocks_of(targets: Tensor) -> Iterator[Tensor]:
+def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
     """Yield the targets [n, ...] in blocks of rows; a token file may have billions."""
     step = max(1, _BLOCK // max(1, targets.shape[1:].numel()))
     return (targets[first : first + step] for first in range(0, len(targets), step))
@@ -187,7 +193,7 @@ def _check_range(targets: Tensor, outputs: int, classes: int, name: str, skip: s
     raise ValueError(f"{given}make the model with {high + 1} outputs, or renumber the labels")
 
 
-def _one_hot(targets: Tensor, classes: int) -> bool:
+def _is_one_hot(targets: Tensor, classes: int) -> bool:
     ones = targets == 1
     alone = bool(((targets == 0) | ones).all()) and bool((ones.sum(-1) == 1).all())
     return targets.shape[-1] > 1 and targets.shape[-1] == classes and alone
@@ -196,8 +202,8 @@ def _one_hot(targets: Tensor, classes: int) -> bool:
 def _rows(targets: Tensor, shape: Sequence[int] | None = None) -> str:
     """Format the targets' shape for a message, optionally with another per-example `shape`."""
     each = targets.shape[1:] if shape is None else shape
-    return f"[{_commas((len(targets), *each))}]"
+    return f"[{_format_dims((len(targets), *each))}]"
 
 
-def _commas(shape: Sequence[int]) -> str:
+def _format_dims(shape: Sequence[int]) -> str:
     return ", ".join(map(str, shape))

@@ -81,7 +81,7 @@ def write_app(
     app = {
         "publisher": "fedlocal",
         "components": {"serverapp": "app_server:app", "clientapp": "app_client:app"},
-        "config": plain_config(config or {}),
+        "config": to_plain_config(config or {}),
     }
     project = {
         "name": name,
@@ -91,8 +91,8 @@ def write_app(
     }
     files = {
         "pyproject.toml": tomli_w.dumps({"project": project, "tool": {"flwr": {"app": app}}}),
-        "app_server.py": SERVER.format(**_reference(serverapp)),
-        "app_client.py": CLIENT.format(**_reference(clientapp)),
+        "app_server.py": SERVER.format(**_parse_app_reference(serverapp)),
+        "app_client.py": CLIENT.format(**_parse_app_reference(clientapp)),
     }
     folder.mkdir(parents=True, exist_ok=True)
     for file, text in files.items():
@@ -100,13 +100,13 @@ def write_app(
     return folder
 
 
-def plain_config(values: Mapping[str, Value]) -> dict[str, Value]:
+def to_plain_config(values: Mapping[str, Value]) -> dict[str, Value]:
     """Return values of Flower's configuration with plain types.
 
     Raises:
         ValueError: A value is not a string, number or bool, or Flower cannot send it.
     """
-    return {_text(key): _plain(key, value) for key, value in values.items()}
+    return {_text(key): _to_plain_value(key, value) for key, value in values.items()}
 
 
 @contextmanager
@@ -126,14 +126,14 @@ def announce_end() -> Iterator[None]:
             sys.stdout.write(f"{os.environ[MARK]} {' '.join(outcome.split())}\n")
 
 
-def _reference(given: str) -> dict[str, str]:
+def _parse_app_reference(given: str) -> dict[str, str]:
     found = re.fullmatch(r"(?P<module>[\w.]+):(?P<attribute>\w+)", given)
     if found is None:
         raise ValueError(f'an app is given as "module:attribute", got {given!r}')
     return found.groupdict()
 
 
-def _plain(key: str, value: Value) -> Value:
+def _to_plain_value(key: str, value: Value) -> Value:
     """Return the value as its built-in type, since a subclass may be formatted differently."""
     match value:
         case bool():

@@ -5,14 +5,14 @@ from flwr.clientapp import ClientApp
 
 from fedlocal.flower.client.node_request import (
     find_warnings_folder,
+    find_worker_folder,
     node_request,
-    own_site,
-    worker_folder,
+    read_site_settings,
 )
-from fedlocal.flower.client.worker import call, log_shown
+from fedlocal.flower.client.worker import call, echo_worker_log
 from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.limits.settings import read_limits
-from fedlocal.flower.refusals import BROKEN, Refused, with_sender, write_refusal
+from fedlocal.flower.refusals import BROKEN, Refused, add_sender, write_refusal
 from fedlocal.utils.run_warnings import collect_warnings
 
 app = ClientApp()
@@ -40,14 +40,14 @@ def evaluate(message: Message, context: Context) -> Message:
 
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
-    site, folder = own_site(context), worker_folder(context)
+    site, folder = read_site_settings(context), find_worker_folder(context)
     is_inline = restore_payloads(message.content)
     try:
         asked = node_request(kind, message, context)
     except Refused as error:
-        return Message(with_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
+        return Message(add_sender(write_refusal(BROKEN, str(error)), site.name), reply_to=message)
     # The worker reports on the node's data and on the models that it has written.
-    with log_shown(folder), collect_warnings() as collected:
+    with echo_worker_log(folder), collect_warnings() as collected:
         content, kept = call(folder, ANSWER, asked, site, read_limits(context.node_config))
     if collected.messages and (outbox := find_warnings_folder(context)):
         from fedlocal.utils.warnings_file import append_warnings

@@ -19,20 +19,20 @@ def mark_eager(content: RecordDict, status: TraceStatus) -> None:
         content[_EAGER] = ConfigRecord({"affected": status.affected[0] if status.affected else 0})
 
 
-def report_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
+def report_trace_status(node: Node, request: RecordDict, reply: RecordDict) -> None:
     """Add the eager flag to a reply, unless the server has sent it or must not learn of it."""
     is_private = node.sim.account is not None or node.sim.objective.private is not None
     if not (_EAGER in request or node.is_masked or is_private):
         mark_eager(reply, node.sim.tracing)
 
 
-def follow_server(node: Node, request: RecordDict, number: int) -> None:
+def adopt_server_trace_status(node: Node, request: RecordDict, number: int) -> None:
     """Begin round `number` on a node; stop tracing if the request has the eager flag."""
     of_server = "a node has stopped tracing" if _EAGER in request else ""
     node.sim.tracing.begin_round(number, number == node.sim.rounds, of_server)
 
 
-def follow_node(status: TraceStatus, reply: RecordDict, site: str) -> None:
+def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -> None:
     """Stop tracing in the server's run, if this site's reply has the eager flag."""
     if (record := reply.config_records.get(_EAGER)) is not None:
         first, number = record.get("affected"), status.number

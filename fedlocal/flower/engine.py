@@ -18,7 +18,7 @@ import psutil
 import tomli_w
 
 from fedlocal.flower.app_bundle import MARK
-from fedlocal.flower.isolation import free_port, new_home, private_environment
+from fedlocal.flower.isolation import build_isolated_env, free_port, new_home
 from fedlocal.flower.process_groups import process_group
 
 # Number of lines of a failed run's log in its error.
@@ -79,7 +79,7 @@ class Engine:
 
     def federation_config(self) -> str:
         """Return the value of `flwr run --federation-config`."""
-        return _federation_config(self, actor_count(self))
+        return _format_federation_config(self, count_actors(self))
 
 
 @dataclass(frozen=True)
@@ -99,15 +99,15 @@ class PlacedEngine(Engine):
     def federation_config(self) -> str:
         """See `Engine.federation_config`."""
         cards = f" init-args-num-gpus={self.cards}" if self.cards else ""
-        return _federation_config(self, self.actors) + cards
+        return _format_federation_config(self, self.actors) + cards
 
 
-def actor_count(engine: Engine) -> int:
+def count_actors(engine: Engine) -> int:
     """Return the number of actors that the cores allow: one at least, and one per node at most."""
     return max(1, min(engine.supernodes, _cores() // int(engine.cpus)))
 
 
-def _federation_config(engine: Engine, actors: int) -> str:
+def _format_federation_config(engine: Engine, actors: int) -> str:
     # Ray fills all cores with actors, so it is given only those that the actors need.
     cpus = int(engine.cpus)
     return (
@@ -159,7 +159,7 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
 
 def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
     home, port, mark = new_home(), free_port(), secrets.token_hex(8)
-    env = private_environment(home) | {MARK: mark}
+    env = build_isolated_env(home) | {MARK: mark}
     if isinstance(engine, PlacedEngine):
         env |= engine.environment
     own = {"address": f"127.0.0.1:{port}", "insecure": True}
@@ -168,11 +168,11 @@ def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
         (home / "config.toml").write_text(settings, encoding="utf-8")
         options = {"stdout": log, "stderr": STDOUT, "env": env}
         link = start(_superlink(port), **options)
-        _await_serving(link, port, home / "engine.log")
+        _await_superlink(link, port, home / "engine.log")
         start(_superexec(port), **options)
         run = start(_flwr_run(app, engine), **options | {"stdout": PIPE})
         assert run.stdout
-        _follow(run.stdout, mark, on_line)
+        _follow_run_output(run.stdout, mark, on_line)
 
 
 def _superlink(port: int) -> list[str]:
@@ -196,10 +196,10 @@ def _cores() -> int:
     return len(usable(0)) if usable else os.cpu_count() or 1
 
 
-def _await_serving(link: Popen[str], port: int, log: Path) -> None:
+def _await_superlink(link: Popen[str], port: int, log: Path) -> None:
     """Wait until the SuperLink of this run, and no other program, listens on the port."""
     deadline = time.monotonic() + PATIENCE
-    while not _listens(link, port):
+    while not _is_listening(link, port):
         if link.poll() is not None or time.monotonic() > deadline:
             text = log.read_text(encoding="utf-8", errors="replace")
             kind = _PortTaken if PORT_TAKEN in text else EngineError
@@ -207,7 +207,7 @@ def _await_serving(link: Popen[str], port: int, log: Path) -> None:
         time.sleep(LOOK)
 
 
-def _listens(program: Popen[str], port: int) -> bool:
+def _is_listening(program: Popen[str], port: int) -> bool:
     try:
         connections = psutil.Process(program.pid).net_connections("tcp")
     except psutil.Error:
@@ -216,7 +216,7 @@ def _listens(program: Popen[str], port: int) -> bool:
     return any(one.status == psutil.CONN_LISTEN and one.laddr[1] == port for one in connections)
 
 
-def _follow(lines: Iterable[str], mark: str, on_line: Callable[[str], None]) -> None:
+def _follow_run_output(lines: Iterable[str], mark: str, on_line: Callable[[str], None]) -> None:
     """Forward printed lines until the marker; raise unless "completed" follows it."""
     tail: deque[str] = deque(maxlen=TAIL)
     outcome = "failed: its processes have ended before the ServerApp did"

@@ -27,10 +27,10 @@ def server_identity(run_id: int) -> Iterator[None]:
     with _ONE_RUN:
         before = [_identity(name) for name in _IDENTITY]
         try:
-            _identify(run_id, 1, SUPERLINK_NODE_ID)
+            _set_identity(run_id, 1, SUPERLINK_NODE_ID)
             yield
         finally:
-            _identify(*before)
+            _set_identity(*before)
 
 
 def _identity(name: str) -> int | None:
@@ -41,7 +41,7 @@ def _identity(name: str) -> int | None:
         return None
 
 
-def _identify(*identity: int | None) -> None:
+def _set_identity(*identity: int | None) -> None:
     for name, value in zip(_IDENTITY, identity, strict=True):
         setattr(TaskIdentity, name, value)
 

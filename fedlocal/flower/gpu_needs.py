@@ -11,7 +11,7 @@ from fedlocal.objective.checks.dry_run import KEY
 from fedlocal.objective.gradients import Batch
 from fedlocal.rounds.cohort_runner import estimate_round_bytes
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.device import gpu_count
+from fedlocal.utils.device import count_gpus
 from fedlocal.vectors.trees import leaves
 
 # Allowance for what torch does not count: a process's CUDA context, kernels and library handles.
@@ -36,7 +36,7 @@ def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
     Every process builds the job as this process did, and so holds the same data and models.
     """
     device = get_device(sim)
-    if not gpu_count(device):
+    if not count_gpus(device):
         return None
     held = CONTEXT_BYTES + torch.get_device_module(device).memory_allocated(device)
     cohort = ceil(sim.participation * len(sim.clients))

@@ -6,12 +6,12 @@ from math import ceil
 import torch
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.engine import Engine, PlacedEngine, actor_count
+from fedlocal.flower.engine import Engine, PlacedEngine, count_actors
 from fedlocal.flower.gpu_needs import GpuNeeds
 from fedlocal.runtime.group_size import GPU_SHARE
-from fedlocal.utils.device import MEMORY_SHARE, device_memory, gpu_count
+from fedlocal.utils.device import MEMORY_SHARE, count_gpus, get_gpu_memory_budget
 from fedlocal.utils.gpu_assignment import GpuShare, read_assigned_gpu
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -41,7 +41,7 @@ def assign_gpus(
     Raises:
         ConfigError: The nodes cannot run with the given `gpus`.
     """
-    actors, cards, gpus = actor_count(engine), gpu_count(device), engine.gpus
+    actors, cards, gpus = count_actors(engine), count_gpus(device), engine.gpus
     own = float(os.environ.get(MEMORY_SHARE, "1"))
     if not cards or gpus == 0:
         _check_without_gpus(gpus, setting, device)
@@ -52,12 +52,12 @@ def assign_gpus(
     is_pinned = is_assigned or ":" in setting
     usable = [device] if is_pinned else [torch.device(device.type, at) for at in range(cards)]
     # Ray gives all GPUs the same number of actors, and does not say which has the server.
-    total = min(map(device_memory, usable)) if needs else 0
+    total = min(map(get_gpu_memory_budget, usable)) if needs else 0
     if gpus is None:
-        gpus = _share(_fit_actors(ceil(actors / len(usable)), total, needs))
+        gpus = _compute_share(_fit_actors(ceil(actors / len(usable)), total, needs))
     _check_available(gpus, cards)
     if is_pinned:
-        gpus, cards = _on_one_card(gpus, str(device)), 1
+        gpus, cards = _limit_to_one_gpu(gpus, str(device)), 1
     # A share lies within one GPU. Flower would start more actors, and wait for them forever.
     per_card = int(1 / gpus)
     actors = min(actors, cards * per_card if per_card else cards // int(gpus))
@@ -66,7 +66,7 @@ def assign_gpus(
     memory = min(gpus, 1 / (sharing + 1))
     if needs is not None:
         memory = min(memory, _find_share_for_batches(sharing, total, needs))
-        if engine.gpus is not None and sharing > (most := _count_fitting(total, needs)):
+        if engine.gpus is not None and sharing > (most := _count_fitting_actors(total, needs)):
             log.warning(
                 "runtime.gpus=%s puts %d workers on a GPU whose memory may hold only %d;"
                 " runtime.gpus=null starts as many as fit",
@@ -78,19 +78,19 @@ def assign_gpus(
     return PlacedEngine(engine.supernodes, engine.cpus, gpus, actors, cards, environment)
 
 
-def _count_fitting(total: int, needs: GpuNeeds) -> int:
+def _count_fitting_actors(total: int, needs: GpuNeeds) -> int:
     """Return the number of actors that fit on a GPU of `total` bytes; at least one."""
     return max(1, (total - needs.others) // needs.worker)
 
 
 def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
     """Return the number of actors on a GPU of `total` bytes, and warn if it is below `wanted`."""
-    if needs is None or wanted <= (most := _count_fitting(total, needs)):
+    if needs is None or wanted <= (most := _count_fitting_actors(total, needs)):
         return wanted
     log.warning(
         "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
         " the %.1f GB; runtime.gpus sets another share",
-        *(count_of(most, "worker"), wanted, needs.worker / 1e9, total / 1e9),
+        *(format_count(most, "worker"), wanted, needs.worker / 1e9, total / 1e9),
     )
     return most
 
@@ -102,12 +102,12 @@ def _find_share_for_batches(actors: int, total: int, needs: GpuNeeds) -> float:
     return spare / (2 * GPU_SHARE * total)
 
 
-def _share(actors: int) -> float:
+def _compute_share(actors: int) -> float:
     """Return the share of a GPU with which this many actors fit on it.
 
     Flower sends the share in float32, where five times 0.2 exceeds 1. Powers of two are exact.
 
-    >>> _share(1), _share(2), _share(3), _share(5)
+    >>> _compute_share(1), _compute_share(2), _compute_share(3), _compute_share(5)
     (1.0, 0.5, 0.3333, 0.1999)
     """
     return 1 / actors if actors.bit_count() == 1 else (UNITS - 1) // actors / UNITS
@@ -120,12 +120,12 @@ def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) 
             "runtime.gpus=%s has no effect: with device=%s the nodes train on %s",
             *(gpus, setting, device.type),
         )
-    elif gpu_count(device) and setting == "auto":
+    elif count_gpus(device) and setting == "auto":
         log.warning(
             "runtime.gpus=0 hides the GPUs from the nodes, which train on the CPU;"
             " runtime.gpus=null gives each node a share"
         )
-    elif gpu_count(device):
+    elif count_gpus(device):
         raise ConfigError(
             f"runtime.gpus=0 hides the GPUs from the nodes, and device={setting} needs one; use"
             " runtime.gpus=null or device=cpu"
@@ -140,7 +140,7 @@ def _check_available(gpus: float, cards: int) -> None:
         )
 
 
-def _on_one_card(gpus: float, setting: str) -> float:
+def _limit_to_one_gpu(gpus: float, setting: str) -> float:
     if gpus > 1:
         log.warning("runtime.gpus=%s counts as 1: all nodes use device=%s", gpus, setting)
     return min(gpus, 1.0)

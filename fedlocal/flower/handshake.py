@@ -9,7 +9,7 @@ from flwr.app import ConfigRecord, ConfigRecordValues, RecordDict
 from fedlocal.data.tables.machines.agreement import read_outline
 from fedlocal.flower.code_digest import digest_code
 from fedlocal.flower.noise_reports import read_noise_report
-from fedlocal.flower.records import RunSpec, run_token, write_run_spec
+from fedlocal.flower.records import RunSpec, parse_run_token, write_run_spec
 from fedlocal.flower.refusals import DIFFERENT, read_refusal
 from fedlocal.flower.sites import UNKNOWN_DEVICE
 from fedlocal.flower.transport import Machine
@@ -87,7 +87,7 @@ def read_token(content: RecordDict) -> str:
     Raises:
         KeyError, ValueError: The message has no valid token.
     """
-    return run_token(content.config_records["pact"])
+    return parse_run_token(content.config_records["pact"])
 
 
 def write_greeting(
@@ -118,7 +118,7 @@ def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
         return Objection(visible(reason), cause == DIFFERENT, name, version)
     try:
         about = content.config_records["machine"]
-        machine = _machine(node, about)
+        machine = _read_machine(node, about)
         data_version = operator.index(about.get("data-version", 0))  # type: ignore[arg-type]
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
@@ -135,7 +135,7 @@ def _describe_versions(at_site: str, at_server: str) -> str:
     )
 
 
-def _machine(node: int, about: Mapping[str, Any]) -> Machine:
+def _read_machine(node: int, about: Mapping[str, Any]) -> Machine:
     """Read a node's share of the clients.
 
     Raises:

@@ -26,7 +26,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from fedlocal.flower.flower_internals import name_by_content, server_identity
 from fedlocal.flower.inprocess_mailbox import Mailbox
-from fedlocal.flower.inprocess_node import copied_message, new_context, nodes, own_randomness
+from fedlocal.flower.inprocess_node import copy_message, create_context, isolate_random_state, nodes
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 
 log = getLogger("flwr")
@@ -79,8 +79,8 @@ def run_in_process(
             of nodes, a configuration is nested, or the seed is negative.
     """
     grid = InProcessGrid(client_app, num_supernodes, run_config, node_configs, carry, seed)
-    context = new_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, run_config or {})
-    with grid.running(), own_randomness(seed, SUPERLINK_NODE_ID):
+    context = create_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, run_config or {})
+    with grid.running(), isolate_random_state(seed, SUPERLINK_NODE_ID):
         server_app(grid, context)
     return context
 
@@ -192,4 +192,4 @@ class InProcessGrid(Grid):
     def _arriving(self, message: Message) -> list[Message]:
         """Pass a message through the simulated network; return the messages that arrive."""
         # Copied when sent, since it may arrive later, and when received, since it may arrive twice.
-        return [copied_message(arrived) for arrived in self._carry(copied_message(message))]
+        return [copy_message(arrived) for arrived in self._carry(copy_message(message))]

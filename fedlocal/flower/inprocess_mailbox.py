@@ -27,7 +27,7 @@ class Mailbox:
             wrong = f"its run is {metadata.run_id}, but the current run is {self._run_id}"
         elif metadata.reply_to_message_id or metadata.src_node_id != SUPERLINK_NODE_ID:
             wrong = "it is a reply; a ServerApp sends Message(content, node_id, message_type)"
-        elif _expired(metadata):
+        elif _has_expired(metadata):
             wrong = f"it has expired, with a ttl of {metadata.ttl:g} s"
         if wrong:
             raise ValueError(f"cannot push a message: {wrong}")
@@ -60,20 +60,20 @@ class Mailbox:
 
     def _answer(self, message_id: str) -> Message | None:
         sent, reply = self._sent.get(message_id), self._replies.get(message_id)
-        if sent is None or _expired(sent):
+        if sent is None or _has_expired(sent):
             error = Error(ErrorCode.MESSAGE_UNAVAILABLE, "The message is unknown or has expired.")
-            return _from_superlink(error, message_id)
-        if reply is not None and _expired(reply.metadata):
+            return _build_error_reply(error, message_id)
+        if reply is not None and _has_expired(reply.metadata):
             error = Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, "The reply has expired.")
-            return _from_superlink(error, message_id)
+            return _build_error_reply(error, message_id)
         return reply
 
 
-def _from_superlink(error: Error, message_id: str) -> Message:
+def _build_error_reply(error: Error, message_id: str) -> Message:
     """Return an error in place of the reply to a message."""
     asked = set_message_id(Message(RecordDict(), SUPERLINK_NODE_ID, "system"), message_id)
     return name_by_content(Message(error, reply_to=asked))
 
 
-def _expired(metadata: Metadata) -> bool:
+def _has_expired(metadata: Metadata) -> bool:
     return metadata.created_at + metadata.ttl < time.time()

@@ -25,7 +25,7 @@ from flwr.app import (
 )
 from flwr.clientapp import ClientApp
 
-from fedlocal.flower.app_bundle import plain_config
+from fedlocal.flower.app_bundle import to_plain_config
 from fedlocal.flower.flower_internals import name_by_content
 from fedlocal.flower.wire_numbers import ErrorCode
 from fedlocal.vectors.global_rng import seed_globals
@@ -55,8 +55,8 @@ class Node:
 
     def answer(self, instruction: Message) -> Message:
         """Return the app's reply; if it raises or exits, the error that a SuperNode would send."""
-        context = copied_context(self.context)
-        with own_randomness(self.seed, context.node_id, self.answered):
+        context = copy_context(self.context)
+        with isolate_random_state(self.seed, context.node_id, self.answered):
             self.answered += 1
             try:
                 reply = self._run(instruction, context)
@@ -70,7 +70,7 @@ class Node:
                 reason = f"{type(raised)}:<'{raised}'>"
                 error = Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason)
                 reply = Message(error, reply_to=instruction)
-        self.context = copied_context(context)
+        self.context = copy_context(context)
         return name_by_content(reply)
 
     def _run(self, instruction: Message, context: Context) -> Message:
@@ -103,21 +103,21 @@ def nodes(
     found = {}
     for partition, config in enumerate(own):
         config = {"partition-id": partition, "num-partitions": num_nodes, **config}
-        context = new_context(run_id, FIRST_NODE_ID + partition, config, run_config)
+        context = create_context(run_id, FIRST_NODE_ID + partition, config, run_config)
         found[context.node_id] = Node(client_app, context, seed)
     return found
 
 
-def new_context(
+def create_context(
     run_id: int, node_id: int, node_config: UserConfig, run_config: UserConfig
 ) -> Context:
     """Return a Context with an empty state, and configurations that Flower could carry."""
     return Context(
-        run_id, node_id, plain_config(node_config), RecordDict(), plain_config(run_config)
+        run_id, node_id, to_plain_config(node_config), RecordDict(), to_plain_config(run_config)
     )
 
 
-def copied_message(message: Message) -> Message:
+def copy_message(message: Message) -> Message:
     """Return a copy of the message with its own metadata, content and error."""
     if not message.has_content():
         return deepcopy(message)
@@ -125,34 +125,34 @@ def copied_message(message: Message) -> Message:
     empty = copy(message)
     empty.content = RecordDict()
     copied = deepcopy(empty)
-    copied.content = copied_records(message.content)
+    copied.content = copy_records(message.content)
     return copied
 
 
-def copied_context(context: Context) -> Context:
+def copy_context(context: Context) -> Context:
     """Return a copy of the context with its own state and configurations."""
     return Context(
         context.run_id,
         context.node_id,
         dict(context.node_config),
-        copied_records(context.state),
+        copy_records(context.state),
         dict(context.run_config),
         context.series_id,
     )
 
 
-def copied_records(records: RecordDict) -> RecordDict:
+def copy_records(records: RecordDict) -> RecordDict:
     """Return copies of the records, in their order."""
-    return RecordDict({key: _copied(record) for key, record in records.items()})
+    return RecordDict({key: _copy_record(record) for key, record in records.items()})
 
 
-def _copied(record: AnyRecord) -> AnyRecord:
+def _copy_record(record: AnyRecord) -> AnyRecord:
     # An ArrayRecord made from a dict holds new Arrays around the same bytes.
     return ArrayRecord(dict(record)) if isinstance(record, ArrayRecord) else deepcopy(record)
 
 
 @contextmanager
-def own_randomness(*key: int) -> Iterator[None]:
+def isolate_random_state(*key: int) -> Iterator[None]:
     """Seed the global generators by the key, and restore them afterwards.
 
     These are the generators of Python, NumPy and PyTorch on the CPU. Otherwise a client that seeds

@@ -31,7 +31,7 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def without_proxy() -> dict[str, str]:
+def build_no_proxy_env() -> dict[str, str]:
     """Return environment variables that make programs reach this machine without an HTTP proxy.
 
     Flower's programs use a proxy for 127.0.0.1 too, unless that address is excluded.
@@ -40,7 +40,7 @@ def without_proxy() -> dict[str, str]:
     return dict.fromkeys(("NO_PROXY", "no_proxy"), ",".join(filter(None, [given, "127.0.0.1,::1"])))
 
 
-def private_environment(home: Path) -> dict[str, str]:
+def build_isolated_env(home: Path) -> dict[str, str]:
     """Return the environment of this process for Flower and Ray, with all state in `home`.
 
     The processes of Flower and Ray find the same programs and modules, install nothing, contact no
@@ -61,7 +61,7 @@ def private_environment(home: Path) -> dict[str, str]:
             "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
             "RAY_TMPDIR": str(home),
             "RAY_USAGE_STATS_ENABLED": "0",
-            **without_proxy(),
+            **build_no_proxy_env(),
             "PATH": os.pathsep.join(filter(None, programs)),
             "PYTHONPATH": os.pathsep.join(modules),
             "PYTHONUNBUFFERED": "1",

@@ -15,7 +15,7 @@ from safetensors.torch import load, save
 from torch import Tensor
 
 from fedlocal.methods.evaluation import check_scores
-from fedlocal.methods.logs import SCHEDULED, TAKEN_BATCHES, as_number, name_column
+from fedlocal.methods.logs import SCHEDULED, TAKEN_BATCHES, convert_metric_to_float, name_column
 from fedlocal.methods.packing import Packed, copy_tensor, view
 from fedlocal.methods.simulation import SetScores, Update
 from fedlocal.rounds.evaluations.scoring import ClientScore
@@ -77,7 +77,7 @@ def read_update(data: bytes, client: int, number: int, constants: Mapping[str, T
         if not (isinstance(steps := about["steps"], int) and 0 <= steps <= _MOST_STEPS):
             raise ValueError("the reply has an invalid number of steps")
         view(reply, constants)
-        logs = {name_column(k): as_number(k, v) for k, v in about["logs"].items()}
+        logs = {name_column(k): convert_metric_to_float(k, v) for k, v in about["logs"].items()}
         if not 1 <= logs.get(SCHEDULED, 1) <= _MOST_STEPS:
             raise ValueError("the reply has an invalid number of steps")
         if not 0 <= logs.get(TAKEN_BATCHES, 0) <= _MOST_STEPS:
@@ -117,7 +117,9 @@ def _decode_tensor(position: int, tensors: Mapping[str, Tensor]) -> Tensor:
 def _read_score(values: Any, states: Any) -> ClientScore:
     for name, state in states.items():
         if name == "accuracy":
-            states[name] = {key: as_number(key, state[key]) for key in ("right", "counted")}
+            states[name] = {
+                key: convert_metric_to_float(key, state[key]) for key in ("right", "counted")
+            }
         else:
             for value in state.values():
                 # This raises an error unless the value is an array of numbers.

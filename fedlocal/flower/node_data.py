@@ -21,7 +21,7 @@ DATA = "data"
 _STAMPS = "file stamps"
 
 
-def expected_data(examples: int, version: int) -> ConfigRecord:
+def write_expected_data(examples: int, version: int) -> ConfigRecord:
     """Return the record by which a request states the data that the run uses."""
     return ConfigRecord({"examples": examples, "version": version})
 

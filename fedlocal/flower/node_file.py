@@ -10,7 +10,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, parsing
+from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 # Members of the archive besides arrays: the other records, and among them two entries of our own.
 CONFIGS, ARRAYS, NUMBER = "configs", "arrays", "format"
@@ -33,11 +33,11 @@ def save_records(records: RecordDict, path: Path) -> None:
     members[CONFIGS] = np.array(json.dumps(configs))
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     if not path.exists():
-        _remove_old(path.parent)
+        _remove_old_records(path.parent)
     write_atomically(path, lambda draft: np.savez(draft, **members))
 
 
-def _remove_old(folder: Path) -> None:
+def _remove_old_records(folder: Path) -> None:
     """Remove the records of runs that have been inactive for a month."""
     for file in folder.glob("*.npz"):
         if time() - file.stat().st_mtime > KEPT_SECONDS:
@@ -58,7 +58,7 @@ def load_records(path: Path) -> RecordDict:
 
 def _read_records(path: Path) -> RecordDict:
     with (
-        parsing(path, "the state of a node"),
+        explain_parse_errors(path, "the state of a node"),
         path.open("rb") as file,
         np.load(file) as archive,
     ):

@@ -10,16 +10,16 @@ from torch import Tensor, nn
 
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.flower.node import Node, NodeState
-from fedlocal.flower.records import TrainRequest, array_bytes, bytes_array
+from fedlocal.flower.records import TrainRequest, bytes_array, read_array_bytes
 from fedlocal.methods.simulation import get_decision
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.messages.formats import Format
-from fedlocal.rounds.messages.packing import Header, dense_layout, nbytes, pack
+from fedlocal.rounds.messages.packing import Header, build_dense_layout, nbytes, pack
 from fedlocal.rounds.messages.payload import open_message
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee, get_guarantee
 from fedlocal.runs.results.own_models import fill_model_in_place, own_models
-from fedlocal.runs.results.pretrained import merged_changes
+from fedlocal.runs.results.pretrained import compute_merged_deltas
 from fedlocal.runs.results.run_result import copy_initial_model
 from fedlocal.runs.results.site_folder import SiteModel, read_site_model, write_site_model
 from fedlocal.runs.scoring_record import (
@@ -39,7 +39,9 @@ CLOSING, GLOBAL_MODEL = "closing", "global-model"
 LONGEST_NAME = 60
 
 
-def closing_records(name: str, is_finished: bool, guarantee: Guarantee | None = None) -> RecordDict:
+def write_closing_records(
+    name: str, is_finished: bool, guarantee: Guarantee | None = None
+) -> RecordDict:
     """Return the records that make a request the closing message.
 
     Args:
@@ -73,7 +75,7 @@ def keep_models(
     plan = request.delivery.plan
     is_personalized = GLOBAL_MODEL not in content
     if is_personalized:
-        rows = _compute_own_models(node, state, request)
+        rows = _compute_personal_models(node, state, request)
     else:
         rows = [_read_global_model(sim, content, plan.round_index)] * len(plan.members)
     trained = sorted({name for spec in layout for name in spec.names} - layout.shared.held)
@@ -81,7 +83,7 @@ def keep_models(
         (
             fill_model_in_place(copy_initial_model(sim), layout, shared, parts),
             trained,
-            merged_changes(sim.objective.spec, sim.start, shared),
+            compute_merged_deltas(sim.objective.spec, sim.start, shared),
         )
         for shared, parts in rows
     )
@@ -110,7 +112,7 @@ def write_models(
     """
     plan, closing = request.delivery.plan, content.config_records[CLOSING]
     folder = _folder(home / MODELS, str(closing["name"]), request.run)
-    config = _for_predictions(describe_run(compose(request.run_spec.overrides))["config"])
+    config = _select_prediction_config(describe_run(compose(request.run_spec.overrides))["config"])
     guarantee = None
     if "epsilon" in closing:
         guarantee = UNPROTECTED if is_personalized else get_guarantee(closing)
@@ -136,7 +138,7 @@ def write_models(
     print(visible(f"the model after round {plan.round_index} is in {folder}"), flush=True)
 
 
-def _for_predictions(config: dict[str, Any]) -> dict[str, Any]:
+def _select_prediction_config(config: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that predictions need; the seed would reveal a private run's noise."""
     reading = {key: config["dataset"].get(key) for key in ("header", "encoding", "decimal")}
     return {"model": config["model"], "loss": config.get("loss"), "dataset": reading}
@@ -145,7 +147,7 @@ def _for_predictions(config: dict[str, Any]) -> dict[str, Any]:
 def _build_format(sim: Simulation) -> Format:
     """Return the format of the global model's parameters and averaged buffers."""
     sample = sim.start, sim.averaged_buffers
-    layout = dense_layout(sample)
+    layout = build_dense_layout(sample)
     size = nbytes(layout, sim.start.dtype)
     return Format(sample, layout, size, size)
 
@@ -154,12 +156,12 @@ def _read_global_model(
     sim: Simulation, content: RecordDict, round_index: int
 ) -> tuple[Tensor, LocalParts]:
     array = content.array_records[GLOBAL_MODEL][GLOBAL_MODEL]
-    data = array_bytes(array, len(array.data))
+    data = read_array_bytes(array, len(array.data))
     _, (params, buffers) = open_message(_build_format(sim), data, 0, round_index, sim.start)
     return params, LocalParts((), buffers)
 
 
-def _compute_own_models(
+def _compute_personal_models(
     node: Node, state: NodeState, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
     """Return the shared parameters [P] and the other parts of each member's model."""

@@ -47,13 +47,13 @@ def process_group(folder: Path) -> Iterator[Start]:
     try:
         yield start
     finally:
-        _stop(guard)
+        _kill_group(guard)
         for process in started:
             with process:
                 pass
 
 
-def _stop(guard: Popen[bytes]) -> None:
+def _kill_group(guard: Popen[bytes]) -> None:
     """Kill the group through its guard, and wait until it has ended."""
     assert guard.stdin and guard.stdout
     # Written and not only closed: a forked child of this process may hold the pipe open.
@@ -66,7 +66,7 @@ def _stop(guard: Popen[bytes]) -> None:
         os.killpg(guard.pid, signal.SIGKILL)
 
 
-def _guard(folder: str) -> None:
+def _run_guard(folder: str) -> None:
     """Wait for a signal or the end of the input, then kill this process' group."""
     sys.stdin.read(1)
     group = os.getpgrp()
@@ -91,4 +91,4 @@ def _alive(group: int) -> bool:
 
 
 if __name__ == "__main__":
-    _guard(sys.argv[1])
+    _run_guard(sys.argv[1])

@@ -97,7 +97,7 @@ def write_train_request(
     if positions is not None:
         head[POSITIONS] = positions.tolist()
     head[CHECKSUM] = checksum(head)
-    return RecordDict({"pact": head, BROADCAST: _joined(delivery.payloads)})
+    return RecordDict({"pact": head, BROADCAST: _join_payloads(delivery.payloads)})
 
 
 def read_train_request(content: RecordDict) -> TrainRequest:
@@ -121,13 +121,13 @@ def read_train_request(content: RecordDict) -> TrainRequest:
         steps=ints["steps"],
     )
     payloads = tuple(_split(content.array_records[BROADCAST], head["sizes"]))
-    run = run_token(head)
+    run = parse_run_token(head)
     counted, rows = (np.array(head[key], dtype=np.int64) for key in ("counted", "rows"))
     delivery = Delivery(plan, counted, rows, bool(head["whole"]), payloads)
     return TrainRequest(run, read_run_spec(content), delivery)
 
 
-def run_token(head: Mapping[str, Any]) -> str:
+def parse_run_token(head: Mapping[str, Any]) -> str:
     """Return the run's token in a message, after checking that it can name a file on the node.
 
     Raises:
@@ -176,7 +176,7 @@ def checksum(*records: Mapping[str, Any]) -> str:
 def write_answer(payloads: Sequence[bytes]) -> RecordDict:
     """Return the content of a node's reply: a payload for each member, in their order."""
     about = MetricRecord({"version": VERSION, "sizes": [len(payload) for payload in payloads]})
-    return RecordDict({"uploads": _joined(payloads), "about": about})
+    return RecordDict({"uploads": _join_payloads(payloads), "about": about})
 
 
 def write_score(score: ClientScore) -> bytes:
@@ -225,25 +225,25 @@ def read_answer(content: RecordDict, count: int) -> Iterator[bytes]:
     return _split(content.array_records.get("uploads", {}), sizes)
 
 
-def _joined(payloads: Sequence[bytes]) -> ArrayRecord:
+def _join_payloads(payloads: Sequence[bytes]) -> ArrayRecord:
     return ArrayRecord({PAYLOADS: bytes_array(b"".join(payloads))})
 
 
 def _split(arrays: Mapping[str, Array], sizes: Any) -> Iterator[bytes]:
-    """Split the array of `_joined` into payloads of the given lengths.
+    """Split the array of `_join_payloads` into payloads of the given lengths.
 
     Raises:
         ValueError: There is no such array.
     """
     try:
         ends = [0, *accumulate(map(operator.index, sizes))]
-        data = array_bytes(arrays[PAYLOADS], ends[-1])
+        data = read_array_bytes(arrays[PAYLOADS], ends[-1])
     except (KeyError, TypeError) as error:
         raise ValueError(f"there are no payloads of these lengths: {error!r}") from error
     return (data[begin:end] for begin, end in pairwise(ends))
 
 
-def array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:
+def read_array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:
     """Return a payload array's bytes, whose length must be `size`, or `shortest` to `size`.
 
     Raises:
@@ -261,7 +261,10 @@ def array_bytes(array: Array, size: int, shortest: int | None = None) -> bytes:
 
 def write_state(run: str, state: NodeState) -> RecordDict:
     """Return a node's state as records, for Flower's Context or a file."""
-    kept = {f"{i:03}": _array(leaf) for i, leaf in enumerate(leaves((state.states, state.anchor)))}
+    kept = {
+        f"{i:03}": _to_flower_array(leaf)
+        for i, leaf in enumerate(leaves((state.states, state.anchor)))
+    }
     rounds = {
         "run": run,
         "older": state.rounds[0].tolist(),
@@ -287,5 +290,5 @@ def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
     )
 
 
-def _array(leaf: Tensor) -> Array:
+def _to_flower_array(leaf: Tensor) -> Array:
     return Array(leaf.detach().numpy())

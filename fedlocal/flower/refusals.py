@@ -79,18 +79,18 @@ def read_refusal(content: RecordDict) -> tuple[str, str] | None:
     return str(refused.get("cause", BROKEN)), text
 
 
-def cause_of(content: RecordDict) -> str:
+def read_refusal_cause(content: RecordDict) -> str:
     """Return the cause of a refusal; "" for any other reply."""
     return (read_refusal(content) or ("",))[0]
 
 
-def kept_at_site(error: Exception) -> str:
+def log_and_redact_error(error: Exception) -> str:
     """Print an error locally; return a reason without its text, which may quote the site's data."""
     print_exception(error)
     return f"it failed with {type(error).__name__}; the site's own log gives the reason"
 
 
-def with_sender(content: RecordDict, site: str) -> RecordDict:
+def add_sender(content: RecordDict, site: str) -> RecordDict:
     """Add the site's name and version to a greeting or a refusal; return the content."""
     content["sender"] = ConfigRecord({"site": site, "version": __version__})
     return content

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # With two sites, each could subtract its own update from a masked sum.
 FEWEST_SITES = 3
@@ -40,7 +40,7 @@ class Roster:
         check_names([*self.keys])
         owners: dict[str, str] = {}
         for name, key in self.keys.items():
-            if (owner := owners.setdefault(key_text(public_key(key)), name)) != name:
+            if (owner := owners.setdefault(format_public_key(public_key(key)), name)) != name:
                 raise ValueError(f"the sites {owner} and {name} have the same key")
 
     @property
@@ -89,7 +89,7 @@ def public_key(text: str) -> ec.EllipticCurvePublicKey:
     return key
 
 
-def key_text(key: ec.EllipticCurvePublicKey) -> str:
+def format_public_key(key: ec.EllipticCurvePublicKey) -> str:
     """Return a public key in OpenSSH format."""
     form = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
     return key.public_bytes(*form).decode()
@@ -97,7 +97,7 @@ def key_text(key: ec.EllipticCurvePublicKey) -> str:
 
 def load_private_key(folder: Path) -> ec.EllipticCurvePrivateKey:
     """Read the key in a site's folder; raise FileRefused if it is damaged."""
-    with parsing(folder / NODE_KEY, "a site's private key"):
+    with explain_parse_errors(folder / NODE_KEY, "a site's private key"):
         key = serialization.load_ssh_private_key((folder / NODE_KEY).read_bytes(), None)
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise ValueError("it is not an ECDSA key")
@@ -117,7 +117,9 @@ def save_roster(roster: Roster, path: Path) -> None:
 
 def load_roster(path: Path) -> Roster:
     """Read a roster; raise FileRefused if it is damaged or a later version has written it."""
-    with parsing(path, "a roster", "copy the file that `fedlocal-deploy admit` has written"):
+    with explain_parse_errors(
+        path, "a roster", "copy the file that `fedlocal-deploy admit` has written"
+    ):
         content = read_json(path)
         if "sites" not in content:
             raise ValueError("it lists no sites")

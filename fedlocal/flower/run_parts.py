@@ -15,7 +15,7 @@ import torch
 from flwr.app import ConfigRecord, RecordDict
 from torch import Tensor, nn
 
-from fedlocal.data.windows.lazy_windows import fingerprint_of
+from fedlocal.data.windows.lazy_windows import fingerprint_windows
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.rounds.privacy.sites import SiteAccount
@@ -105,7 +105,7 @@ def _describe_part(part: Any) -> tuple[str, list[list[float]]]:
     # Subclasses stand for files, whose digests need no arithmetic.
     is_plain = type(part) in (Tensor, nn.Parameter) and part.is_floating_point()
     if not is_plain or part.itemsize not in _TOLERANCES:
-        return fingerprint_of(part) or examples_digest(part if part.dim() else part[None]), []
+        return fingerprint_windows(part) or examples_digest(part if part.dim() else part[None]), []
     pieces = (rows.reshape(-1).cpu() for rows in split_into_blocks(part.detach()))
     sketch = [_sketch_block(block) for piece in pieces for block in piece.split(_BLOCK)]
     return f"{part.dtype}{list(part.shape)}", sketch

@@ -30,11 +30,11 @@ from fedlocal.rounds.runtime_interface import Runtime
 from fedlocal.runs.results.devices import WITH_NODES, PlansDevices, describe_devices
 from fedlocal.runtime import Vmapped
 from fedlocal.tracking.stdout import ROUND
-from fedlocal.utils.checks import check_whole
-from fedlocal.utils.device import gpu_count
+from fedlocal.utils.checks import check_integer
+from fedlocal.utils.device import count_gpus
 from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_modification_time
 from fedlocal.utils.run_layout import CHECKPOINT, METRICS_CSV, NODE_STATES
 from fedlocal.utils.run_warnings import get_warning_log
@@ -74,13 +74,13 @@ class FlowerEngine(Engine, PlansDevices):
         """Raise ValueError if a setting is invalid, or if the command runs on Windows."""
         super().__post_init__()
         if self.min_nodes is not None:
-            check_whole("min_nodes", self.min_nodes, 1)
+            check_integer("min_nodes", self.min_nodes, 1)
         # Only the command starts the engine; a ServerApp and nodes just read these settings.
         if is_command():
             check_system()
 
     def _planned_devices(self, server: torch.device) -> list[torch.device]:
-        is_hidden = self.gpus == 0 and gpu_count(server)
+        is_hidden = self.gpus == 0 and count_gpus(server)
         return [torch.device("cpu") if is_hidden else server] * self.supernodes
 
     def run_job(
@@ -163,7 +163,7 @@ def check_clients_per_node(sim: AnySimulation, nodes: int) -> None:
     if is_live(sim.clock) and len(sim.clients) != nodes:
         raise ConfigError(
             f"runtime.arrivals=real needs one client on each node, but K={len(sim.clients)} and"
-            f" the run has {count_of(nodes, 'node')}; give K={nodes}"
+            f" the run has {format_count(nodes, 'node')}; give K={nodes}"
         )
 
 

@@ -14,13 +14,13 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
 from fedlocal.flower.event_log import record_problems
 from fedlocal.flower.message_memory import keep_freeing_messages
-from fedlocal.flower.server.server_run import RunLocation, serve
+from fedlocal.flower.server.server_run import RunLocation, serve_run
 from fedlocal.flower.sites import SUPERLINK_FAILED
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.jobs.kept_settings import record_first_version
-from fedlocal.jobs.legacy_recipes import with_legacy_recipes
+from fedlocal.jobs.legacy_recipes import select_legacy_recipes
 from fedlocal.utils.escaping import visible
-from fedlocal.utils.run_warnings import collect_warnings, has_output
+from fedlocal.utils.run_warnings import collect_warnings, has_output_handler
 
 app = ServerApp()
 
@@ -59,7 +59,7 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
         own.mkdir(parents=True, exist_ok=True)
         # Composing the line reports unbalanced quotes.
         with collect_warnings() as collected, suppress(ValueError):
-            if (given := with_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
+            if (given := select_legacy_recipes(shlex.split(line), folder)) != shlex.split(line):
                 line = shlex.join(given)
         place = RunLocation(own, name, sweep, sites, is_simulated="nodes" in config)
         # The line is not composed yet, and may select privacy.
@@ -67,14 +67,14 @@ def _serve_lines(grid: Grid, config: UserConfig) -> None:
             collect_warnings(collected, is_private=True),
             record_problems(None if place.is_simulated else own),
         ):
-            if not serve(grid, line, place):
+            if not serve_run(grid, line, place):
                 break
 
 
 def _show_warnings() -> None:
     """Print warnings with a level, as Flower does, in a process without handlers."""
     ours = logging.getLogger("fedlocal")
-    if not has_output(ours):
+    if not has_output_handler(ours):
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(levelname)s :   %(message)s"))
         ours.addHandler(handler)

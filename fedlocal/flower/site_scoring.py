@@ -63,7 +63,7 @@ def adopt_site_scoring(
 ) -> AnySimulation:
     """Return the run with the sites' scoring, unless the server has examples of its own."""
     decisions = _list_decisions(sim, outlines).values()
-    agreeing = [one for one in decisions if _follows(one.scoring, stated)]
+    agreeing = [one for one in decisions if _has_stated_values(one.scoring, stated)]
     if _has_examples(sim) or not agreeing:
         return sim
     return replace_decision(
@@ -71,7 +71,7 @@ def adopt_site_scoring(
     )
 
 
-def _follows(scoring: Scoring, stated: Scoring) -> bool:
+def _has_stated_values(scoring: Scoring, stated: Scoring) -> bool:
     """Return whether a decision has the stated values; an absent site's may be out of date."""
     return all(value in (None, getattr(scoring, key)) for key, value in asdict(stated).items())
 

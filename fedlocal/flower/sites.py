@@ -12,7 +12,7 @@ from pathlib import Path
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import SITES
 
 UNKNOWN_DEVICE = "an unknown device"
@@ -116,7 +116,7 @@ def load_sites(folder: Path) -> list[Site]:
     path = folder / SITES
     if not path.exists():
         return []
-    with parsing(path, "the sites of a run"):
+    with explain_parse_errors(path, "the sites of a run"):
         content = read_json(path)
         check_format(path, content["format"])
         return [Site(**site) for site in content["sites"]]
@@ -129,7 +129,7 @@ def load_payload_count(folder: Path, done: int) -> PayloadCount:
         FileRefused: The file is damaged.
     """
     path = folder / SITES
-    with parsing(path, "the sites of a run"):
+    with explain_parse_errors(path, "the sites of a run"):
         stored = read_json(path).get("exchanged") if path.exists() else None
         if stored is None:
             return PayloadCount(first_round=done + 1)

@@ -9,39 +9,41 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import ChoiceSweep, Override
 from omegaconf import OmegaConf
 
-from fedlocal.config.per_strategy import method_setting, ordinary
+from fedlocal.config.per_strategy import parse_strategy_setting, select_ordinary_overrides
 from fedlocal.utils.run_layout import SWEEP
 from fedlocal.utils.spelling import respell
-from fedlocal.utils.used_settings import with_used
+from fedlocal.utils.used_settings import apply_used_settings
 
 
-def line_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
+def format_log_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
     """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
     if sweep is None:
         return about["name"]
     used = {key: value if key == "lr" else None for key, value in about["used"].items()}
     # A job on Flower also has the overrides that locate its configuration files.
     task = [one for one in about["overrides"] if not one.lstrip("+").startswith("hydra.")]
-    given = with_used(task, used)
+    given = apply_used_settings(task, used)
     if name := about["config"].get("name"):
         others = [one for one in given if not one.lstrip("+").startswith("name=")]
-        own = own_settings(str(folder.parent), others)
+        own = format_varying_settings(str(folder.parent), others)
         return f"{name} ({own})" if own else str(name)
-    return own_settings(str(folder.parent), given) or about["name"]
+    return format_varying_settings(str(folder.parent), given) or about["name"]
 
 
-def own_settings(sweep: str, overrides: Sequence[str]) -> str:
+def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
     """Return the settings of a job that other jobs of its sweep may not have."""
     file = (Path(sweep) / SWEEP).absolute()
     # A search has no such file.
-    shared = _shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
-    shared = shared - {setting.key for one in overrides if (setting := method_setting(one))}
-    own = (one for one in ordinary(overrides) if one.partition("=")[0] not in shared)
+    shared = _read_shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
+    shared = shared - {setting.key for one in overrides if (setting := parse_strategy_setting(one))}
+    own = (
+        one for one in select_ordinary_overrides(overrides) if one.partition("=")[0] not in shared
+    )
     return " ".join(one.lstrip("+") for one in own)
 
 
 @lru_cache(1)
-def _shared_keys(file: Path, written: int) -> set[str]:
+def _read_shared_keys(file: Path, written: int) -> set[str]:
     """Return the keys of a sweep that have one value."""
     record: Any = OmegaConf.to_container(OmegaConf.load(file))
     parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])

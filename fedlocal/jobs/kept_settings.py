@@ -9,12 +9,12 @@ from typing import Any
 
 from omegaconf import DictConfig, OmegaConf
 
-from fedlocal._compat.added_keys import is_added
+from fedlocal._compat.added_keys import is_added_key
 from fedlocal._compat.recipes_v5 import CHANGED_IN, CHANGED_SETTINGS
-from fedlocal.config.arguments import override_text
+from fedlocal.config.arguments import format_override_value
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.named_clients import NATURAL, take_open_settings, use_natural
+from fedlocal.config.named_clients import NATURAL, pop_open_settings, use_natural_partition
 from fedlocal.config.own_clients import TABLE
 from fedlocal.config.protocol import record_changes
 from fedlocal.jobs.provenance import OF_SITES, TARGET, Origin, is_bound, load_origin, same_part
@@ -32,7 +32,7 @@ from fedlocal.utils.formats import (
     parse_release,
     with_former_settings,
 )
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, ORIGIN, PREPARATION, SWEEP
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.source_code import hash_own_sources
@@ -67,7 +67,7 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
     began = record_first_version(folder.parent) if is_job else None
     if before is None or not is_same_command(before, cfg, overrides):
-        first = before or (_first_job(folder.parent) if is_job else None)
+        first = before or (_load_first_origin(folder.parent) if is_job else None)
         return [] if first is None else _keep_data(cfg, overrides, folder, first, began)
     clients = _keep_clients(cfg, flatten(before.config))
     kept = {
@@ -81,12 +81,12 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     if is_job:
         is_former = began is not None and parse_release(began) < CHANGED_IN
         # `_keep_data` gives these to new jobs too.
-        shared = {READING, *(_find_former_values(cfg, overrides) if is_former else ())}
+        shared = {READING, *(_find_legacy_values(cfg, overrides) if is_former else ())}
         earlier = {key: kept[key] for key in kept if key not in own | shared}
         _warn_of_mixed_jobs(cfg, earlier | _find_absent_groups(before, cfg), folder.parent)
     for key, value in kept.items():
         OmegaConf.update(cfg, key, value, force_add=True)
-    lines = {key: f"{key}={override_text(value)}" for key, value in kept.items()}
+    lines = {key: f"{key}={format_override_value(value)}" for key, value in kept.items()}
     if told := [line for key, line in lines.items() if key not in own]:
         log.warning("%s keeps %s, as it did at its start", folder, " ".join(told))
         record_changes(cfg, {key: line for key, line in lines.items() if key not in own})
@@ -155,9 +155,9 @@ def _keep_data(
     is_former = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
     kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
     if parse_release(version) < CHANGED_IN:
-        for key, value in _find_former_values(cfg, overrides).items():
+        for key, value in _find_legacy_values(cfg, overrides).items():
             OmegaConf.update(cfg, key, value)
-            kept.append(line := f"{key}={override_text(value)}")
+            kept.append(line := f"{key}={format_override_value(value)}")
             record_changes(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
     if has_former_client_tests(OmegaConf.to_container(cfg), version):
@@ -177,7 +177,7 @@ def _keep_data(
     return [*kept, f"{READING}={reading}"]
 
 
-def _find_former_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the former value of each of the `CHANGED_SETTINGS` that the command does not give."""
     settings, given = _flatten_unresolved(cfg), set(map(override_key, overrides))
     return {
@@ -193,13 +193,13 @@ def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     """Give a user's `_target_` the keys that it got in the first job; return them as overrides."""
     stored, present = flatten(first.config), _flatten_unresolved(cfg)
     given, lines = set(map(override_key, first.overrides)), list[str]()
-    for key in (key for key in stored if is_added(key) and key not in {*present, *given}):
+    for key in (key for key in stored if is_added_key(key) and key not in {*present, *given}):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
         if stored.get(target) == present.get(target) and not str(stored.get(target)).startswith(
             KNOWN
         ):
             OmegaConf.update(cfg, key, stored[key], force_add=True)
-            lines.append(f"{key}={override_text(stored[key])}")
+            lines.append(f"{key}={format_override_value(stored[key])}")
     return lines
 
 
@@ -210,18 +210,18 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
         cfg: Configuration of the run; changed in place.
         stored: Settings that the run began with; if empty, the defaults stay, as up to version 0.4.
     """
-    keys, scheme, lines = take_open_settings(cfg), f"partition.{TARGET}", list[str]()
+    keys, scheme, lines = pop_open_settings(cfg), f"partition.{TARGET}", list[str]()
     if "K" in (stored if cfg.K is None else keys):
         cfg.K = stored.get("K", cfg.K)
         lines.append(f"K={cfg.K}")
     if "partition" in keys and stored.get(scheme) == NATURAL:
-        use_natural(cfg)
+        use_natural_partition(cfg)
     elif "partition" in keys:
         lines.append(f"{scheme}={OmegaConf.select(cfg, scheme)}")
     return lines
 
 
-def former_version(sweep: Path) -> str | None:
+def find_legacy_version(sweep: Path) -> str | None:
     """Return the version that began a sweep if it is before 0.5; otherwise None."""
     version = record_first_version(sweep)
     return version if version is not None and _is_legacy_version(version) else None
@@ -233,9 +233,9 @@ def record_first_version(sweep: Path) -> str | None:
     A job that resumes stores the present version, so the sweep's folder keeps the first one.
     """
     if (sweep / BEGAN).is_file():
-        with parsing(sweep / BEGAN, "the version that began a sweep"):
+        with explain_parse_errors(sweep / BEGAN, "the version that began a sweep"):
             return str(read_json(sweep / BEGAN)["fedlocal"])
-    if (first := _first_job(sweep)) is None or not _has_other_code(first):
+    if (first := _load_first_origin(sweep)) is None or not _has_other_code(first):
         return None
     version = first.versions["fedlocal"]
     write_atomically(sweep / BEGAN, json.dumps({"format": FORMAT, "fedlocal": version}) + "\n")
@@ -252,7 +252,7 @@ def _has_other_code(origin: Origin) -> bool:
     return origin.versions["fedlocal"] != __version__ or not ours.items() <= origin.code.items()
 
 
-def _first_job(sweep: Path) -> Origin | None:
+def _load_first_origin(sweep: Path) -> Origin | None:
     """Return the origin of the first job that has a readable one."""
     usual = [sweep / "0"] if (sweep / "0" / ORIGIN).is_file() else []
     for folder in usual or sorted(path.parent for path in sweep.glob(f"*/{ORIGIN}")):
@@ -304,7 +304,7 @@ def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]
     if not _has_other_code(before):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
-    former = _find_former_values(cfg, overrides) | find_lacking_settings(before.config)
+    former = _find_legacy_values(cfg, overrides) | find_lacking_settings(before.config)
     lacking = present - flatten(before.config).keys()
     return {key: value for key, value in former.items() if key in lacking}
 
@@ -324,5 +324,5 @@ def _is_direct_key(cfg: DictConfig, key: str) -> bool:
     """
     own = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
-    is_later = name in BROUGHT or is_added(key)
+    is_later = name in BROUGHT or is_added_key(key)
     return key in own or (is_later and any(one.startswith(f"{group}.") for one in own))

@@ -12,14 +12,14 @@ from hydra.types import RunMode
 
 from fedlocal._compat.recipes_v4 import (
     LEGACY,
-    as_legacy,
-    as_legacy_file,
-    is_experiment,
-    selects_legacy,
+    is_experiment_override,
+    is_legacy_override,
+    to_legacy_override,
+    to_legacy_path,
 )
-from fedlocal.config.arguments import quoted
+from fedlocal.config.arguments import quote_for_hydra
 from fedlocal.config.hydra_state import borrow_hydra
-from fedlocal.config.per_strategy import ordinary
+from fedlocal.config.per_strategy import select_ordinary_overrides
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.formats import parse_release
@@ -33,7 +33,7 @@ _FOLDERS = ("hydra.run.dir=", "hydra.sweep.dir=")
 _REPAIRED_IN = (0, 5)
 
 
-def with_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
+def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
     """Select the earlier version of a recipe if the runs in the output folder began with it.
 
     The arguments may name the recipe, or select a file of the user that extends it.
@@ -45,21 +45,21 @@ def with_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
     given = [*arguments]
     named = OverridesParser.create().parse_overrides([x for x in given if x.startswith(_FOLDERS)])
     for folder in (*folders, *(Path(str(one.value())) for one in named)):
-        if (origin := next(_origins_in(folder), None)) is None:
+        if (origin := next(_read_origins(folder), None)) is None:
             continue
-        legacy = [*map(as_legacy, given)]
-        if legacy != given and any(map(_names_legacy_recipe, _origins_in(folder))):
-            chosen = " ".join(filter(is_experiment, given := legacy))
+        legacy = [*map(to_legacy_override, given)]
+        if legacy != given and any(map(_has_legacy_recipe, _read_origins(folder))):
+            chosen = " ".join(filter(is_experiment_override, given := legacy))
             log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
         began = parse_release(origin.versions["fedlocal"])
         is_earlier = LEGACY in origin.overrides or began < _REPAIRED_IN
         if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(given)}))):
             log.warning("%s continues with %s, the recipe that it began with", folder, recipes)
-            given = _with_override(given, LEGACY)
+            given = _insert_override(given, LEGACY)
     return given
 
 
-def _origins_in(folder: Path) -> Iterator[Origin]:
+def _read_origins(folder: Path) -> Iterator[Origin]:
     """Yield the origin of the run in a folder, or of each job of a sweep."""
     for path in (*folder.glob(ORIGIN), *sorted(folder.glob(f"*/{ORIGIN}"))):
         # A run reports its own damaged file.
@@ -67,11 +67,11 @@ def _origins_in(folder: Path) -> Iterator[Origin]:
             yield load_origin(path.parent)
 
 
-def _names_legacy_recipe(origin: Origin) -> bool:
-    return any(map(selects_legacy, origin.overrides))
+def _has_legacy_recipe(origin: Origin) -> bool:
+    return any(map(is_legacy_override, origin.overrides))
 
 
-def _with_override(arguments: list[str], override: str) -> list[str]:
+def _insert_override(arguments: list[str], override: str) -> list[str]:
     """Insert an override after the others, since Hydra accepts no flag between overrides."""
     if override in arguments:
         return arguments
@@ -86,16 +86,18 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
     parser.add_argument("--config-dir", "-cd")
     parser.add_argument("--config-name", "-cn", default="config")
     flags, others = parser.parse_known_args(arguments)
-    overrides = ordinary([one for one in others if "=" in one and not one.startswith("-")])
+    overrides = select_ordinary_overrides(
+        [one for one in others if "=" in one and not one.startswith("-")]
+    )
     if flags.config_dir:
-        overrides.append(f"hydra.searchpath=[{quoted(Path(flags.config_dir).absolute())}]")
+        overrides.append(f"hydra.searchpath=[{quote_for_hydra(Path(flags.config_dir).absolute())}]")
     # Composing reports invalid arguments.
     with borrow_hydra() as loader, suppress(HydraException, ValueError):
         for job in _vary_groups(overrides, loader):
             for entry in loader.compute_defaults_list(
                 flags.config_name, job, RunMode.MULTIRUN
             ).defaults:
-                if (legacy := as_legacy_file(entry.config_path)) != entry.config_path:
+                if (legacy := to_legacy_path(entry.config_path)) != entry.config_path:
                     yield legacy.removeprefix("experiment/")
 
 

@@ -18,19 +18,19 @@ from fedlocal.jobs.provenance import (
 from fedlocal.jobs.stored_run import check_command, check_record, load_origins
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.privacy.checks import is_on_nodes
-from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, restarted
+from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, apply_restarts
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import CHECKPOINTS
 from fedlocal.runs.checkpoints.lost_rounds import (
-    latest_next_checkpoint,
-    next_checkpoint,
-    rounds_in_files,
-    rounds_in_table,
+    bound_next_checkpoint,
+    count_rounds_in_files,
+    count_rounds_in_metrics,
+    find_next_checkpoint,
 )
-from fedlocal.runs.checkpoints.private_resume import restarts_of
+from fedlocal.runs.checkpoints.private_resume import list_restarts
 from fedlocal.runs.record.record import RunRecord, load_record
-from fedlocal.tracking.tensorboard import last_logged_round
+from fedlocal.tracking.tensorboard import read_last_logged_round
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
@@ -66,7 +66,7 @@ def find_lost_attempt(
             folder,
         )
         return None
-    if rounds_in_table(folder) and (stored := load_record(folder)) is not None:
+    if count_rounds_in_metrics(folder) and (stored := load_record(folder)) is not None:
         check_record(folder, stored, record)
     return before.versions["fedlocal"] if is_upgrade(before, now) else identify_code()
 
@@ -83,50 +83,56 @@ def list_round_bounds(
 
     A command that passed a checkpoint would have replaced the present one.
     """
-    done, rows, restarts = len(progress.history), rounds_in_table(folder), restarts_of(progress)
+    done, rows, restarts = (
+        len(progress.history),
+        count_rounds_in_metrics(folder),
+        list_restarts(progress),
+    )
     last = stored = before.config["rounds"]
     if all(before.config[key] == now.config[key] for key in ("rounds", "goal")):
         # The privacy budget may have ended the run earlier.
-        last = restarted(sim, restarts).rounds
-    yield rounds_in_files(folder)
+        last = apply_restarts(sim, restarts).rounds
+    yield count_rounds_in_files(folder)
     if is_on_nodes(sim):
         # The server saves every round, whatever `checkpoint.every` says.
-        yield next_checkpoint(max(done, rows), 1, last)
+        yield find_next_checkpoint(max(done, rows), 1, last)
         return
     every = before.config["checkpoint"]["every"]
-    yield next_checkpoint(done, every, last)
-    longest = restarted(replace(sim, rounds=max(stored, _first_length(before))), restarts).rounds
-    for earlier in _earlier_intervals(before):
-        yield next_checkpoint(done, earlier, longest)
+    yield find_next_checkpoint(done, every, last)
+    longest = apply_restarts(
+        replace(sim, rounds=max(stored, _get_original_rounds(before))), restarts
+    ).rounds
+    for earlier in _list_earlier_intervals(before):
+        yield find_next_checkpoint(done, earlier, longest)
     if rows > done > 0 and (every == 0 or done % every):
         # The last command did not save this round, so a command with an unknown schedule did.
-        yield latest_next_checkpoint(done, longest)
-    if (logged := last_logged_round(folder)) > rows:
+        yield bound_next_checkpoint(done, longest)
+    if (logged := read_last_logged_round(folder)) > rows:
         # An earlier command logged these rounds, and may have been in the next round.
-        yield next_checkpoint(logged, 1, longest)
+        yield find_next_checkpoint(logged, 1, longest)
 
 
-def _first_length(origin: Origin) -> int:
+def _get_original_rounds(origin: Origin) -> int:
     """Return the rounds of the run's first command, which `privacy.rounds` keeps."""
     is_given = "privacy.rounds" in map(override_key, origin.overrides)
     return (not is_given and origin.config["privacy"].get("rounds")) or origin.config["rounds"]
 
 
-def _earlier_intervals(origin: Origin) -> list[int]:
+def _list_earlier_intervals(origin: Origin) -> list[int]:
     """Return the values of `checkpoint.every` that commands before the last one may have had.
 
     `resume=` appends its overrides to those of the command before.
     """
     texts = [one for one in origin.overrides if override_key(one) == "checkpoint.every"]
     given = [int(text) for one in texts if (text := one.partition("=")[2]).isdecimal()]
-    if (first := _first_length(origin)) == origin.config["rounds"]:
+    if (first := _get_original_rounds(origin)) == origin.config["rounds"]:
         return given[:-1]
     return [*given, ceil(first / CHECKPOINTS)]
 
 
-def as_finished(folder: Path, job: Job) -> AnySimulation:
+def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:
     """Return the simulation with the summary's restarts, whose privacy cost may shorten it."""
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}
-    return restarted(job.slots, [Restart(**each) for each in report.get(RESTARTS, ())])
+    return apply_restarts(job.slots, [Restart(**each) for each in report.get(RESTARTS, ())])

@@ -12,14 +12,14 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple, NoReturn
 
-from fedlocal._compat.package_shadowing import full_name, users_own
+from fedlocal._compat.package_shadowing import find_shadowing_module, qualify_target
 from fedlocal._compat.recipes_v4 import restore_selection
 from fedlocal.config.baselines import override_key
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.target_lookup import locate_target
 from fedlocal.runs.record.comparison import join_differences
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.flat_config import chooses_gpu, flatten
+from fedlocal.utils.flat_config import flatten, is_gpu_selection
 from fedlocal.utils.formats import (
     FORMAT,
     LATER_DEFAULTS,
@@ -28,7 +28,7 @@ from fedlocal.utils.formats import (
     with_former_settings,
     writing_version,
 )
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import ORIGIN
 from fedlocal.utils.run_warnings import suppress_warnings, warn
 from fedlocal.utils.secret_files import SECRET, is_private
@@ -104,7 +104,7 @@ def load_origin(folder: Path) -> Origin:
         ValueError: The file is missing, damaged, or of a later version.
     """
     path = folder / ORIGIN
-    with parsing(path, "the origin of a run", "run again in another folder"):
+    with explain_parse_errors(path, "the origin of a run", "run again in another folder"):
         content = read_json(path)
         check_format(path, content.get("format", 0))
         checksum = content.pop(CHECKSUM, None)
@@ -116,11 +116,11 @@ def load_origin(folder: Path) -> Origin:
         origin = Origin(**content)
         config = with_former_settings(origin.config, origin.versions["fedlocal"])
         release = parse_release(origin.versions["fedlocal"])
-        overrides = [restore_selection(one, release) for one in _with_null(origin)]
+        overrides = [restore_selection(one, release) for one in _repair_null_overrides(origin)]
         return origin._replace(config=config, overrides=overrides)
 
 
-def _with_null(origin: Origin) -> list[str]:
+def _repair_null_overrides(origin: Origin) -> list[str]:
     """Return the overrides, with null for the None that earlier versions stored for references."""
     settings = flatten(origin.config)
     return [
@@ -149,7 +149,7 @@ def check_same(
         ConfigError: They differ; the message lists the differences.
     """
     if is_upgrade(before, now):
-        before, now = _comparable(before, now)
+        before, now = _select_comparable_parts(before, now)
     settings, code = other_settings(before, now, unread), other_code(before, now)
     if settings:
         raise ConfigError(
@@ -195,11 +195,13 @@ def is_upgrade(before: Origin, now: Origin) -> bool:
     """Return whether fedlocal's version, or any of its source files, has changed since `before`."""
     if before.versions.get("fedlocal") != now.versions["fedlocal"]:
         return True
-    changed = {name for name, _, _ in _changes(before.code, now.code) if _is_in_own_package(name)}
+    changed = {
+        name for name, _, _ in _changes(before.code, now.code) if _is_in_builtin_package(name)
+    }
     return bool(changed - _find_shadowing_files(now))
 
 
-def _is_in_own_package(name: str) -> bool:
+def _is_in_builtin_package(name: str) -> bool:
     return name.split("/")[0] in OWN_PACKAGES
 
 
@@ -207,11 +209,13 @@ def _find_shadowing_files(now: Origin) -> set[str]:
     """Return the files of a user's own package that is named `strategies` or `partitions`."""
     ours = hash_own_sources()
     return {
-        name for name in filter(_is_in_own_package, now.code) if now.code[name] != ours.get(name)
+        name
+        for name in filter(_is_in_builtin_package, now.code)
+        if now.code[name] != ours.get(name)
     }
 
 
-def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
+def _select_comparable_parts(before: Origin, now: Origin) -> tuple[Origin, Origin]:
     """Return the parts of two origins that must agree across an upgrade.
 
     A setting that the earlier code lacked counts only if it is given or in `LATER_DEFAULTS`:
@@ -224,7 +228,9 @@ def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
     edited = list_edited_files() | _find_shadowing_files(now) if is_same_version else set()
 
     def select(code: Mapping[str, str]) -> dict[str, str]:
-        return {name: code[name] for name in code if name in edited or not _is_in_own_package(name)}
+        return {
+            name: code[name] for name in code if name in edited or not _is_in_builtin_package(name)
+        }
 
     return (
         before._replace(code=select(before.code), versions={}),
@@ -234,10 +240,10 @@ def _comparable(before: Origin, now: Origin) -> tuple[Origin, Origin]:
 
 def is_bound(key: str) -> bool:
     """Return whether a resumed run must keep a setting."""
-    return key in BOUND or not (is_free(key) or key in WAITING)
+    return key in BOUND or not (is_free_key(key) or key in WAITING)
 
 
-def is_free(key: str) -> bool:
+def is_free_key(key: str) -> bool:
     """Return whether a key or its group is in `FREE`."""
     return key in FREE or key.partition(".")[0] in FREE
 
@@ -245,7 +251,7 @@ def is_free(key: str) -> bool:
 def is_bound_override(override: str) -> bool:
     """Return whether a resumed run must keep an override; it may move from one GPU to another."""
     key = override_key(override)
-    return is_bound(key) and not chooses_gpu(key, override.partition("=")[2])
+    return is_bound(key) and not is_gpu_selection(key, override.partition("=")[2])
 
 
 def select_bound_overrides(origin: Origin) -> list[str]:
@@ -264,7 +270,7 @@ def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) ->
     return [
         f"{key}: {old} -> {new}"
         for key, old, new in changes
-        if key not in unread and not (chooses_gpu(key, old) and chooses_gpu(key, new))
+        if key not in unread and not (is_gpu_selection(key, old) and is_gpu_selection(key, new))
     ]
 
 
@@ -298,7 +304,7 @@ def same_part(key: str, old: Any, new: Any) -> bool:
     """Return whether two paths lead to the same class or function, whose module was renamed."""
     with suppress_warnings():  # the folder has the legacy name, not the user
         try:
-            return locate(key, old) is locate(key, new)
+            return locate_target(key, old) is locate_target(key, new)
         except ValueError:
             return False
 
@@ -314,7 +320,7 @@ def _find_targets(value: Any) -> Iterator[str]:
     if isinstance(value, Mapping):
         target = value.get(TARGET)
         if isinstance(target, str):
-            yield full_name(target)
+            yield qualify_target(target)
         for part in value.values():
             yield from _find_targets(part)
     elif isinstance(value, list):
@@ -324,7 +330,11 @@ def _find_targets(value: Any) -> Iterator[str]:
 
 def _files(module: str) -> Iterator[tuple[str, str]]:
     """Yield name and digest of each source file of a package, as runs without a record do."""
-    spec = None if module in OWN_PACKAGES and users_own(module) is None else find_spec(module)
+    spec = (
+        None
+        if module in OWN_PACKAGES and find_shadowing_module(module) is None
+        else find_spec(module)
+    )
     if spec is not None and spec.origin and "site-packages" not in Path(spec.origin).parts:
         file = Path(spec.origin)
         yield from hash_sources(file.parent if spec.submodule_search_locations else file)

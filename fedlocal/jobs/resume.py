@@ -9,7 +9,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.config.stored_split import has_stored_partition
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.jobs.kept_settings import record_first_version
-from fedlocal.jobs.private_runs import as_finished, find_lost_attempt, list_round_bounds
+from fedlocal.jobs.private_runs import apply_recorded_restarts, find_lost_attempt, list_round_bounds
 from fedlocal.jobs.provenance import Origin, load_origin
 from fedlocal.jobs.run_files import DATA
 from fedlocal.jobs.stored_run import check_command, check_record, create_job_record
@@ -30,7 +30,7 @@ from fedlocal.runs.scoring_record import (
 )
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import visible
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import BEGAN, CHECKPOINT, SUMMARY
 from fedlocal.utils.run_warnings import collect_warnings
@@ -69,7 +69,7 @@ def resume_job(
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
         rows = read_rows(folder)
-        if read_divergence(folder) or has_all_rounds(as_finished(folder, job), rows):
+        if read_divergence(folder) or has_all_rounds(apply_recorded_restarts(folder, job), rows):
             _check_data(folder, job)
             if stored is not None:
                 check_record(folder, stored, record, computes=False)
@@ -77,7 +77,8 @@ def resume_job(
             return None, record
         if not can_resume:
             raise ConfigError(
-                f"{folder} holds this run, finished after {count_of(len(rows), 'round')}, and no"
+                f"{folder} holds this run, finished after"
+                f" {format_count(len(rows), 'round')}, and no"
                 " checkpoint to resume from; checkpoint.keep=true would have kept the checkpoint"
             )
     if stored is not None:

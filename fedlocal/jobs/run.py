@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.config.build import Job
-from fedlocal.config.compose import name_choices
+from fedlocal.config.compose import add_option_names
 from fedlocal.config.errors import ConfigError
-from fedlocal.config.run_banner import print_first_lines, print_sweep_lines
-from fedlocal.config.unused_settings import with_lengths
+from fedlocal.config.run_banner import print_run_banner, print_sweep_banner
+from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.data.lazy.prefetch import stop_workers_after
-from fedlocal.jobs.job_names import line_name
+from fedlocal.jobs.job_names import format_log_name
 from fedlocal.jobs.provenance import Origin, origin_of, save_origin
 from fedlocal.jobs.resume import resume_job
 from fedlocal.jobs.run_files import write_data, write_outcome
@@ -32,7 +32,7 @@ from fedlocal.runs.callbacks.progress_checks import (
 )
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import MethodTrainer
-from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
+from fedlocal.runs.rank_start import broadcast_start_error, follow_run, lead_run
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
@@ -45,7 +45,7 @@ from fedlocal.runtime.distributed import has_ranks
 from fedlocal.runtime.thread_count import choose_threads
 from fedlocal.tracking import Tracking
 from fedlocal.utils.atomic import remove_drafts, write_atomically
-from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.utils.determinism import use_cudnn_mode
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.interrupt import Interrupted, defer_signals
@@ -87,7 +87,7 @@ def run_job(
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
-    with _lock_run(folder), cudnn_mode(job.deterministic), stop_workers_after():
+    with _lock_run(folder), use_cudnn_mode(job.deterministic), stop_workers_after():
         return _run(job, folder, about, sweep, held)
 
 
@@ -119,9 +119,9 @@ def _run(
     job: Job, folder: Path, about: dict[str, Any], sweep: str | None, held: Sequence[int]
 ) -> list[Row]:
     origin = origin_of(about["overrides"], about["config"])
-    about = about | {"used": with_lengths(about["used"], job.simulation)}
+    about = about | {"used": fill_step_counts(about["used"], job.simulation)}
     choose_threads(job.simulation)
-    with announce_refusal(job.simulation):
+    with broadcast_start_error(job.simulation):
         run, record = resume_job(folder, job, origin, about["used"])
     if has_ranks(job.simulation):
         lead_run(run, job.callbacks, returns_results=False)
@@ -131,14 +131,14 @@ def _run(
     assert isinstance(run.trainer, SlotTrainer | MethodTrainer)
     job = replace(job, simulation=run.trainer.sim)
     if sweep is None:
-        print_first_lines(job, about)
+        print_run_banner(job, about)
         if run.progress.history:
             print(f"resuming after round {len(run.progress.history)}")
     else:
-        print_sweep_lines(job)
-    _write_start(job, origin, record, folder, is_alone=sweep is None)
+        print_sweep_banner(job)
+    _write_initial_files(job, origin, record, folder, is_alone=sweep is None)
     scoring = record_scoring(folder, get_decision(job.simulation), len(run.progress.history))
-    tracking = Tracking(job.trackers, folder, name_choices(about), about["name"], sweep)
+    tracking = Tracking(job.trackers, folder, add_option_names(about), about["name"], sweep)
 
     def save_result(result: Result) -> None:
         attach_scoring(result, scoring)
@@ -152,7 +152,7 @@ def _run(
         recorders=[MetricsFile(folder / METRICS_CSV), tracking],
         save_result=save_result,
         held=held,
-        label=line_name(folder, about, sweep),
+        label=format_log_name(folder, about, sweep),
         estimates_duration=sweep is None,
     )
     remove_checkpoint(job, folder)
@@ -162,7 +162,9 @@ def _run(
     return run.progress.history
 
 
-def _write_start(job: Job, origin: Origin, record: RunRecord, folder: Path, is_alone: bool) -> None:
+def _write_initial_files(
+    job: Job, origin: Origin, record: RunRecord, folder: Path, is_alone: bool
+) -> None:
     """Write the files that a run has before its first round."""
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
@@ -200,7 +202,7 @@ def run_without_files(job: Job) -> None:
     choose_threads(job.simulation)
     # Every process must leave tracing at the same moment.
     checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
-    with cudnn_mode(job.deterministic), stop_workers_after(), defer_signals() as held:
+    with use_cudnn_mode(job.deterministic), stop_workers_after(), defer_signals() as held:
         try:
             run = follow_run(job.slots, checks, returns_results=False)
         except ValueError as error:

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedlocal.config.build import Job
 from fedlocal.config.partitions_used import digest, save_npz
-from fedlocal.config.protocol import with_examples
+from fedlocal.config.protocol import complete_published_record
 from fedlocal.data.folds import Fold, Site
 from fedlocal.jobs.provenance import Origin, code_sha256
 from fedlocal.methods.simulation import AnySimulation
@@ -17,14 +17,14 @@ from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.client_names import write_client_names
-from fedlocal.runs.results.coefficients import coefficients_of
+from fedlocal.runs.results.coefficients import fit_coefficient_table
 from fedlocal.runs.results.devices import node_devices
 from fedlocal.runs.results.method_predictions import predict_with_method
-from fedlocal.runs.results.predictions import predictions_of
+from fedlocal.runs.results.predictions import compute_predictions
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import as_csv, replace_non_finite, write_summary
+from fedlocal.runs.results.result_files import format_csv, replace_non_finite, write_summary
 from fedlocal.runs.results.retimed import clock_decided
-from fedlocal.runs.results.sites import sites_summary
+from fedlocal.runs.results.sites import summarize_sites
 from fedlocal.runs.results.training_protocol import get_protocol
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.utils.atomic import write_atomically
@@ -83,7 +83,7 @@ def write_outcome(
     (folder / PREDICTIONS).unlink(missing_ok=True)
     site = str(job.tested.client) if isinstance(job.tested, Site) else ""
     if isinstance(sim, Simulation):
-        predictions = predictions_of(sim, result, site)
+        predictions = compute_predictions(sim, result, site)
     else:
         predictions = predict_with_method(sim, result, site)
     if predictions is not None:
@@ -93,12 +93,12 @@ def write_outcome(
             "%s is not written with privacy=, because it needs exact sums over all examples",
             COEFFICIENTS,
         )
-    elif job.terms and (rows := coefficients_of(sim.clients, job.terms)):
-        write_atomically(folder / COEFFICIENTS, as_csv(rows))
+    elif job.terms and (rows := fit_coefficient_table(sim.clients, job.terms)):
+        write_atomically(folder / COEFFICIENTS, format_csv(rows))
     summary = replace_non_finite(_build_summary(job, result, origin)) | about
     if PUBLISHED in about:
-        tests = _count_tests(sim)
-        summary[PUBLISHED] = with_examples(about[PUBLISHED], sim.clients.x.shape, tests)
+        tests = _count_test_examples(sim)
+        summary[PUBLISHED] = complete_published_record(about[PUBLISHED], sim.clients.x.shape, tests)
     if alone:
         run = FinishedRun(folder, summary["name"], result.history, summary)
         mode = None if sim.account is None else SECRET
@@ -109,7 +109,7 @@ def write_outcome(
 
 def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     sim = job.simulation
-    of_sites = sites_summary(sim, result.ledger)
+    of_sites = summarize_sites(sim, result.ledger)
     return {
         "format": FORMAT,
         **result.summary(),
@@ -139,10 +139,10 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
 
 def _describe_fold(fold: Fold, sim: AnySimulation) -> dict[str, int]:
     """Return the fold's index and its numbers of training and test examples."""
-    return {"fold": fold.fold, "train": len(sim.clients.held), "test": _count_tests(sim)}
+    return {"fold": fold.fold, "train": len(sim.clients.held), "test": _count_test_examples(sim)}
 
 
-def _count_tests(sim: AnySimulation) -> int:
+def _count_test_examples(sim: AnySimulation) -> int:
     if sim.test is None:
         return 0
     return len(sim.test.y if isinstance(sim.test, Examples) else sim.test.rows)

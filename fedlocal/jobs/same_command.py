@@ -32,7 +32,7 @@ def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -
     if any(key.partition(".")[0] in cfg.get(OPEN, ()) for key in keys):
         return False
     stored = {**LATER_DEFAULTS, **flatten(before.config)}
-    return all(_is_as_stored(cfg, key, stored) for key in keys - unread(cfg).keys())
+    return all(_has_stored_value(cfg, key, stored) for key in keys - unread(cfg).keys())
 
 
 def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
@@ -50,7 +50,7 @@ def _index_overrides(origin: Origin) -> dict[str, str]:
     }
 
 
-def _is_as_stored(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:
+def _has_stored_value(cfg: DictConfig, key: str, stored: Mapping[str, Any]) -> bool:
     """Return whether a setting, or every setting of a group, has its stored value."""
     names = [name for name in stored if f"{name}.".startswith(f"{key}.")]
     return bool(names) and all(has_value(cfg, name, stored[name]) for name in names)

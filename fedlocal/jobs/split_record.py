@@ -15,7 +15,7 @@ from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.outputs import NOTICES
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import ORIGIN, SPLIT, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -47,7 +47,9 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: b
     write_atomically(folder / SPLIT, json.dumps(record, indent=1) + "\n")
     if is_alone:
         return
-    if _differs_in_command(settings, digests) or _differs_from_stored(folder, settings, digests):
+    if _has_mismatch_in_command(settings, digests) or _has_stored_mismatch(
+        folder, settings, digests
+    ):
         log.warning(
             "jobs in %s have equal dataset settings but get different data from %s, so their scores"
             " are not comparable. Give a seed to each generator that its file creates, such as"
@@ -76,7 +78,7 @@ def _digest_data(job: Job) -> dict[str, str]:
     return digests
 
 
-def _differs_in_command(settings: str, digests: Mapping[str, str]) -> bool:
+def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
     """Compare with the jobs of this command and its forked processes, including private ones."""
     differences = [
         NOTICES.is_new(f"{settings} {key}") != NOTICES.is_new(f"{settings} {key} {value}")
@@ -85,12 +87,12 @@ def _differs_in_command(settings: str, digests: Mapping[str, str]) -> bool:
     return any(differences)
 
 
-def _differs_from_stored(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
+def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
     """Compare each digest with the first other job that has stored it."""
     waiting = dict(digests)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
-        with suppress(OSError, ValueError), parsing(other, "the folder of a job"):
+        with suppress(OSError, ValueError), explain_parse_errors(other, "the folder of a job"):
             stored = {} if other == folder else _read_digests(other, settings, digests)
             if any(waiting.pop(key, value) != value for key, value in stored.items()):
                 return True

@@ -10,9 +10,9 @@ from fedlocal.methods.errors import MethodError
 from fedlocal.methods.flags import Flag, compare_numbers, read_flags
 from fedlocal.methods.logs import AVERAGED
 from fedlocal.methods.packing import is_dense
-from fedlocal.methods.participants import Server, get_weights
+from fedlocal.methods.participants import Server, get_aggregation_weights
 from fedlocal.objective.network.quantized import is_quantized
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 
 
 class _RunningMean:
@@ -28,11 +28,11 @@ class _RunningMean:
         self.is_constant: Flag = not target.requires_grad
 
     def add(self, value: Tensor, weight: float) -> None:
-        value = widen(value)
+        value = widen_to_float32(value)
         self._total.add_(value, alpha=weight)
         self._weight += weight
         if self.is_constant is not False:
-            self.is_constant &= compare_numbers(value, widen(self._target))
+            self.is_constant &= compare_numbers(value, widen_to_float32(self._target))
 
     def write(self) -> None:
         mean = self._total.div_(self._weight)
@@ -47,7 +47,7 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
         The number of these entries.
     """
     entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
-    weights, means = get_weights(server), dict[str, _RunningMean]()
+    weights, means = get_aggregation_weights(server), dict[str, _RunningMean]()
     server.log(**{AVERAGED: 1})
     total = float(weights[server.selected].sum())
     for client, reply in replies.items() if isinstance(replies, Mapping) else replies:

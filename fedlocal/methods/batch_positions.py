@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fedlocal.methods.protocol_state import read_carried
+from fedlocal.methods.protocol_state import read_protocol_state
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.utils.arrays import IntArray
 
@@ -16,11 +16,11 @@ def read_positions(sim: MethodSimulation, state: MethodState) -> IntArray | None
     """Return the positions of all clients, [K]; None with `batch_order=round`."""
     if sim.batch_order == "round":
         return None
-    carried = read_carried(state.server, sim.device)
+    carried = read_protocol_state(state.server, sim.device)
     return carried[-1] if carried else np.zeros(len(sim.clients), np.int64)
 
 
-def carry_positions(
+def compute_next_positions(
     sim: MethodSimulation, state: MethodState, taken: Mapping[int, int]
 ) -> list[IntArray]:
     """Return [positions] after the `taken` batches, for the protocol state; [] without any."""

@@ -19,7 +19,7 @@ from fedlocal.methods.module_values import enter_train_mode, list_eval_layers, l
 from fedlocal.methods.optimizers import ClientOptimizer, follow_schedule
 from fedlocal.methods.packing import Packed, borrow, pack, unpack, view
 from fedlocal.methods.participants import Client, get_logs
-from fedlocal.methods.protocol_state import read_carried
+from fedlocal.methods.protocol_state import read_protocol_state
 from fedlocal.methods.reset_watch import ResetWatch
 from fedlocal.methods.simulation import (
     MethodPopulation,
@@ -152,7 +152,7 @@ class ClientRunner:
         update = link.subtract(reply, view(sent, sim.constants))
         if not link.compresses:
             return reply, None
-        state, count = read_carried(stored, sim.device), taken.count
+        state, count = read_protocol_state(stored, sim.device), taken.count
         state = link.uplink.init(link.start) if state is None else state
         state = link.uplink.observe(
             state, *update.new_tensor([count, count * taken.compute_mean_rate()])

@@ -33,7 +33,7 @@ class OuterContext:
     """The settings of torch and the context variables that hold when this object is created."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._settings = device, _list_settings(device.type)
+        self._device, self._settings = device, _list_setting_accessors(device.type)
         self._values, self._variables = self._read(), copy_context()
 
     def run(self, function: Callable[[], Any]) -> Any:
@@ -53,7 +53,7 @@ class OuterContext:
         return [get() for get, _ in self._settings]
 
 
-def _list_settings(device: str) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
+def _list_setting_accessors(device: str) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
     """Return the getter and the setter of each setting that a context of torch changes."""
     cuda, cudnn, mkldnn = torch.backends.cuda, torch.backends.cudnn, torch.backends.mkldnn
     flags = [(cudnn, name) for name in ("enabled", "benchmark", "deterministic")]

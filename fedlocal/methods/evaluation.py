@@ -10,7 +10,7 @@ from torch import nn
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookCall
-from fedlocal.methods.logs import as_number, average_over_clients
+from fedlocal.methods.logs import average_over_clients, convert_metric_to_float
 from fedlocal.methods.scoring import EVALUATION, DefaultEvaluation
 from fedlocal.methods.simulation import MethodSimulation, SetScores
 from fedlocal.rounds.client_columns import Columns
@@ -41,14 +41,14 @@ def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetS
     """Score a model on a client's test set, and a personalized model on all other sets too."""
     client, sets = call.client or 0, dict[str, ExampleSet | None]()
     if sim.keeps_models:
-        sets = {"train": _select_share(sim, client), **_list_shared_sets(sim)}
+        sets = {"train": _select_train_examples(sim, client), **_list_shared_sets(sim)}
     if sim.client_test is not None and client in sim.client_ids:
         rows = sim.client_test.rows[client]
         sets["client"] = ExampleSet(sim.client_test_source, rows) if len(rows) else None
     return _score_sets(sim, call, load, sets)
 
 
-def average_client_models(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
+def average_client_scores(sim: MethodSimulation, scores: Mapping[int, SetScores]) -> Columns:
     """Return the mean columns of the clients' models; `train_*` are weighted by examples."""
     named = {client: _name_columns(own) for client, own in scores.items()}
     weighted = average_over_clients(named, sim.clients.counts)
@@ -59,12 +59,12 @@ def average_client_models(sim: MethodSimulation, scores: Mapping[int, SetScores]
     for name in ("test", "validation"):
         loss = means.get(f"{name}_loss")
         each = [own[name].values for own in scores.values() if name in own]
-        if loss is not None and all(map(_has_perplexity_of_loss, each)):
+        if loss is not None and all(map(_is_perplexity_exp_loss, each)):
             means[f"{name}_perplexity"] = compute_perplexity(loss)
     return means
 
 
-def _has_perplexity_of_loss(scores: Scores) -> bool:
+def _is_perplexity_exp_loss(scores: Scores) -> bool:
     """Return whether the perplexity is exp(loss); a hook may compute it per word instead."""
     loss = scores.get("loss")
     perplexity = scores.get("perplexity")
@@ -133,7 +133,10 @@ def check_scores(result: Any) -> Scores:
             f"it returned {repr(result)[:60]}; return a dict of numbers whose keys are identifiers,"
             " such as {'loss': 0.3, 'accuracy': 0.9}"
         )
-    return {k: None if value is None else as_number(k, value) for k, value in result.items()}
+    return {
+        k: None if value is None else convert_metric_to_float(k, value)
+        for k, value in result.items()
+    }
 
 
 def _name_columns(scores: SetScores) -> Columns:
@@ -151,7 +154,7 @@ def _name_columns(scores: SetScores) -> Columns:
     return columns
 
 
-def _select_share(sim: MethodSimulation, client: int) -> ExampleSet | None:
+def _select_train_examples(sim: MethodSimulation, client: int) -> ExampleSet | None:
     """Return a client's part of the examples on which the training loss is measured."""
     if sim.train is None:
         return None

@@ -97,7 +97,7 @@ class HookRunner:
                 yield
         except Exception as error:
             if not getattr(error, "is_located", False):
-                _add_place(error, self._describe(call))
+                _add_error_location(error, self._describe(call))
             raise
 
     def _note_rate_read(self) -> None:
@@ -112,7 +112,7 @@ class HookRunner:
         return f"{type(self._method).__name__}.{call.hook}{client}{when}"
 
 
-def _add_place(error: Exception, place: str) -> None:
+def _add_error_location(error: Exception, place: str) -> None:
     if isinstance(error, HookError):
         error.args = (f"{place}: {error}",)
     else:

@@ -13,9 +13,9 @@ from fedlocal.methods.messages import count_bytes, is_finite
 from fedlocal.methods.method import overrides
 from fedlocal.methods.model_watch import ServerWatch
 from fedlocal.methods.packing import Packed, borrow, copy_tensor, is_dense, pack, unpack, view
-from fedlocal.methods.protocol import changes_updates
+from fedlocal.methods.protocol import is_update_attack
 from fedlocal.methods.simulation import MethodSimulation, Update
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.attacks import Overheard, UpdateAttack
 from fedlocal.rounds.extensions.attack import find_forgers
 from fedlocal.rounds.messages.packing import OVERHEAD
@@ -72,7 +72,7 @@ class Inbox:
                 sent = view(reply, sim.constants)
                 update = link.decode(sent, client, self.round_index)
                 reply = pack(link.add(sent[1], self.broadcast, update), "the reply", sim.constants)
-            if sim.guard.mode != "off" and not _is_sound(sim, reply, logs):
+            if sim.guard.mode != "off" and not _is_reply_finite(sim, reply, logs):
                 self.not_finite.append(client)
                 if sim.guard.mode == "skip":
                     continue
@@ -84,7 +84,7 @@ class Inbox:
         """Return the updates after an attack, which needs all of them at once."""
         sim, link, index, members = self.sim, self.sim.link, self.round_index, np.array(ids)
         attack = cast(UpdateAttack, sim.protocol.attack)
-        if link is None or not changes_updates(attack):
+        if link is None or not is_update_attack(attack):
             return updates
         if not (bad := find_forgers(attack, members, index)).any():
             return updates
@@ -122,12 +122,14 @@ def _copy_reply(update: Update) -> Update:
     return update._replace(reply=update.reply._replace(tensors=tensors))
 
 
-def _is_sound(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
+def _is_reply_finite(sim: MethodSimulation, reply: Packed, logs: dict[str, float]) -> bool:
     """Return whether a reply is finite, including its parameter norm, as FedAvg requires."""
     entries = view(reply, sim.constants) if sim.updated_names else None
     found = map(entries.get, sim.updated_names) if isinstance(entries, dict) else ()
     trained = {id(one): one for one in found if is_dense(one) and one.is_floating_point()}
-    squares = sum(flat.dot(flat) for flat in (widen(one).flatten() for one in trained.values()))
+    squares = sum(
+        flat.dot(flat) for flat in (widen_to_float32(one).flatten() for one in trained.values())
+    )
     others = (one for one in reply.tensors if id(one) not in trained)
     checked = reply._replace(tensors=(torch.as_tensor(squares), *others))
     # The logged loss is the only sign of a client that keeps its model to itself.

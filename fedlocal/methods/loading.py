@@ -22,18 +22,18 @@ class ClientDataset(Dataset[Any]):
         return len(self._drawer.dataset)
 
     def __getitem__(self, index: int) -> Any:
-        return _find_drawer(self._drawer).dataset[index]
+        return _get_current_drawer(self._drawer).dataset[index]
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
-        return _find_drawer(self._drawer).dataset.__getitems__(indices)
+        return _get_current_drawer(self._drawer).dataset.__getitems__(indices)
 
     def __reduce__(self) -> Any:
         # A worker that is not forked gets the examples without the run.
-        return _return_unchanged, (_find_drawer(self._drawer).dataset,)
+        return _return_unchanged, (_get_current_drawer(self._drawer).dataset,)
 
     def collate_fn(self, items: list[Any]) -> Any:
         """Join examples into a batch on the CPU, as the run does."""
-        return _find_drawer(self._drawer).dataset.collate_fn(items)
+        return _get_current_drawer(self._drawer).dataset.collate_fn(items)
 
 
 class ClientLoader(DataLoader[Any]):
@@ -55,7 +55,7 @@ class ClientLoader(DataLoader[Any]):
 
     def __iter__(self) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         # A generator draws nothing for an iterator that a library creates and discards.
-        yield from _find_drawer(self._drawer).draw_epoch(len(self))
+        yield from _get_current_drawer(self._drawer).draw_epoch(len(self))
 
 
 class _EpochSampler(Sampler[int]):
@@ -66,7 +66,7 @@ class _EpochSampler(Sampler[int]):
         return self._drawer.epoch.length
 
     def __iter__(self) -> Iterator[int]:
-        yield from _find_drawer(self._drawer).draw_order().tolist()
+        yield from _get_current_drawer(self._drawer).draw_order().tolist()
 
 
 def is_client_data(value: Any) -> bool:
@@ -76,7 +76,7 @@ def is_client_data(value: Any) -> bool:
     return isinstance(value, ClientDataset | ClientLoader)
 
 
-def _find_drawer(first: BatchDrawer) -> BatchDrawer:
+def _get_current_drawer(first: BatchDrawer) -> BatchDrawer:
     """Return the drawer of the current round."""
     return first.successor or first
 

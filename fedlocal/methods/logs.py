@@ -47,7 +47,9 @@ class Logs:
     def add(self, values: Mapping[str, Any]) -> None:
         """Record one value for each name."""
         for name, value in values.items():
-            self._values.setdefault(name_column(name), []).append(as_number(name, value))
+            self._values.setdefault(name_column(name), []).append(
+                convert_metric_to_float(name, value)
+            )
 
     def compute_means(self) -> dict[str, float]:
         """Return the mean of each column's values."""
@@ -64,7 +66,7 @@ def name_column(name: str) -> str:
     return LOCAL_LOSS if name == "loss" else name
 
 
-def as_number(name: str, value: Any) -> float:
+def convert_metric_to_float(name: str, value: Any) -> float:
     """Return the value of a metric; raise MethodError unless it is one number."""
     if isinstance(value, Tensor) and value.numel() == 1:
         return float(value.detach())

@@ -14,10 +14,10 @@ from fedlocal.methods.rate_reads import read_attribute
 from fedlocal.methods.scoring import evaluate_batches
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.quantized import omit_quantized
-from fedlocal.objective.steps.micro_batches import backward_in_parts
+from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.run_warnings import warn
-from fedlocal.utils.user_code import register_method
+from fedlocal.utils.user_code import register_method_package
 
 
 @dataclass(eq=False)
@@ -66,7 +66,7 @@ class Method:
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Count the subclass's package as the user's code, even if it is installed."""
         super().__init_subclass__(**keywords)
-        register_method(cls.__module__)
+        register_method_package(cls.__module__)
 
     def setup_server(self, server: Server) -> None:
         """Fill `server.state` before the first round, and again when a run resumes.
@@ -175,7 +175,9 @@ def _compute_gradients(client: Client, task: Task, batch: Any) -> Tensor:
     def compute_loss(part: Any) -> Tensor:
         return call_widened(client.loss, *task.compute_tensors(client.model, part))
 
-    return backward_in_parts(compute_loss, batch, task.micro_batches, client.model.parameters())
+    return backward_in_micro_batches(
+        compute_loss, batch, task.micro_batches, client.model.parameters()
+    )
 
 
 def _take_steps(client: Client, optimizer: torch.optim.Optimizer, task: Task) -> None:
@@ -195,7 +197,7 @@ def overrides(method: Method, *hooks: str) -> bool:
     return any(function is not getattr(Method, hook) for hook, function in found.items())
 
 
-def sends_updates(method: Method) -> bool:
+def has_model_replies(method: Method) -> bool:
     """Return whether a method's hooks imply that each reply is the broadcast model, trained."""
     has_both = overrides(method, "train") and overrides(method, "aggregate")
     return not (has_both or method.keeps_models or overrides(method, "broadcast"))

@@ -68,11 +68,11 @@ class Structure:
             return len(before) != len(container)
         pairs = zip(before, list_items(container), strict=True)
         if isinstance(container, dict):
-            return any(_differ(a[0], b[0]) or _differ(a[1], b[1]) for a, b in pairs)
-        return any(_differ(a, b) for a, b in pairs)
+            return any(_is_different(a[0], b[0]) or _is_different(a[1], b[1]) for a, b in pairs)
+        return any(_is_different(a, b) for a, b in pairs)
 
 
-def _differ(a: Any, b: Any) -> bool:
+def _is_different(a: Any, b: Any) -> bool:
     return a is not b and not (type(a) is type(b) and type(a) in PLAIN and a == b)
 
 

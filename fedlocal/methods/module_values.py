@@ -32,7 +32,9 @@ class ModuleValues:
             name: same.get(id(one)) or Structure(one) for name, one in named
         }
         self._module, self._outline = module, outline_module(module)
-        self._memory = {name: (tensor, tensor.data) for name, tensor in _list_writable(module)}
+        self._memory = {
+            name: (tensor, tensor.data) for name, tensor in _list_writable_tensors(module)
+        }
         self._base = QuantizedBase(module)
         self._shapes = _collect_shapes(module)
 
@@ -53,7 +55,9 @@ class ModuleValues:
         buffers = [name for name, _ in self._module.named_buffers()]
         new = {*buffers} - self._memory.keys()
         return {
-            "tensors": {name: tensor.detach() for name, tensor in _list_writable(self._module)},
+            "tensors": {
+                name: tensor.detach() for name, tensor in _list_writable_tensors(self._module)
+            },
             "buffers": buffers,
             "not persistent": sorted(new - self._module.state_dict().keys()) if new else [],
             "trained": {name: one.requires_grad for name, one in parameters.items()},
@@ -114,7 +118,7 @@ class ModuleValues:
                 is_setting = is_setting and value is not part.attributes.get(key)
                 # Lightning notes the device whenever it moves a module.
                 is_setting = is_setting and not isinstance(value, torch.device)
-                if is_setting and not (isinstance(value, Tensor | list) or _is_value(value)):
+                if is_setting and not (isinstance(value, Tensor | list) or _is_plain_value(value)):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
         now, before = outline_module(self._module), self._outline
         return next((key for key in (*now, *before) if now.get(key) != before.get(key)), "")
@@ -159,10 +163,10 @@ def enter_train_mode(module: nn.Module, eval_layers: list[nn.Module]) -> None:
 
 def _can_store(value: Any, owner: Any) -> bool:
     # `list_tensors` yields the tensors of layers.
-    return _is_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
+    return _is_plain_value(value) and (isinstance(owner, Tensor) or not isinstance(value, Tensor))
 
 
-def _is_value(value: Any) -> bool:
+def _is_plain_value(value: Any) -> bool:
     if isinstance(value, np.ndarray):
         return value.dtype.kind in "biufc"
     parts = value.values() if isinstance(value, dict) else value
@@ -182,14 +186,14 @@ def _list_unquantized(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
 
 def list_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """Yield the parameters, the dense buffers, and the dense tensors in attributes."""
-    yield from _list_writable(module)
+    yield from _list_writable_tensors(module)
     yield from ((name, one) for name, one in module.named_parameters() if is_quantized(one))
     for path, state in find_8_bit_states(module).items():
         if state.CB is not None:
             yield f"{path}.CB", state.CB
 
 
-def _list_writable(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
+def _list_writable_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
     yield from _list_unquantized(module)
     attributes = (
         (f"{name}.{key}".lstrip("."), value)

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.flags import check_finite, read_flags
 from fedlocal.methods.step_schedule import find_schedule, get_schedule
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.slots import Rate
 from fedlocal.slots.inner import Adam, AdamW, Momentum
 from fedlocal.vectors.lengths import length
@@ -172,4 +172,4 @@ def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
 
 
 def _compute_norm(grad: Tensor) -> Tensor:
-    return length(widen(grad.coalesce().values() if grad.is_sparse else grad).flatten())
+    return length(widen_to_float32(grad.coalesce().values() if grad.is_sparse else grad).flatten())

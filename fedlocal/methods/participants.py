@@ -126,7 +126,7 @@ class Client:
         self._logs.add(values)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        _assign(self, "client", name, value)
+        _set_field_once(self, "client", name, value)
 
     def __repr__(self) -> str:
         return f"Client(id={self.id}, round={self.round}, num_examples={self.num_examples})"
@@ -181,13 +181,13 @@ class Server:
         if name == "model" and vars(self).get("round") == 0:
             vars(self)[name] = value
         else:
-            _assign(self, "server", name, value)
+            _set_field_once(self, "server", name, value)
 
     def __repr__(self) -> str:
         return f"Server(round={self.round}, selected={self.selected})"
 
 
-def get_weights(server: Server) -> FloatArray:
+def get_aggregation_weights(server: Server) -> FloatArray:
     """Return FedAvg's weight of each client, [K], before normalization."""
     return server._weights
 
@@ -203,7 +203,7 @@ def get_logs(participant: Client | Server) -> Logs:
     return participant._logs
 
 
-def _assign(participant: Client | Server, role: str, name: str, value: Any) -> None:
+def _set_field_once(participant: Client | Server, role: str, name: str, value: Any) -> None:
     """Let the constructor set each field once, and refuse assignments that would be lost."""
     attributes = vars(participant)
     if name in participant.__dataclass_fields__ and attributes.setdefault(name, value) is value:

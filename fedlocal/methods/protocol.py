@@ -75,7 +75,7 @@ class RunProtocol:
         return self.attack is None or client not in (self.attack.clients or ())
 
 
-def changes_updates(attack: Attack | None) -> bool:
+def is_update_attack(attack: Attack | None) -> bool:
     """Return whether an attack forges updates, which a backdoor does only if it is boosted."""
     if isinstance(attack, Backdoor) and type(attack).forge is Backdoor.forge:
         return attack.boost != 1

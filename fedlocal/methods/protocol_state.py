@@ -21,7 +21,7 @@ class _ArrayPacker(Packer):
         return super()._convert(value, path)
 
 
-def add_carried(
+def add_protocol_state(
     graph: dict[str, Any], tensors: tuple[Tensor, ...], carried: Any
 ) -> tuple[Tensor, ...]:
     """Add a nonempty protocol state to a state's graph; return the tensors of both states."""
@@ -32,8 +32,8 @@ def add_carried(
     return *tensors, *packer.finish(None).tensors
 
 
-def read_carried(stored: Packed | None, device: torch.device) -> Any:
-    """Return a copy of the protocol state from `add_carried`; None if there is none."""
+def read_protocol_state(stored: Packed | None, device: torch.device) -> Any:
+    """Return a copy of the protocol state from `add_protocol_state`; None if there is none."""
     if stored is None or _KEY not in (graph := json.loads(stored.structure)):
         return None
     first, structure = graph[_KEY]

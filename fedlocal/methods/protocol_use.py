@@ -74,7 +74,7 @@ class ProtocolWatch:
             for fault in _list_unused_settings(self._sim, facts):
                 log.warning("%s: client.optimizer() never took a step, so %s", self._name, fault)
         self.has_changed_rate |= CHANGED_RATE in facts
-        _warn_of_own_settings(self._sim, facts)
+        _warn_of_shadowed_settings(self._sim, facts)
         self._warn_of_bypasses(facts - {OWN_RATE} if self._sim.hooks.has_read_rate else facts)
 
     def _warn_of_bypasses(self, facts: set[str]) -> None:
@@ -111,7 +111,7 @@ def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list
     return faults
 
 
-def _warn_of_own_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
+def _warn_of_shadowed_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
     """Warn of method fields that do not reach the run's optimizer or default aggregation."""
     method, protocol = sim.method, sim.protocol
     arguments = signature(type(method)).parameters

@@ -16,7 +16,7 @@ from fedlocal.methods.module_structure import list_entries
 from fedlocal.methods.packing import Packed, is_dense
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.objective.network.attributes import omit_metric_state
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.utils.torch_private import count_writes
 
 
@@ -153,12 +153,12 @@ def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]
         value = value[0] if type(value) is tuple and value else value
         if type(value) in (int, float):
             found[name] = value
-        elif is_dense(value) and (name in buffers or _updates_attribute(layer, key)):
-            found[name] = value.shape, repr((widen(value.detach()) * 1.0).norm().item())
+        elif is_dense(value) and (name in buffers or _is_updated_in_forward(layer, key)):
+            found[name] = value.shape, repr((widen_to_float32(value.detach()) * 1.0).norm().item())
     return {name: found[name] for name in omit_metric_state(model, found, keeps_aggregates=True)}
 
 
-def _updates_attribute(layer: nn.Module | None, key: str) -> bool:
+def _is_updated_in_forward(layer: nn.Module | None, key: str) -> bool:
     """Return whether a layer's `forward` first reads an attribute, and then assigns it."""
     forward = layer is not None and unwrap(type(layer).forward)
     steps = dis.get_instructions(forward) if isfunction(forward) else ()

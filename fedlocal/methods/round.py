@@ -7,8 +7,8 @@ import numpy as np
 from torch import nn
 
 from fedlocal._compat.member_clashes import ours
-from fedlocal.methods.batch_positions import carry_positions
-from fedlocal.methods.evaluation import average_client_models, score_global
+from fedlocal.methods.batch_positions import compute_next_positions
+from fedlocal.methods.evaluation import average_client_scores, score_global
 from fedlocal.methods.flags import check_finite, read_flags
 from fedlocal.methods.hooks import HookCall
 from fedlocal.methods.inbox import Inbox
@@ -22,7 +22,7 @@ from fedlocal.methods.logs import (
 )
 from fedlocal.methods.messages import count_bytes
 from fedlocal.methods.packing import Packed, view
-from fedlocal.methods.protocol_state import read_carried
+from fedlocal.methods.protocol_state import read_protocol_state
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.methods.step_schedule import RoundSteps
@@ -32,11 +32,11 @@ from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.rounds.extensions.guard import NAMED
 from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import LOCAL_LOSS, Row, ends_early, is_due
+from fedlocal.rounds.metrics import LOCAL_LOSS, Row, is_early_stop, is_evaluation_due
 from fedlocal.slots import Rate
 from fedlocal.slots.sampling.base import Candidates
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.device import seconds_when_done
+from fedlocal.utils.device import read_synchronized_time
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import Tree
 
@@ -55,15 +55,15 @@ def run_round(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Row, RoundRecord]:
     """Run the round after a state; return the next state, its metrics and its ledger record."""
-    began = seconds_when_done(sim.device)
+    began = read_synchronized_time(sim.device)
     after, columns, record = _train(sim, server, state)
     server.objective_column.observe_logs(columns, after.round_index)
-    trained = seconds_when_done(sim.device)
+    trained = read_synchronized_time(sim.device)
     measured: Columns = {}
-    is_last = ends_early(after, sim.max_steps, sim.goal)
-    if is_last or is_due(sim.evaluate, after.round_index, sim.rounds):
+    is_last = is_early_stop(after, sim.max_steps, sim.goal)
+    if is_last or is_evaluation_due(sim.evaluate, after.round_index, sim.rounds):
         after, measured = evaluate_state(sim, server, after)
-    ended = seconds_when_done(sim.device)
+    ended = read_synchronized_time(sim.device)
     after = after._replace(
         training_seconds=state.training_seconds + trained - began,
         evaluation_seconds=state.evaluation_seconds + ended - trained,
@@ -104,7 +104,7 @@ def _score_models(
     if sim.keeps_models:
         honest = [*filter(sim.protocol.is_honest, range(len(sim.clients)))]
         scores = sim.population.score(sim, state, honest, None)
-        means = average_client_models(sim, scores)
+        means = average_client_scores(sim, scores)
         columns |= {"personal_" * server.is_global + name: value for name, value in means.items()}
     elif sim.client_test is not None:
         load_global()
@@ -121,7 +121,7 @@ def _train(
 ) -> tuple[MethodState, Columns, RoundRecord]:
     """Return the state after the server's step, the columns of training, and the ledger record."""
     index, number, count = state.round_index, state.round_index + 1, len(sim.clients)
-    carried, availability = _read_carried(sim, state), sim.protocol.availability
+    carried, availability = _load_protocol_state(sim, state), sim.protocol.availability
     now = sim.seed, index, state.sim_seconds
     available = availability.available(carried.availability, np.arange(count), *now)
     server.load(state.server)
@@ -138,11 +138,13 @@ def _train(
         availability.advance(carried.availability, sim.seed, number),
         inbox.attack_state,
     )
-    kept = [*carried, *carry_positions(sim, state, inbox.taken_batches)]
+    kept = [*carried, *compute_next_positions(sim, state, inbox.taken_batches)]
     seconds = state.sim_seconds + sim.timer.seconds(record, sim.seed)
     after = state._replace(
         round_index=number,
-        server=server.save(HookCall("aggregate", number), kept if _carries(sim) else None),
+        server=server.save(
+            HookCall("aggregate", number), kept if _has_protocol_state(sim) else None
+        ),
         clients=sim.population.commit(state.clients, inbox.stored),
         steps=state.steps + int(record.steps.max(initial=0)),
         uplink_bytes=state.uplink_bytes + int(record.uplink_bytes.sum()),
@@ -156,14 +158,14 @@ def _train(
     return after, columns, record
 
 
-def _carries(sim: MethodSimulation) -> bool:
+def _has_protocol_state(sim: MethodSimulation) -> bool:
     return (
         isinstance(sim.lr, Rate) or bool(sim.protocol.list_changes()) or sim.batch_order != "round"
     )
 
 
-def _read_carried(sim: MethodSimulation, state: MethodState) -> _Carried:
-    if _carries(sim) and (stored := read_carried(state.server, sim.device)):
+def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Carried:
+    if _has_protocol_state(sim) and (stored := read_protocol_state(state.server, sim.device)):
         return _Carried(*stored[: len(_Carried._fields)])
     return _Carried(state.steps, sim.protocol.availability.init(len(sim.clients), sim.seed), ())
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from fedlocal.methods.errors import MethodError
-from fedlocal.objective.widening import call_widened, widen
+from fedlocal.objective.widening import call_widened, widen_to_float32
 from fedlocal.rounds.evaluations.batch_scores import BatchScorer
 from fedlocal.rounds.evaluations.scoring import (
     ClientScore,
@@ -40,7 +40,7 @@ class WidenedLoss(partial[Tensor]):
 
     def __call__(self, *arguments: Any, **options: Any) -> Tensor:
         """Return the loss."""
-        loss = partial(self.func, **{name: widen(one) for name, one in options.items()})
+        loss = partial(self.func, **{name: widen_to_float32(one) for name, one in options.items()})
         return call_widened(loss, *arguments) if arguments else loss()
 
     def __getattr__(self, name: str) -> Any:

@@ -57,7 +57,7 @@ class SetupObjects:
                 elif attributes := read_attributes(one):
                     self.names[path] = {*attributes}
                 elif attributes is None and _is_third_party(one):
-                    public = SimpleNamespace(**_read_public(one))
+                    public = SimpleNamespace(**_read_public_attributes(one))
                     self._watched[id(one)] = public, Snapshot(public, _COMPARED, is_deep=False)
         self.fixed = self.fixed & self.paths.keys()
 
@@ -66,11 +66,11 @@ class SetupObjects:
         if id(value) not in self._watched:
             return read_attributes(value)
         public, snapshot = self._watched[id(value)]
-        vars(public).update(_read_public(value))
+        vars(public).update(_read_public_attributes(value))
         return dict(vars(value)) if snapshot.find_change() else None
 
 
-def find_shared(method: Any, *others: Any) -> SetupObjects:
+def find_shared_objects(method: Any, *others: Any) -> SetupObjects:
     """Return the settings, closures and globals of a method, which belong to no participant."""
     classes = type(method).__mro__
     members = [one for kind in classes for one in vars(kind).values()]
@@ -96,7 +96,7 @@ def read_attributes(value: Any) -> dict[str, Any] | None:
     if kind is CellType:
         with suppress(ValueError):
             return {"cell_contents": value.cell_contents}
-    is_open = kind is SimpleNamespace or not _is_of_library(kind) or has_state_dict(value)
+    is_open = kind is SimpleNamespace or not _is_library_code(kind) or has_state_dict(value)
     if not is_open or isinstance(value, type | Enum | Tensor | torch.utils.data.Dataset):
         return None
     found = dict(getattr(value, "__dict__", {}))
@@ -128,7 +128,7 @@ def list_captured(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield from ((f"{path}.__self__", value.__self__), (f"{path}.__func__", value.__func__))
     elif isinstance(value, partial):
         yield from list_named_items((value.func, *value.args, *value.keywords.values()), path)
-    elif isinstance(value, FunctionType) and not _is_of_library(value):
+    elif isinstance(value, FunctionType) and not _is_library_code(value):
         cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from ((f"{path}.{name}", cell) for name, cell in cells)
         yield from list_named_items(value.__defaults__ or (), path)
@@ -148,7 +148,7 @@ def _list_children(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield from (*list_captured(value, path), *list_named_hooks(value, path))
 
 
-def _read_public(value: Any) -> dict[str, Any]:
+def _read_public_attributes(value: Any) -> dict[str, Any]:
     # Reading a data frame or a tokenizer fills its private caches.
     return {key: one for key, one in vars(value).items() if not str(key).startswith("_")}
 
@@ -161,7 +161,7 @@ def _is_third_party(value: Any) -> bool:
     return not (is_core or is_data) and hasattr(value, "__dict__")
 
 
-def _is_of_library(definition: Any) -> bool:
+def _is_library_code(definition: Any) -> bool:
     """Return whether a class or function is a library's, as loggers and tokenizers are."""
     module = definition.__module__
     if isinstance(definition, FunctionType):

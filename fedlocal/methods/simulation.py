@@ -19,11 +19,11 @@ from fedlocal.methods.batches import TrainingData
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.hooks import HookRunner
 from fedlocal.methods.messages import find_constants
-from fedlocal.methods.method import Method, sends_updates
+from fedlocal.methods.method import Method, has_model_replies
 from fedlocal.methods.packing import Packed
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.methods.scoring import WidenedLoss
-from fedlocal.methods.setup_objects import SetupObjects, find_shared
+from fedlocal.methods.setup_objects import SetupObjects, find_shared_objects
 from fedlocal.methods.step_schedule import RoundSteps
 from fedlocal.methods.updates import UpdateLink
 from fedlocal.objective.scoring.decision import OPEN, Decision
@@ -214,7 +214,7 @@ class MethodSimulation:
     def shared(self) -> SetupObjects:
         """The objects that belong to no participant, such as the closures of the model's hooks."""
         model = self.create_model(0) if self.model is None else self.model
-        return find_shared(self.method, self.public, self.client_loss, model)
+        return find_shared_objects(self.method, self.public, self.client_loss, model)
 
     @cached_property
     def constants(self) -> dict[str, Tensor]:
@@ -224,13 +224,17 @@ class MethodSimulation:
     @cached_property
     def updated_names(self) -> list[str]:
         """The names of the trained parameters if replies are models, and otherwise none."""
-        model = self.model if self.model is not None and sends_updates(self.method) else nn.Module()
+        model = (
+            self.model if self.model is not None and has_model_replies(self.method) else nn.Module()
+        )
         return [name for name, one in model.named_parameters() if one.requires_grad]
 
     @cached_property
     def trained_size(self) -> int:
         """The number of trained parameters of the initial model, or of the first client's."""
-        return count_trained(self.create_model(0) if self.model is None else self.model)
+        return count_trainable_parameters(
+            self.create_model(0) if self.model is None else self.model
+        )
 
     @cached_property
     def timer(self) -> Clock:
@@ -242,7 +246,7 @@ class MethodSimulation:
 AnySimulation = Simulation | MethodSimulation
 
 
-def count_trained(model: nn.Module) -> int:
+def count_trainable_parameters(model: nn.Module) -> int:
     """Return the number of a model's parameters that are not frozen."""
     return sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
 

@@ -11,7 +11,7 @@ from torch.utils.hooks import RemovableHandle
 from fedlocal.methods.containers import MUTABLE, describe_container
 from fedlocal.methods.loading import is_client_data
 from fedlocal.methods.setup_objects import has_state_dict, list_named_items, read_attributes
-from fedlocal.methods.state_writer import read_generator
+from fedlocal.methods.state_writer import read_rng_state
 
 
 def needs_setup(value: Any) -> bool:
@@ -21,7 +21,7 @@ def needs_setup(value: Any) -> bool:
     if is_client_data(value):
         return True
     is_helper = (
-        isinstance(value, FunctionType | RemovableHandle) or read_generator(value) is not None
+        isinstance(value, FunctionType | RemovableHandle) or read_rng_state(value) is not None
     )
     return is_helper or (not isinstance(value, tuple) and read_attributes(value) is not None)
 

@@ -139,7 +139,7 @@ class StateReader:
 
     def _fill_object(self, node: Node, target: Any) -> None:
         if node["kind"] == "generator":
-            _write_generator(target, self.read(node["state"]))
+            _set_rng_state(target, self.read(node["state"]))
         if node["kind"] == "object":
             for key in (read_attributes(target) or {}).keys() - node["attributes"].keys():
                 # A private attribute may be one that another version of torch has added.
@@ -178,7 +178,7 @@ def load_format_5(target: Any, content: Any) -> None:
     target.load_state_dict(convert(content, target.state_dict()))
 
 
-def _write_generator(generator: Any, state: Any) -> None:
+def _set_rng_state(generator: Any, state: Any) -> None:
     if isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state
     elif isinstance(generator, random.Random):

@@ -26,7 +26,7 @@ from fedlocal.methods.packing import (
     is_dense,
     rebuild,
 )
-from fedlocal.methods.protocol_state import add_carried
+from fedlocal.methods.protocol_state import add_protocol_state
 from fedlocal.methods.setup_objects import (
     SetupObjects,
     list_named_hooks,
@@ -77,7 +77,8 @@ class StateStore:
     def save(self, state: dict[Any, Any], carried: Any = None, /, **notes: str) -> Packed:
         """Return a copy of a state, of the values of its objects, and of the model, with notes.
 
-        `carried` is a state of the run's protocol, which hooks do not see; see `read_carried`.
+        `carried` is a state of the run's protocol, which hooks do not see; see
+        `read_protocol_state`.
 
         Raises:
             MethodError: An entry cannot be stored; the message names its key.
@@ -87,12 +88,12 @@ class StateStore:
         if is_empty and self._empty:
             return self._empty
         graph, tensors, self._unstored = self._describe(state)
-        tensors = add_carried(graph := graph | notes, tensors, carried)
+        tensors = add_protocol_state(graph := graph | notes, tensors, carried)
         stored = Packed(json.dumps(graph), tuple(map(copy_tensor, tensors)))
         if self._unstored.keys() - self._is_lost.keys():
             self._find_lost(state, stored)
         if lost := [path for path in self._unstored if self._is_lost[path]]:
-            self._sim.hooks.warn_once(f"{self._role} lost", _describe_lost(lost))
+            self._sim.hooks.warn_once(f"{self._role} lost", _describe_lost_objects(lost))
             stored = stored._replace(structure=json.dumps(graph | {"lost": lost, "id": self._id}))
         self._latest = stored if self._objects or self._unstored else None
         self._empty = stored if is_empty else None
@@ -101,7 +102,7 @@ class StateStore:
     def check(self, stored: Packed) -> None:
         """Raise MethodError if a state is incomplete without the objects of another process."""
         if self._id not in stored.structure:
-            check_complete(stored)
+            check_state_complete(stored)
 
     @torch.no_grad()
     def load(self, stored: Packed) -> dict[Any, Any]:
@@ -237,14 +238,14 @@ class StateStore:
         return SetupObjects([*parts, *roots, *added], fixed | shared), roots
 
 
-def check_complete(stored: Packed) -> None:
+def check_state_complete(stored: Packed) -> None:
     """Raise MethodError if a stored state lacks something that a resumed run needs."""
     graph = json.loads(stored.structure) if '"lost"' in stored.structure else {}
     if "lost" in graph:
-        raise MethodError(_describe_lost(graph["lost"]))
+        raise MethodError(_describe_lost_objects(graph["lost"]))
 
 
-def _describe_lost(paths: list[str]) -> str:
+def _describe_lost_objects(paths: list[str]) -> str:
     return (
         f"{', '.join(paths[:3])} cannot be stored, so the run cannot resume or move to another"
         " process; create it in the setup hook, or rebuild it in its owner's load_state_dict"

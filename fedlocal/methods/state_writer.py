@@ -88,7 +88,7 @@ class StateWriter:
         if not self._tensors:
             return []
         found = [(one, -1, "", False) for one in of_models] + self._tensors
-        spans = [(*_find_span(one[0]), one) for one in found if one[0].numel()]
+        spans = [(*_find_address_range(one[0]), one) for one in found if one[0].numel()]
         spans.sort(key=lambda span: (span[0], -span[1], id(span[2][0]) not in self._known.paths))
         base, base_end, is_model, copied = None, 0, False, []
         for start, end, (tensor, at, path, is_entry) in spans:
@@ -119,7 +119,7 @@ class StateWriter:
         if not (is_entry or tensor.is_contiguous()):
             node["stride"] = torch.empty_like(tensor).stride()
         if (memory := self._known.memory.get(self._known.paths.get(id(tensor), ""))) is not None:
-            node["is_in_place"] = _locate(memory) == _locate(tensor)
+            node["is_in_place"] = _get_memory_key(memory) == _get_memory_key(tensor)
         return node
 
     def _describe(self, value: Any, path: str, is_entry: bool) -> Node:
@@ -140,7 +140,7 @@ class StateWriter:
             return Node(kind="array", data=data, is_scalar=isinstance(value, np.generic))
         if isinstance(value, torch.dtype | torch.device):
             return Node(kind=type(value).__name__, name=str(value).removeprefix("torch."))
-        if is_known and (state := read_generator(value)) is not None:
+        if is_known and (state := read_rng_state(value)) is not None:
             return Node(kind="generator", state=self.add(state, path))
         if is_known and (node := self._describe_object(value, path)):
             return node
@@ -184,7 +184,7 @@ class StateWriter:
         return {key: self.add(one, f"{path}.{key}") for key, one in attributes.items()}
 
 
-def read_generator(value: Any) -> Any:
+def read_rng_state(value: Any) -> Any:
     """Return the state of a random number generator; None for another value."""
     if isinstance(value, torch.Generator | np.random.RandomState):
         return value.get_state()
@@ -193,11 +193,11 @@ def read_generator(value: Any) -> Any:
     return value.getstate() if type(value) is random.Random else None
 
 
-def _locate(tensor: Tensor) -> tuple[Any, ...]:
+def _get_memory_key(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _find_span(tensor: Tensor) -> tuple[int, int]:
+def _find_address_range(tensor: Tensor) -> tuple[int, int]:
     """Return the address of a tensor's first element, and the address after its last."""
     last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
     return tensor.data_ptr(), tensor.data_ptr() + (last + 1) * tensor.itemsize

@@ -25,7 +25,7 @@ from fedlocal.methods.logs import (
     UNFILLED,
 )
 from fedlocal.methods.protocol import RunProtocol
-from fedlocal.rounds.server import average_rates
+from fedlocal.rounds.server import average_learning_rates
 from fedlocal.slots import Rate
 from fedlocal.utils.arrays import FloatArray
 
@@ -148,7 +148,7 @@ class StepSchedule:
         facts[CHANGED_RATE] = bool(own)
         facts[HELD_RATE] = self._holds_rate()
         facts[UNFILLED] = self.drawer.unfilled
-        mean = average_rates(np.array(own)) if own else self.compute_mean_rate()
+        mean = average_learning_rates(np.array(own)) if own else self.compute_mean_rate()
         rate = {} if isnan(mean) else {MEAN_RATE: mean}
         return {name: float(value) for name, value in facts.items() if value} | rate
 
@@ -161,7 +161,11 @@ class StepSchedule:
     def compute_mean_rate(self) -> float:
         """Return the mean of the run's rates for the hook's steps; NaN if they are no numbers."""
         rates = [*(self.stepped or self.read).values()] or [self.lr]
-        return average_rates(np.array(rates, np.float64)) if isinstance(rates[0], Real) else nan
+        return (
+            average_learning_rates(np.array(rates, np.float64))
+            if isinstance(rates[0], Real)
+            else nan
+        )
 
     def _holds_rate(self) -> bool:
         """Return whether the hook read `client.lr` for one step only, although it varies."""

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.flags import compare_tensors, read_flags
 from fedlocal.methods.packing import is_dense
-from fedlocal.rounds.messages.formats import Format, link_noise
+from fedlocal.rounds.messages.formats import Format, draw_link_noise
 from fedlocal.rounds.messages.packing import DTYPES, Header, pack
 from fedlocal.rounds.messages.payload import open_message
 from fedlocal.slots import Compressor
@@ -134,7 +134,9 @@ class UpdateLink:
 
     def _draw_noise(self, client: int, round_index: int) -> Tensor:
         ids = np.array([client])
-        return link_noise(self.uplink, Purpose.UPLINK, ids, round_index, self.seed, self.start)[0]
+        return draw_link_noise(
+            self.uplink, Purpose.UPLINK, ids, round_index, self.seed, self.start
+        )[0]
 
     @cached_property
     def _format(self) -> Format:

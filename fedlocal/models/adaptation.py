@@ -12,10 +12,10 @@ from torch import nn
 from fedlocal.data.pixels import Pixels
 from fedlocal.models.image_input import ImageInput
 from fedlocal.models.normalisation import batch_norm_to_group_norm
-from fedlocal.models.shapes import check_choice, check_sizes, image_shape
-from fedlocal.utils.checks import suggest
+from fedlocal.models.shapes import check_choice, check_sizes, parse_image_shape
+from fedlocal.utils.checks import format_suggestions
 from fedlocal.utils.memory import is_out_of_memory
-from fedlocal.utils.reading import lfs_advice
+from fedlocal.utils.reading import explain_lfs_pointer
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -34,7 +34,7 @@ class Adaptation:
 
     def __post_init__(self) -> None:
         """Raise ValueError for invalid settings, before anything is downloaded."""
-        channels, _, _ = image_shape(self.input_shape, self.name, at_least=1)
+        channels, _, _ = parse_image_shape(self.input_shape, self.name, at_least=1)
         if channels not in (1, 3):
             raise ValueError(
                 f"model {self.name} needs grayscale or RGB images [C, H, W], but an example has"
@@ -43,7 +43,7 @@ class Adaptation:
         check_choice(self.name, "norm", self.norm, ("batch", "group"))
         size = {} if self.image_size is None else {"image_size": self.image_size}
         check_sizes(self.name, {"groups": self.groups} | size)
-        if self.scaling is not None and not _is_scaling(self.scaling, channels):
+        if self.scaling is not None and not _is_valid_scaling(self.scaling, channels):
             raise ValueError(
                 f"model {self.name}: scaling must have the lists mean and std, with a number for"
                 f" each of {channels} channels and std above 0, got {self.scaling!r}"
@@ -96,20 +96,22 @@ class Adaptation:
                 advice = "choose another model.image_size"
             raise ValueError(
                 f"model {self.name} cannot process images of {size[0]}x{size[1]} pixels"
-                f" ({_reason(error)}); {advice}"
+                f" ({_summarize_error(error)}); {advice}"
             ) from error
         network.train()
 
 
-def _is_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
+def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
     lists = [scaling.get(key) for key in ("mean", "std")]
     fits = all(isinstance(one, Sequence) and len(one) in (1, channels) for one in lists)
     return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
 
 
-def unknown_name(library: str, name: str, names: Sequence[str], listing: str) -> ValueError:
+def make_unknown_name_error(
+    library: str, name: str, names: Sequence[str], listing: str
+) -> ValueError:
     """Return the error for a name that a library does not know, with the nearest known names."""
-    near = suggest(get_close_matches(name.lower(), names, n=3))
+    near = format_suggestions(get_close_matches(name.lower(), names, n=3))
     return ValueError(f"{library} has no model.name={name}{near}; {listing} lists the names")
 
 
@@ -123,16 +125,18 @@ def warn_of_unloaded_weights(name: str, architecture: str) -> None:
 
 
 @contextmanager
-def loading(name: str, advice: str) -> Iterator[None]:
+def explain_load_errors(name: str, advice: str) -> Iterator[None]:
     """Turn a failed download, or a damaged file of weights, into a ValueError of one line."""
     try:
         yield
     except Exception as error:
         if is_out_of_memory(error):
             raise
-        advice = lfs_advice(Path(name.removeprefix("local-dir:"))) or advice
-        raise ValueError(f"cannot load model {name} ({_reason(error)}); {advice}") from error
+        advice = explain_lfs_pointer(Path(name.removeprefix("local-dir:"))) or advice
+        raise ValueError(
+            f"cannot load model {name} ({_summarize_error(error)}); {advice}"
+        ) from error
 
 
-def _reason(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     return " ".join(str(error).split())[:200] or type(error).__name__

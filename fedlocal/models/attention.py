@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.models.recurrent import Last
-from fedlocal.models.shapes import check_sizes, token_length
+from fedlocal.models.shapes import check_sizes, parse_sequence_length
 from fedlocal.utils.model_size import check_model_fits
 
 
@@ -39,7 +39,7 @@ def char_transformer(
     Raises:
         ValueError: Not a sequence of tokens, a size below 1, or heads that do not divide the width.
     """
-    length = token_length(input_shape, "char_transformer")
+    length = parse_sequence_length(input_shape, "char_transformer")
     check_sizes("char_transformer", {"width": width, "heads": heads, "layers": layers})
     if width % heads:
         raise ValueError(

@@ -12,9 +12,13 @@ from torch import Tensor, nn
 
 from fedlocal.objective.network.memory_options import enable_checkpointing
 from fedlocal.objective.network.model import cast
-from fedlocal.objective.network.upcasting import enable_upcasting, parse_frozen_dtype, upcasting
-from fedlocal.utils.checks import check_number, check_whole
-from fedlocal.utils.reading import parsing
+from fedlocal.objective.network.upcasting import (
+    enable_upcasting,
+    parse_frozen_dtype,
+    upcast_parameters,
+)
+from fedlocal.utils.checks import check_integer, check_number
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -73,7 +77,7 @@ def causal_lm(
     if (storage := parse_frozen_dtype(frozen_dtype)) and settings is None:
         log.warning("frozen_dtype has no effect with lora=None, which freezes no parameters")
         storage = None
-    with _quietly():
+    with _silence_hugging_face():
         model = _load_pretrained(str(name), storage or torch.float32)
         if storage is not None:
             enable_upcasting(model.requires_grad_(False), storage)
@@ -81,8 +85,8 @@ def causal_lm(
         _check_sizes(name, model, input_shape[0], num_tokens)
         _check_causal(name, model)
         # peft would round the initial adapters to the dtype of their base layers.
-        with nullcontext() if storage is None else upcasting(storage, torch.float32):
-            model = model if settings is None else _adapted(model, settings)
+        with nullcontext() if storage is None else upcast_parameters(storage, torch.float32):
+            model = model if settings is None else _add_lora_adapters(model, settings)
     if gradient_checkpointing:
         enable_checkpointing(model)
     return CausalLM(model, has_stored_base=settings is not None)
@@ -93,7 +97,7 @@ def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(lora, Mapping) or lora.keys() - LORA.keys():
         raise ValueError(f"model.lora has the keys {', '.join(LORA)} or is null, got {lora!r}")
     r, alpha, targets, dropout = (lora.get(key, default) for key, default in LORA.items())
-    check_whole("model.lora.r", r, 1, "; model.lora=null trains everything")
+    check_integer("model.lora.r", r, 1, "; model.lora=null trains everything")
     alpha = 2 * r if alpha is None else alpha
     check_number("model.lora.alpha", alpha, "; null is 2 r", above=0)
     check_number("model.lora.dropout", dropout, least=0)
@@ -105,7 +109,7 @@ def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @contextmanager
-def _quietly() -> Iterator[None]:
+def _silence_hugging_face() -> Iterator[None]:
     """Keep the libraries' progress bars, reports and retries out of a run's log."""
     from huggingface_hub.utils import logging as of_hub
     from transformers.utils import logging as own
@@ -139,11 +143,11 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
     # The adapters name their base, and are loaded from other working directories.
     place = str(folder.resolve()) if folder.is_dir() else name
     advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
-    with parsing(Path(name), "a model of Transformers", advice):
+    with explain_parse_errors(Path(name), "a model of Transformers", advice):
         config = AutoConfig.from_pretrained(place, trust_remote_code=False)
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
-        raise ValueError(_not_causal(name, f"it is a {config.model_type}"))
-    with parsing(Path(name), "a model of Transformers", advice):
+        raise ValueError(_describe_non_causal(name, f"it is a {config.model_type}"))
+    with explain_parse_errors(Path(name), "a model of Transformers", advice):
         loaded: Any = AutoModelForCausalLM.from_pretrained(
             place,
             dtype=dtype,
@@ -153,7 +157,7 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
         )
     model, report = loaded
     if missing := sorted(report["missing_keys"]):
-        raise ValueError(_not_causal(name, f"it has no weights for {missing[0]}"))
+        raise ValueError(_describe_non_causal(name, f"it has no weights for {missing[0]}"))
     return model
 
 
@@ -184,17 +188,19 @@ def _check_causal(name: str, model: Any) -> None:
     tokens = torch.tensor([[1, 1], [1, model.get_input_embeddings().num_embeddings // 2 + 1]])
     one, other = (CausalLM(model.eval())(row[None])[0, 0] for row in tokens)
     if (one - other).abs().max() > 1e-5 * one.abs().max():
-        raise ValueError(_not_causal(name, "it attends to the later tokens that it should predict"))
+        raise ValueError(
+            _describe_non_causal(name, "it attends to the later tokens that it should predict")
+        )
 
 
-def _not_causal(name: str, why: str) -> str:
+def _describe_non_causal(name: str, why: str) -> str:
     return (
         f"model.name={name} is not a causal language model: {why}; use a model that generates"
         " text, such as distilbert/distilgpt2"
     )
 
 
-def _adapted(model: Any, settings: dict[str, Any]) -> nn.Module:
+def _add_lora_adapters(model: Any, settings: dict[str, Any]) -> nn.Module:
     from peft import LoraConfig, get_peft_model
 
     kinds = ("Linear", "Conv1D")

@@ -4,7 +4,12 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from fedlocal.models.shapes import check_choice, check_sizes, image_shape, with_channel
+from fedlocal.models.shapes import (
+    build_channel_layers,
+    check_choice,
+    check_sizes,
+    parse_image_shape,
+)
 
 _ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh}
 # Channels of the convolutions of VGG-11; each stage ends with max pooling.
@@ -38,7 +43,7 @@ def lenet5(
     Raises:
         ValueError: Another input shape or activation, or a projection below 1.
     """
-    channels, height, width = image_shape(input_shape, "lenet5", at_least=28)
+    channels, height, width = parse_image_shape(input_shape, "lenet5", at_least=28)
     if (height, width) not in ((28, 28), (32, 32)):
         raise ValueError(
             f"model lenet5 needs 28x28 or 32x32 images, got {height}x{width}; use model=cnn"
@@ -47,7 +52,7 @@ def lenet5(
     check_sizes("lenet5", {} if projection is None else {"projection": projection})
     act, side = _ACTIVATIONS[activation], 32 if padding else height
     return nn.Sequential(
-        *with_channel(input_shape),
+        *build_channel_layers(input_shape),
         nn.Conv2d(channels, 6, 5, padding=(side - height) // 2),
         act(),
         nn.MaxPool2d(2),
@@ -81,10 +86,10 @@ def cnn(input_shape: Sequence[int], num_outputs: int, padding: bool = True) -> n
         ValueError: Not an image, or too small an image.
     """
     smallest = (4, "model=logistic") if padding else (16, "model.padding=true")
-    channels, height, width = image_shape(input_shape, "cnn", *smallest)
+    channels, height, width = parse_image_shape(input_shape, "cnn", *smallest)
     pad, lost = (2, 0) if padding else (0, 3)
     return nn.Sequential(
-        *with_channel(input_shape),
+        *build_channel_layers(input_shape),
         nn.Conv2d(channels, 32, 5, padding=pad),
         nn.ReLU(),
         nn.MaxPool2d(2),
@@ -122,11 +127,11 @@ def dropout_cnn(
     Raises:
         ValueError: Not an image, too small an image, or another variant.
     """
-    channels, height, width = image_shape(input_shape, "dropout_cnn", at_least=6)
+    channels, height, width = parse_image_shape(input_shape, "dropout_cnn", at_least=6)
     check_choice("dropout_cnn", "variant", variant, ("bucketing", "pfl", "reddi"))
     is_bucketing = variant == "bucketing"
     model = nn.Sequential(
-        *with_channel(input_shape),
+        *build_channel_layers(input_shape),
         nn.Conv2d(channels, 32, 3),
         nn.ReLU(),
         nn.Conv2d(32, 64, 3),
@@ -143,7 +148,7 @@ def dropout_cnn(
         if isinstance(layer, nn.Conv2d | nn.Linear) and variant == "pfl":
             nn.init.xavier_uniform_(layer.weight)
         elif isinstance(layer, nn.Conv2d | nn.Linear) and variant == "reddi":
-            _keras_glorot_normal(layer)
+            _init_keras_glorot_normal(layer)
     return model
 
 
@@ -161,11 +166,11 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     Raises:
         ValueError: Not an image, or too small an image.
     """
-    channels, height, width = image_shape(input_shape, "vgg11_cifar", at_least=32)
-    layers = with_channel(input_shape)
+    channels, height, width = parse_image_shape(input_shape, "vgg11_cifar", at_least=32)
+    layers = build_channel_layers(input_shape)
     for stage in _VGG11_STAGES:
         for after in stage:
-            layers += [_he_convolution(channels, after), nn.ReLU()]
+            layers += [_build_he_conv(channels, after), nn.ReLU()]
             channels = after
         layers.append(nn.MaxPool2d(2))
     layers.append(nn.Flatten())
@@ -174,14 +179,14 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     return nn.Sequential(*layers, nn.Linear(512, num_outputs))
 
 
-def _he_convolution(before: int, after: int) -> nn.Conv2d:
+def _build_he_conv(before: int, after: int) -> nn.Conv2d:
     conv = nn.Conv2d(before, after, 3, padding=1)
     nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
     nn.init.zeros_(conv.get_parameter("bias"))
     return conv
 
 
-def _keras_glorot_normal(layer: nn.Conv2d | nn.Linear) -> None:
+def _init_keras_glorot_normal(layer: nn.Conv2d | nn.Linear) -> None:
     """Draw weights of variance 2 / (fan in + fan out) from a truncated normal distribution."""
     fans = layer.weight[0].numel() + layer.weight[:, 0].numel()
     std = (2 / fans) ** 0.5 / _TRUNCATED_STD

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.models.shapes import check_sizes, token_length
+from fedlocal.models.shapes import check_sizes, parse_sequence_length
 from fedlocal.utils.model_size import check_model_fits
 
 # Layers, heads and width. With GPT-2's 50,257 tokens and 1,024 positions the last has 124 M.
@@ -60,7 +60,7 @@ def gpt(
     >>> gpt((8,), 65, 65, layers=1)(torch.zeros(2, 8, dtype=torch.int64)).shape
     torch.Size([2, 8, 65])
     """
-    length = token_length(input_shape, "gpt")
+    length = parse_sequence_length(input_shape, "gpt")
     if preset not in PRESETS:
         raise ValueError(f"model gpt: preset must be one of {', '.join(PRESETS)}, got {preset!r}")
     pairs = zip((layers, heads, width, context), (*PRESETS[preset], length), strict=True)

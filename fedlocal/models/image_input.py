@@ -37,24 +37,24 @@ class ImageInput:
         (x,) = inputs
         x = (x.unsqueeze(1) if x.dim() == 3 else x).expand(-1, 3, -1, -1)
         if self.given is not None and self.expected is not None and self.given != self.expected:
-            x = _rescaled(x, self.given, self.expected)
+            x = _rescale_pixels(x, self.given, self.expected)
         if self.size is None or x.shape[2:] == self.size:
             return x
         shrinks = x.shape[2] > self.size[0] or x.shape[3] > self.size[1]
         return F.interpolate(x, self.size, mode="bilinear", antialias=shrinks)
 
 
-def _rescaled(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
+def _rescale_pixels(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
     """Undo one scaling and apply another; Python floats fit every device and dtype."""
     channels = [
         (channel * old_std + (old_mean - mean)) / std
         for channel, (old_mean, old_std), (mean, std) in zip(
-            x.unbind(1), _rgb(given), _rgb(expected), strict=True
+            x.unbind(1), _list_rgb_statistics(given), _list_rgb_statistics(expected), strict=True
         )
     ]
     return torch.stack(channels, dim=1)
 
 
-def _rgb(pixels: Pixels) -> list[tuple[float, float]]:
+def _list_rgb_statistics(pixels: Pixels) -> list[tuple[float, float]]:
     """Return the mean and std of each of three channels."""
     return [*zip(pixels.mean, pixels.std, strict=True)] * (3 // len(pixels.mean))

@@ -39,13 +39,13 @@ def batch_norm_to_group_norm(module: Module, groups: int = 2) -> Module | nn.Gro
     if groups < 1:
         raise ValueError(f"groups must be at least 1, got {groups}")
     if isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d):
-        return _group_norm_like(module, groups)
+        return _convert_to_group_norm(module, groups)
     for name, child in module.named_children():
         setattr(module, name, batch_norm_to_group_norm(child, groups))
     return module
 
 
-def _group_norm_like(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -> nn.GroupNorm:
+def _convert_to_group_norm(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -> nn.GroupNorm:
     channels = norm.num_features
     groups = math.gcd(groups, channels)
     if any(kind.__name__ == "BatchNormAct2d" for kind in type(norm).__mro__):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from fedlocal.models.shapes import check_sizes, token_length
+from fedlocal.models.shapes import check_sizes, parse_sequence_length
 from fedlocal.utils.model_size import check_model_fits
 
 
@@ -36,7 +36,7 @@ def char_gru(
     Raises:
         ValueError: Not a sequence of tokens, or a width below 1.
     """
-    token_length(input_shape, "char_gru")
+    parse_sequence_length(input_shape, "char_gru")
     check_sizes("char_gru", {"embedding": embedding, "hidden": hidden, "layers": layers})
     check_model_fits(4 * layers * 3 * hidden**2)
     return _stacked(GRU, num_outputs, num_tokens, embedding, hidden, layers)
@@ -67,7 +67,7 @@ def char_lstm(
     Raises:
         ValueError: Not a sequence of tokens, or a width below 1.
     """
-    token_length(input_shape, "char_lstm")
+    parse_sequence_length(input_shape, "char_lstm")
     check_sizes("char_lstm", {"embedding": embedding, "hidden": hidden, "layers": layers})
     check_model_fits(4 * layers * 4 * hidden**2)
     return _stacked(LSTM, num_outputs, num_tokens, embedding, hidden, layers)

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.models.shapes import check_choice, image_shape, with_channel
+from fedlocal.models.shapes import build_channel_layers, check_choice, parse_image_shape
 
 
 def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -> nn.Module:
@@ -31,7 +31,7 @@ def resnet20_gn(input_shape: Sequence[int], num_outputs: int, groups: int = 2) -
     Raises:
         ValueError: Not an image, too small an image, or groups < 1.
     """
-    return _resnet("resnet20_gn", input_shape, num_outputs, groups, (16, 32, 64), 3, False)
+    return _build_resnet("resnet20_gn", input_shape, num_outputs, groups, (16, 32, 64), 3, False)
 
 
 def resnet18_gn(
@@ -50,7 +50,9 @@ def resnet18_gn(
         ValueError: Not an image, too small an image, groups < 1, or another `init`.
     """
     check_choice("resnet18_gn", "init", init, ("he", "random"))
-    model = _resnet("resnet18_gn", input_shape, num_outputs, groups, (64, 128, 256, 512), 2, True)
+    model = _build_resnet(
+        "resnet18_gn", input_shape, num_outputs, groups, (64, 128, 256, 512), 2, True
+    )
     for layer in model.modules():
         if init == "random" and isinstance(layer, nn.Conv2d):
             layer.reset_parameters()
@@ -75,13 +77,15 @@ class Block(nn.Module):
 
     def __init__(self, before: int, after: int, stride: int, groups: int, project: bool) -> None:
         super().__init__()
-        self.conv1 = _conv(before, after, 3, stride)
+        self.conv1 = _build_conv(before, after, 3, stride)
         self.norm1 = _norm(groups, after)
-        self.conv2 = _conv(after, after, 3)
+        self.conv2 = _build_conv(after, after, 3)
         self.norm2 = _norm(groups, after)
         self.shortcut: nn.Module = nn.Identity()
         if stride != 1 and project:
-            self.shortcut = nn.Sequential(_conv(before, after, 1, stride), _norm(groups, after))
+            self.shortcut = nn.Sequential(
+                _build_conv(before, after, 1, stride), _norm(groups, after)
+            )
         elif stride != 1:
             self.shortcut = PadShortcut(before, after)
 
@@ -91,7 +95,7 @@ class Block(nn.Module):
         return F.relu(self.norm2(self.conv2(out)) + self.shortcut(x))
 
 
-def _resnet(
+def _build_resnet(
     name: str,
     input_shape: Sequence[int],
     num_outputs: int,
@@ -100,12 +104,12 @@ def _resnet(
     blocks_per_width: int,
     project: bool,
 ) -> nn.Module:
-    channels, _, _ = image_shape(input_shape, name, at_least=8)
+    channels, _, _ = parse_image_shape(input_shape, name, at_least=8)
     if groups < 1:
         raise ValueError(f"model {name}: groups must be at least 1, got {groups}")
     layers = [
-        *with_channel(input_shape),
-        _conv(channels, widths[0], 3),
+        *build_channel_layers(input_shape),
+        _build_conv(channels, widths[0], 3),
         _norm(groups, widths[0]),
         nn.ReLU(),
     ]
@@ -120,7 +124,7 @@ def _resnet(
     )
 
 
-def _conv(before: int, after: int, size: int, stride: int = 1) -> nn.Conv2d:
+def _build_conv(before: int, after: int, size: int, stride: int = 1) -> nn.Conv2d:
     conv = nn.Conv2d(before, after, size, stride, padding=size // 2, bias=False)
     nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
     return conv

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from torch import nn
 
 
-def image_shape(
+def parse_image_shape(
     input_shape: Sequence[int], model: str, at_least: int, instead: str = "model=cnn"
 ) -> tuple[int, int, int]:
     """Validate and return (channels, height, width); an example [H, W] is a grayscale image.
@@ -34,12 +34,12 @@ def image_shape(
     return channels, height, width
 
 
-def with_channel(input_shape: Sequence[int]) -> list[nn.Module]:
+def build_channel_layers(input_shape: Sequence[int]) -> list[nn.Module]:
     """Return the first layers of an image model: one that adds a channel to [H, W], or none."""
     return [nn.Unflatten(1, (1, input_shape[0]))] if len(input_shape) == 2 else []
 
 
-def token_length(input_shape: Sequence[int], model: str, at_least: int = 1) -> int:
+def parse_sequence_length(input_shape: Sequence[int], model: str, at_least: int = 1) -> int:
     """Validate the input shape, and return the number of tokens in one example.
 
     Args:

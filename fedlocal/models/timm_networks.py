@@ -8,7 +8,12 @@ import torch
 from torch import nn
 
 from fedlocal.data.pixels import Pixels
-from fedlocal.models.adaptation import Adaptation, loading, unknown_name, warn_of_unloaded_weights
+from fedlocal.models.adaptation import (
+    Adaptation,
+    explain_load_errors,
+    make_unknown_name_error,
+    warn_of_unloaded_weights,
+)
 
 _OFFLINE = (
     "if the Hugging Face Hub cannot be reached, copy the model's repository to this machine and"
@@ -53,7 +58,7 @@ def timm(
     if find_spec("timm") is None:
         raise ImportError(f"model {name} needs the package timm: uv pip install 'fedlocal[timm]'")
     adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
-    network = _create(name, num_outputs, pretrained, image_size)
+    network = _create_network(name, num_outputs, pretrained, image_size)
     config = network.pretrained_cfg
     if not pretrained and (":" in name or "." in name):
         warn_of_unloaded_weights(
@@ -68,15 +73,19 @@ def timm(
     return adaptation.apply(network, size, expected)
 
 
-def _create(name: str, num_outputs: int, pretrained: bool, image_size: int | None) -> Any:
+def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: int | None) -> Any:
     from timm import create_model
 
     def create(advice: str, **size: Any) -> Any:
-        with loading(name, advice):
+        with explain_load_errors(name, advice):
             return create_model(name, pretrained, num_classes=num_outputs, **size)
 
     if ":" not in name:
-        size = {"img_size": image_size} if _registered(name, pretrained).fixed_input_size else {}
+        size = (
+            {"img_size": image_size}
+            if _get_pretrained_config(name, pretrained).fixed_input_size
+            else {}
+        )
         return create(_OFFLINE if pretrained else "check model.image_size", **size)
     # A name with a source is not in timm's registry; only its network tells which sizes fit.
     random_state = torch.get_rng_state()
@@ -100,13 +109,15 @@ def _accepts_size(network: nn.Module, side: int) -> bool:
     return True
 
 
-def _registered(name: str, pretrained: bool) -> Any:
+def _get_pretrained_config(name: str, pretrained: bool) -> Any:
     """Return timm's `PretrainedCfg` for a name of its registry."""
     from timm import models
 
     names = [*models.list_models(), *models.list_models(include_tags=True)]
     if not models.is_model(name) or ("." in name and name not in names):
-        raise unknown_name("timm", name, sorted({*names}), "timm.list_models(include_tags=True)")
+        raise make_unknown_name_error(
+            "timm", name, sorted({*names}), "timm.list_models(include_tags=True)"
+        )
     config = models.get_pretrained_cfg(name) or models.PretrainedCfg()
     if pretrained and not config.has_weights:
         raise ValueError(

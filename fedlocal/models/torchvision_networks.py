@@ -8,7 +8,12 @@ import torch
 from torch import nn
 
 from fedlocal.data.pixels import Pixels
-from fedlocal.models.adaptation import Adaptation, loading, unknown_name, warn_of_unloaded_weights
+from fedlocal.models.adaptation import (
+    Adaptation,
+    explain_load_errors,
+    make_unknown_name_error,
+    warn_of_unloaded_weights,
+)
 
 # Networks that also return the outputs of auxiliary heads, and the names of those heads.
 _AUXILIARY = {"googlenet": ("aux1", "aux2"), "inception_v3": ("AuxLogits",)}
@@ -53,25 +58,27 @@ def torchvision(
     torch.Size([2, 10])
     """
     adaptation = Adaptation(name, input_shape, norm, groups, image_size, scaling)
-    architecture, weights = _resolve(name)
+    architecture, weights = _resolve_model_name(name)
     if not pretrained:
         if "." in name:
             warn_of_unloaded_weights(name, architecture)
-        network, size = _untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
+        network, size = _build_untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
         return adaptation.apply(network, size, None)
-    network, inputs = _pretrained(architecture, weights), weights.transforms()
+    network, inputs = _load_pretrained(architecture, weights), weights.transforms()
     _replace_head(network, num_outputs)
     (side,) = inputs.crop_size
     return adaptation.apply(network, (side, side), Pixels(tuple(inputs.mean), tuple(inputs.std)))
 
 
-def _resolve(name: str) -> tuple[str, Any]:
+def _resolve_model_name(name: str) -> tuple[str, Any]:
     """Return the name of the architecture, and its chosen member of torchvision's `WeightsEnum`."""
     from torchvision import models
 
     architecture, _, tag = name.lower().partition(".")
     if architecture not in (names := models.list_models(models)):
-        raise unknown_name("torchvision", name, names, "torchvision.models.list_models()")
+        raise make_unknown_name_error(
+            "torchvision", name, names, "torchvision.models.list_models()"
+        )
     weights = models.get_model_weights(architecture).__members__
     if (chosen := tag.upper() or "DEFAULT") not in weights:
         raise ValueError(
@@ -81,23 +88,27 @@ def _resolve(name: str) -> tuple[str, Any]:
     return architecture, weights[chosen]
 
 
-def _untrained(name: str, num_outputs: int, side: int) -> tuple[nn.Module, tuple[int, int] | None]:
+def _build_untrained(
+    name: str, num_outputs: int, side: int
+) -> tuple[nn.Module, tuple[int, int] | None]:
     """Return a network, and its input size if that is fixed: `side` x `side`."""
     from torchvision.models import get_model
 
     if name.startswith(("vit_", "maxvit_")):
         size = {"image_size": side} if name.startswith("vit_") else {"input_size": (side, side)}
-        with loading(name, "choose another model.image_size"):
+        with explain_load_errors(name, "choose another model.image_size"):
             return get_model(name, num_classes=num_outputs, **size), (side, side)
     options = {"aux_logits": False, "init_weights": True} if name in _AUXILIARY else {}
     return get_model(name, num_classes=num_outputs, **options), None
 
 
-def _pretrained(name: str, weights: Any) -> nn.Module:
+def _load_pretrained(name: str, weights: Any) -> nn.Module:
     from torchvision.models import get_model
 
     folder = Path(torch.hub.get_dir(), "checkpoints")
-    with loading(name, f"check the connection, or download {weights.url} into {folder}"):
+    with explain_load_errors(
+        name, f"check the connection, or download {weights.url} into {folder}"
+    ):
         network = get_model(name, weights=weights, progress=False)
     # torchvision loads these weights only into a network that has the auxiliary heads.
     if name in _AUXILIARY:

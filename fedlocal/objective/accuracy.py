@@ -64,7 +64,7 @@ def count_right(output: Tensor, targets: Tensor, rule: Rule) -> Count:
     """Count the correct predictions, excluding the elements whose target is ignored."""
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
-    right = (predicted_classes(output, labels, rule) == labels) & counted
+    right = (predict_classes(output, labels, rule) == labels) & counted
     is_known = has_predictions(output, labels, rule)
     return Count(int(right.sum()) if is_known else nan, int(counted.sum()))
 
@@ -91,7 +91,7 @@ def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:
     return not bool((missing & is_counted(read_labels(output, targets, rule), rule)).any())
 
 
-def predicted_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
+def predict_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
     """Return the predicted class of every element, in the shape of `read_labels`."""
     if rule.axis is None:
         above = (output > rule.threshold).reshape(labels.shape).long()
@@ -99,14 +99,14 @@ def predicted_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
     return output.argmax(rule.axis)
 
 
-def classes_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
+def select_counted_classes(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
     """Return the predicted and the true class of every counted element, [m] and [m]."""
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
-    return predicted_classes(output, labels, rule)[counted], labels[counted]
+    return predict_classes(output, labels, rule)[counted], labels[counted]
 
 
-def scores_of(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
+def select_counted_scores(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
     """Return the scores of every counted element, and its true class, [m].
 
     Scores are [m, C], or [m] where each element has one score, of class 1 against class 0.
@@ -131,12 +131,12 @@ def is_counted(labels: Tensor, rule: Rule) -> Tensor:
     return counted if rule.ignored is None else counted & (labels != rule.ignored)
 
 
-def function_of(loss: Callable[..., Tensor]) -> Callable[..., Tensor]:
+def unwrap_partial(loss: Callable[..., Tensor]) -> Callable[..., Tensor]:
     """Return the function inside of a `functools.partial`, or the loss itself."""
     return getattr(loss, "func", loss)
 
 
-def ignored_target(loss: Callable[..., Tensor]) -> int | None:
+def get_ignore_index(loss: Callable[..., Tensor]) -> int | None:
     """Return the target that a loss leaves out: its `ignore_index`, or None."""
     bound = getattr(loss, "keywords", {})
     value = bound.get("ignore_index", getattr(loss, "ignore_index", None))

@@ -19,12 +19,12 @@ from torch import Tensor
 from fedlocal._compat.later_fields import LaterFields
 from fedlocal.objective.resampling import (
     Fill,
-    cropped,
+    crop_images,
+    encode_rotations,
     rotated,
     take_columns,
     take_pixels,
     take_rows,
-    turns_of,
 )
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number
@@ -168,7 +168,7 @@ class CropFlip(Augment, MovesTargets):
                 raise ValueError(f"augment.{key} must be in [0, {most}], got {value}")
         if _LATER.is_taken(type(self), "fill"):
             return
-        object.__setattr__(self, "fill", _checked_fill(self.fill))
+        object.__setattr__(self, "fill", _parse_fill(self.fill))
         if mode == "reflect" and self.fill != 0:
             raise ValueError(
                 f"augment.fill={self.fill} needs augment.padding_mode=constant, got reflect; set"
@@ -201,7 +201,7 @@ class CropFlip(Augment, MovesTargets):
             drawn[uniforms[..., 3] >= probability, :2] = self.padding
         if rotation == 0:
             return drawn
-        return np.concatenate([drawn, turns_of((2 * uniforms[..., 4] - 1) * rotation)], -1)
+        return np.concatenate([drawn, encode_rotations((2 * uniforms[..., 4] - 1) * rotation)], -1)
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
         return _move_pixels(self, x, draws, _choose_fill(self))
@@ -229,7 +229,7 @@ def _move_pixels(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor
     rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
     columns = left.unsqueeze(1) + _order(width, mirrored)
     turned = rotated(x, draws[:, 3:], fill) if _LATER.read(crop, "rotation") else x
-    return cropped(turned, rows, columns, crop.padding, fill)
+    return crop_images(turned, rows, columns, crop.padding, fill)
 
 
 @dataclass(frozen=True)
@@ -277,9 +277,11 @@ class ResizedCrop(Augment, MovesTargets):
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
         top, left, tall, wide, mirrored = draws.unbind(-1)
         height, width = x.shape[-2:]
-        upper, lower, down = _between(top, tall, torch.arange(height, device=x.device), height, x)
+        upper, lower, down = _find_lerp_indices(
+            top, tall, torch.arange(height, device=x.device), height, x
+        )
         stretched = torch.lerp(take_rows(x, upper), take_rows(x, lower), down[:, None, :, None])
-        first, second, across = _between(left, wide, _order(width, mirrored), width, x)
+        first, second, across = _find_lerp_indices(left, wide, _order(width, mirrored), width, x)
         return torch.lerp(
             take_columns(stretched, first),
             take_columns(stretched, second),
@@ -293,12 +295,12 @@ class ResizedCrop(Augment, MovesTargets):
             return self.apply(x, draws), self.apply(y, draws)
         top, left, tall, wide, mirrored = draws.unbind(-1)
         height, width = y.shape[-2:]
-        rows = _nearest(top, tall, torch.arange(height, device=y.device), height)
-        columns = _nearest(left, wide, _order(width, mirrored), width)
+        rows = _find_nearest_indices(top, tall, torch.arange(height, device=y.device), height)
+        columns = _find_nearest_indices(left, wide, _order(width, mirrored), width)
         return self.apply(x, draws), take_pixels(y, rows[:, :, None], columns[:, None, :])
 
 
-def _checked_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
+def _parse_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
     """Return a number or a tuple; the lists of a configuration are not hashable."""
     values = tuple(fill) if isinstance(fill, Sequence) else (fill,)
     if not values or not all(isinstance(value, Real) and isfinite(value) for value in values):
@@ -309,12 +311,12 @@ def _checked_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
     return values[0] if len(values) == 1 else values
 
 
-def _nearest(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
+def _find_nearest_indices(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
     """Return the crop's row or column nearest to each output row or column, [B, size]."""
     return start.unsqueeze(1) + (2 * target + 1) * length.unsqueeze(1) // (2 * size)
 
 
-def _between(
+def _find_lerp_indices(
     start: Tensor, length: Tensor, target: Tensor, size: int, like: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the two lines to interpolate for each target line, and the second's weight.

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.data.target_check import are_classes, blocks_of
+from fedlocal.data.target_check import are_classes, iterate_target_blocks
 from fedlocal.objective.criteria import Criterion
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.device import to_float64
 
 # Default ignore_index of torch; no valid target is negative.
 NOTHING = -100
@@ -87,7 +87,8 @@ class Classes(Criterion, ABC):
             raise self.refusal(
                 "needs class indices of the output's shape without its class dimension, got output"
                 f" {list(shape)} and target {target.dtype} {list(wanted)};"
-                f" {_fix(output, target)}use loss=mse or loss=bce for targets that are numbers"
+                f" {_suggest_target_fix(output, target)}use"
+                " loss=mse or loss=bce for targets that are numbers"
             )
         if len(found) > 1 and output.dim() > 2:
             raise self.refusal(
@@ -188,10 +189,10 @@ class CrossEntropy(Classes):
         classes = output.shape[self.dim(output, targets[: len(output)])]
         if self.class_weights == "balanced":
             counts = torch.zeros(classes, dtype=torch.int64, device=targets.device)
-            for block in blocks_of(targets):
+            for block in iterate_target_blocks(targets):
                 counted = block[block != self.ignore_index].reshape(-1)
                 counts += torch.bincount(counted, minlength=classes)
-            self.weights = _balanced(counts).to(output.device, output.dtype)
+            self.weights = _compute_balanced_weights(counts).to(output.device, output.dtype)
         if self.weights is not None and len(self.weights) != classes:
             raise self.refusal(
                 f"has {len(self.weights)} class_weights, and the model has {classes} outputs; give"
@@ -217,7 +218,7 @@ class NLL(Classes):
             )
 
 
-def _fix(output: Tensor, target: Tensor) -> str:
+def _suggest_target_fix(output: Tensor, target: Tensor) -> str:
     """Return a hint for targets that look like classes; "" if the shapes are inconclusive."""
     shape, wanted = output.shape, target.shape
     if wanted == shape:
@@ -240,7 +241,7 @@ def _weights(given: Sequence[float] | str | None) -> Tensor | None:
     return weights
 
 
-def _balanced(counts: Tensor) -> Tensor:
+def _compute_balanced_weights(counts: Tensor) -> Tensor:
     """Return weights [C] that give every class that occurs the same sum; 1 for other classes."""
-    total, present, counts = int(counts.sum()), int((counts > 0).sum()), in_float64(counts)
+    total, present, counts = int(counts.sum()), int((counts > 0).sum()), to_float64(counts)
     return torch.where(counts > 0, total / (max(present, 1) * counts), 1.0)

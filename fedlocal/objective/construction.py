@@ -40,19 +40,23 @@ from fedlocal.objective.checks.rowwise_check import (
 )
 from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
-    choose_sizes,
-    first_examples,
+    choose_trial_sizes,
     iterate_probes,
     select_diverse_batch,
+    select_first_examples,
     spread_examples,
     trim_examples,
 )
 from fedlocal.objective.checks.trial_memory import cover_examples, retry_smaller, run_check
 from fedlocal.objective.checks.trimming_check import trimming_of
 from fedlocal.objective.class_means import with_class_means
-from fedlocal.objective.context_argument import takes_context, tell_of_own, without_context
+from fedlocal.objective.context_argument import (
+    takes_context,
+    warn_of_unannotated_context,
+    without_context,
+)
 from fedlocal.objective.criteria import place_loss
-from fedlocal.objective.dense_targets import dense_targets
+from fedlocal.objective.dense_targets import detect_dense_targets
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.layout import Layout
 from fedlocal.objective.losses import cross_entropy, squared_error
@@ -66,23 +70,23 @@ from fedlocal.objective.network.evaluation_state import (
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import compute_checksums, unshare_frozen
 from fedlocal.objective.network.model import (
-    as_dtype,
     check_model,
     check_parameter_dtype,
     check_parameters,
     freeze,
+    parse_dtype,
     place_model,
     separate_parameters,
     set_train_mode,
     share_tensors,
     split_parameters,
 )
-from fedlocal.objective.network.upcasting import list_stored
+from fedlocal.objective.network.upcasting import list_upcast_parameters
 from fedlocal.objective.network.writes import set_writes, warn_of_attribute
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import ModelOptions, StepOptions
 from fedlocal.slots.adapters import Adapters
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.mixing import ClassMeans
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.model_size import check_model_fits
@@ -138,11 +142,11 @@ def objective_of(
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
     given, (model, adapted) = model, _prepare_model(model, options, device, dtype, adapters)
-    if copies_frozen and not any(True for _ in list_stored(model)):
+    if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
         unshare_frozen(model, given)
     batch = int(clients.widths(batch_size).max())
     checksums = compute_checksums(model)
-    sizes = choose_sizes(model, loss, batch, steps.accumulate, task is not None)
+    sizes = choose_trial_sizes(model, loss, batch, steps.accumulate, task is not None)
     check = partial(run_check, size=sizes.gradient, least=sizes.least)
     shared, personal = split_parameters(model, options.personal)
     shared = replace(shared, adapters=adapted)
@@ -161,7 +165,7 @@ def objective_of(
         layout = Layout(shared, personal, BufferSpec.from_names(changed, model))
         untried = Objective(
             *(model, share_tensors(model).eval(), placed, x, y, layout),
-            l2=options.l2 or _own_l2(model),
+            l2=options.l2 or _read_l2_attribute(model),
             augment=steps.augment,
             precision=steps.precision,
             clip_norm=steps.clip_norm,
@@ -181,7 +185,7 @@ def objective_of(
     few = np.arange(min(len(x), sizes.forward))
     output = None
     if task is not None:
-        few = first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
+        few = select_first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
     else:
         compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(few)))
         output = retry_smaller(compute, len(few), sizes.least)
@@ -189,7 +193,7 @@ def objective_of(
             placed = (choose_loss if placed is None else fit_class_axis)(output, y)
             y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     criterion: Loss = without_context(placed)
-    tell_of_own(placed)
+    warn_of_unannotated_context(placed)
     first = DryRun(model, criterion, *examples(few), task)
     if output is not None:
         with torch.no_grad():
@@ -227,7 +231,7 @@ def objective_of(
         x=x,
         y=y,
         layout=layout,
-        l2=options.l2 or _own_l2(model),
+        l2=options.l2 or _read_l2_attribute(model),
         scale=scale,
         augment=steps.augment,
         precision=steps.precision,
@@ -237,7 +241,7 @@ def objective_of(
         rowwise=rowwise,
         in_context=in_context,
         trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
-        dense=dense_targets(steps.augment, x.shape[1:], y, in_context or placed),
+        dense=detect_dense_targets(steps.augment, x.shape[1:], y, in_context or placed),
         task=task,
     )
     set_writes(model, writes)
@@ -320,8 +324,8 @@ def _prepare_model(
     """Return the run's copy of a model and its adapters; see `separate_parameters`."""
     check_model(model)
     # A user's `prepare` may write to any parameter.
-    shared = () if adapters is not None and find_custom(adapters) else model.parameters()
-    model = place_model(model, device, as_dtype(dtype), shared)
+    shared = () if adapters is not None and find_custom_components(adapters) else model.parameters()
+    model = place_model(model, device, parse_dtype(dtype), shared)
     freeze(model, options.frozen)
     check_parameters(model)
     adapted = () if adapters is None else adapters.prepare(model)
@@ -337,7 +341,7 @@ def _prepare_model(
     return model, adapted
 
 
-def _own_l2(model: nn.Module) -> float:
+def _read_l2_attribute(model: nn.Module) -> float:
     """Return the attribute `l2` of a model if it is a positive number, with a warning; else 0."""
     value = getattr(model, "l2", None)
     number = float(value) if isinstance(value, Real) and not isinstance(value, bool) else 0.0

@@ -31,21 +31,21 @@ def takes_context(loss: Callable[..., Tensor]) -> bool:
     >>> takes_context(lambda output, target, context=None: output.mean())
     False
     """
-    return _asking(loss) is not None
+    return _find_context_argument(loss) is not None
 
 
 def without_context(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
     """Return the loss as evaluations call it, (output, target) -> scalar, without a context."""
-    argument = _asking(loss)
+    argument = _find_context_argument(loss)
     if argument is None or argument.default is not Parameter.empty:
         return loss
     return partial(loss, **{argument.name: None})
 
 
-def tell_of_own(loss: Callable[..., Tensor]) -> None:
+def warn_of_unannotated_context(loss: Callable[..., Tensor]) -> None:
     """Warn if a loss has an optional argument `context` that will not get the `LossContext`."""
-    own = _arguments(loss).get("context")
-    if own is not None and own.kind in BY_PLACE and _asking(loss) is None:
+    own = _inspect_arguments(loss).get("context")
+    if own is not None and own.kind in BY_PLACE and _find_context_argument(loss) is None:
         log.warning(
             "loss %s: its optional argument context is treated as an ordinary setting; annotate"
             " the argument as LossContext to receive the client's context",
@@ -59,27 +59,27 @@ def name_of(loss: Callable[..., Tensor]) -> str:
     return getattr(function, "__name__", type(function).__name__)
 
 
-def _asking(loss: Callable[..., Tensor]) -> Parameter | None:
+def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
     """Return the argument for the context; None if there is none.
 
     Raises:
         ValueError: The context is not the third argument, or the loss requires a third argument
             that is not a context.
     """
-    arguments = [*_arguments(loss).values()]
+    arguments = [*_inspect_arguments(loss).values()]
     third = next((each for each in arguments[2:3] if each.kind in BY_PLACE), None)
     for other in arguments:
-        if other is not third and _is_annotated(other):
+        if other is not third and _has_context_annotation(other):
             raise ValueError(
                 f"the loss {name_of(loss)} has its LossContext in a position other than the third;"
                 f" write (output, target, {other.name}, ...)"
             )
-    if third is None or _is_annotated(third):
+    if third is None or _has_context_annotation(third):
         return third
     required = [each.default is Parameter.empty for each in arguments if each.kind in BY_PLACE]
     if third.name == "context":
         given = required[2] or third.annotation in (Any, "Any")
-        return third if given or getattr(loss, BY_NAME, False) or _inherits(loss) else None
+        return third if given or getattr(loss, BY_NAME, False) or _inherits_context(loss) else None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
             f"the loss {name_of(loss)} needs a third argument {third.name}; name it context to"
@@ -88,7 +88,7 @@ def _asking(loss: Callable[..., Tensor]) -> Parameter | None:
     return None
 
 
-def _arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
+def _inspect_arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
     try:
         return signature(loss.forward if isinstance(loss, nn.Module) else loss).parameters
     except (TypeError, ValueError):
@@ -96,13 +96,17 @@ def _arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
         return {}
 
 
-def _is_annotated(argument: Parameter) -> bool:
+def _has_context_annotation(argument: Parameter) -> bool:
     # The annotation may be a string, or a union of types.
     return re.search(r"\bLossContext\b", str(argument.annotation)) is not None
 
 
-def _inherits(loss: Callable[..., Tensor]) -> bool:
+def _inherits_context(loss: Callable[..., Tensor]) -> bool:
     """Return whether a base class of the module, such as `MOON`, takes a `LossContext`."""
     kinds = type(loss).__mro__ if isinstance(loss, nn.Module) else ()
     bases = [vars(kind)["forward"] for kind in kinds if "forward" in vars(kind)]
-    return any(_is_annotated(each) for base in bases for each in _arguments(base).values())
+    return any(
+        _has_context_annotation(each)
+        for base in bases
+        for each in _inspect_arguments(base).values()
+    )

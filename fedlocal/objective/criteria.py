@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.objective.network.hub_kernels import without_hub_kernels
+from fedlocal.objective.network.hub_kernels import disable_hub_kernels
 from fedlocal.utils.checks import check_number
 
 # Attribute of a placed loss module that holds its attributes before its first call.
@@ -196,7 +196,7 @@ def place_loss(loss: Any, like: Tensor) -> Any:
         )
     if not isinstance(loss, nn.Module):
         return loss
-    placed = without_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)
+    placed = disable_hub_kernels(deepcopy(loss)).to(like.device, like.dtype)
     # A loss may keep values of its last batch, which must not enter the run's digest.
     for module in (one for one in placed.modules() if not isinstance(one, Criterion)):
         vars(module)[INITIAL_ATTRIBUTES] = dict(vars(module))

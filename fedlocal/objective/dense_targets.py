@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from fedlocal.data.target_check import blocks_of
-from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.data.target_check import iterate_target_blocks
+from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.augment import Augment, DenseTargets, MovesTargets, NoAugment
 from fedlocal.objective.class_criteria import NOTHING
 from fedlocal.objective.context_argument import takes_context
@@ -15,7 +15,9 @@ from fedlocal.utils.opt_in import opted_in
 from fedlocal.utils.run_warnings import warn
 
 
-def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> DenseTargets | None:
+def detect_dense_targets(
+    augment: Augment, image: torch.Size, y: Tensor, loss: Any
+) -> DenseTargets | None:
     """Return how targets [n, ...] are augmented with images [C, H, W]; None if they are not.
 
     It warns about targets that look like images and cannot be moved.
@@ -37,7 +39,9 @@ def dense_targets(augment: Augment, image: torch.Size, y: Tensor, loss: Any) -> 
             " bases",
         )
     else:
-        return DenseTargets(_are_masks(y), None if y.is_floating_point() else _ignored(loss))
+        return DenseTargets(
+            _are_masks(y), None if y.is_floating_point() else _find_ignore_index(loss)
+        )
     return None
 
 
@@ -50,12 +54,14 @@ def _warn(augment: Augment, y: Tensor, reason: str) -> None:
 
 
 def _are_masks(y: Tensor) -> bool:
-    return not y.is_floating_point() or all(block.equal(block.round()) for block in blocks_of(y))
+    return not y.is_floating_point() or all(
+        block.equal(block.round()) for block in iterate_target_blocks(y)
+    )
 
 
-def _ignored(loss: Any) -> int | None:
+def _find_ignore_index(loss: Any) -> int | None:
     """Return a target that the loss is known to leave out; None if there is none."""
     if takes_context(loss):
         return None
-    is_torchs = function_of(loss) in (F.cross_entropy, F.nll_loss)
-    return NOTHING if is_torchs and ignored_target(loss) is None else ignored_target(loss)
+    is_torchs = unwrap_partial(loss) in (F.cross_entropy, F.nll_loss)
+    return NOTHING if is_torchs and get_ignore_index(loss) is None else get_ignore_index(loss)

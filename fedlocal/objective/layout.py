@@ -98,15 +98,15 @@ def is_resized(before: Tensor, after: Tensor) -> bool:
 
 
 def _last_layer(model: nn.Module) -> list[str]:
-    return _of_modules(model)[-1]
+    return _group_names_by_module(model)[-1]
 
 
 def _first_layers(model: nn.Module) -> list[str]:
-    return [name for names in _of_modules(model)[:-1] for name in names]
+    return [name for names in _group_names_by_module(model)[:-1] for name in names]
 
 
 def _norm_layers(model: nn.Module) -> list[str]:
-    return [name for names in _of_modules(model, NORMS) for name in names]
+    return [name for names in _group_names_by_module(model, NORMS) for name in names]
 
 
 # Keywords that select parameters in any model. A parameter or module of that name has priority.
@@ -117,7 +117,9 @@ WORDS: dict[str, Callable[[nn.Module], list[str]]] = {
 }
 
 
-def _of_modules(model: nn.Module, kind: type | tuple[type, ...] = nn.Module) -> list[list[str]]:
+def _group_names_by_module(
+    model: nn.Module, kind: type | tuple[type, ...] = nn.Module
+) -> list[list[str]]:
     """Return the names of each module's own parameters, in the order of the modules."""
     found = [
         [f"{place}.{name}".removeprefix(".") for name, _ in module.named_parameters(recurse=False)]
@@ -127,7 +129,7 @@ def _of_modules(model: nn.Module, kind: type | tuple[type, ...] = nn.Module) -> 
     return [names for names in found if names]
 
 
-def matching_names(pattern: str, names: Iterable[str]) -> set[str]:
+def match_pattern(pattern: str, names: Iterable[str]) -> set[str]:
     """Return the names that a pattern matches, itself or as the name of a module."""
     return {n for n in names if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")}
 
@@ -156,7 +158,7 @@ def match_names(
             f" {key}={[str(each) for each in given]}"
         )
     for pattern in patterns:
-        fitting = matching_names(pattern, names)
+        fitting = match_pattern(pattern, names)
         if not fitting and model is not None and pattern in WORDS:
             fitting = {*WORDS[pattern](model)}
         if not fitting and pattern in WORDS and model is not None:

@@ -266,9 +266,11 @@ def loss_in_trials(
     def in_context(output: Tensor, target: Tensor) -> Tensor:
         done = ForwardPass(output, layers)
         if getattr(loss, "trains_features", False) and torch.is_grad_enabled():
-            _check_trained(done, loss)
+            _check_features_trainable(done, loss)
         still = {
-            name: one._replace(input=_detached(one.input), output=_detached(one.output))
+            name: one._replace(
+                input=_detach_if_tensor(one.input), output=_detach_if_tensor(one.output)
+            )
             for name, one in layers.items()
         }
         other = OtherModel(parameters, lambda: ForwardPass(output.detach(), still))
@@ -277,7 +279,7 @@ def loss_in_trials(
     return in_context
 
 
-def _check_trained(done: ForwardPass, loss: Any) -> None:
+def _check_features_trainable(done: ForwardPass, loss: Any) -> None:
     """Raise ValueError if the features that a loss trains depend on no trained parameter."""
     if not done.features(loss.layer).requires_grad:
         raise ValueError(
@@ -287,5 +289,5 @@ def _check_trained(done: ForwardPass, loss: Any) -> None:
         )
 
 
-def _detached(value: Any) -> Any:
+def _detach_if_tensor(value: Any) -> Any:
     return value.detach() if isinstance(value, Tensor) else value

@@ -16,17 +16,17 @@ from torch import Tensor
 
 from fedlocal.objective.accuracy import (
     Rule,
-    classes_of,
     convert_to_logits,
     has_predictions,
     is_counted,
-    predicted_classes,
+    predict_classes,
     read_labels,
-    scores_of,
+    select_counted_classes,
+    select_counted_scores,
 )
 from fedlocal.objective.scoring.shapes import is_elementwise
-from fedlocal.utils.checks import check_whole
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.checks import check_integer
+from fedlocal.utils.device import to_float64
 
 # scikit-learn refuses infinite scores; scores are clamped to this magnitude.
 LARGEST = 1e300
@@ -55,7 +55,7 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        predicted, right = classes_of(self.outputs, self.targets, self._rule())
+        predicted, right = select_counted_classes(self.outputs, self.targets, self._rule())
         return right.cpu().numpy(), predicted.cpu().numpy()
 
     def scores(self) -> tuple[Tensor, Tensor]:
@@ -64,7 +64,7 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        return scores_of(self.outputs, self.targets, self._rule())
+        return select_counted_scores(self.outputs, self.targets, self._rule())
 
     def labels(self) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
         """Return true labels, predicted labels and scores, [n, L] each, for multi-label data.
@@ -74,8 +74,8 @@ class Evaluated(NamedTuple):
         rule = self._rule()
         if rule.axis is not None or self.targets.ndim != 2 or self.targets.shape[1] < 2:
             return None
-        predicted = predicted_classes(self.outputs, self.targets, rule)
-        given = self.targets, predicted, in_float64(self.outputs)
+        predicted = predict_classes(self.outputs, self.targets, rule)
+        given = self.targets, predicted, to_float64(self.outputs)
         right, predicted, scores = (t.cpu().numpy() for t in given)
         return right, predicted, scores
 
@@ -97,7 +97,7 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: Their shapes differ.
         """
-        outputs, targets = in_float64(self.outputs), in_float64(self.targets)
+        outputs, targets = to_float64(self.outputs), to_float64(self.targets)
         if is_elementwise(outputs.shape, targets.shape):
             return outputs.reshape(targets.shape), targets
         raise ValueError(
@@ -148,7 +148,7 @@ class TopK(Metric):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless k is at least 1."""
-        check_whole("k", self.k, 1)
+        check_integer("k", self.k, 1)
 
     def of(self, evaluated: Evaluated) -> float:
         scores, right = evaluated.scores()
@@ -156,7 +156,7 @@ class TopK(Metric):
         if scores.ndim == 1:
             right, predicted = evaluated.classes()
             return float(np.mean(right == predicted))
-        return float(in_float64(is_in_top_k(scores, right, self.k)).mean())
+        return float(to_float64(is_in_top_k(scores, right, self.k)).mean())
 
 
 @dataclass(frozen=True)
@@ -177,7 +177,7 @@ class MacroF1(Metric):
         else:
             right, found = evaluated.classes()
             pairs = [(right == c, found == c) for c in np.union1d(right, found)]
-        scores = [_f1(*pair) if np.any(pair) else self.absent for pair in pairs]
+        scores = [_compute_f1(*pair) if np.any(pair) else self.absent for pair in pairs]
         scores = [score for score in scores if score is not None]
         if not scores:
             raise Undefined("no label occurs or is predicted")
@@ -193,8 +193,10 @@ class BalancedAccuracy(Metric):
 
     def of(self, evaluated: Evaluated) -> float:
         if (labels := evaluated.each_label()) is not None:
-            return float(np.mean([_balanced(*pair) for *pair, _ in labels if len(pair[0])]))
-        return _balanced(*evaluated.classes())
+            return float(
+                np.mean([_compute_balanced_accuracy(*pair) for *pair, _ in labels if len(pair[0])])
+            )
+        return _compute_balanced_accuracy(*evaluated.classes())
 
 
 @dataclass(frozen=True)
@@ -225,13 +227,13 @@ class AUROC(Metric):
             if classes > 2:
                 # Sigmoids of one class against the rest need not sum to 1.
                 one_hot = right.cpu().numpy()[:, None] == np.arange(classes)
-                return float(roc_auc_score(one_hot, in_float64(scores).cpu().numpy()))
-            scores = convert_to_logits(in_float64(scores))
+                return float(roc_auc_score(one_hot, to_float64(scores).cpu().numpy()))
+            scores = convert_to_logits(to_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
-            ranked = in_float64(ranked).clamp(-LARGEST, LARGEST)
+            ranked = to_float64(ranked).clamp(-LARGEST, LARGEST)
             return float(roc_auc_score(right.cpu().numpy(), ranked.cpu().numpy()))
-        shares = torch.softmax(in_float64(scores), 1).cpu().numpy()
+        shares = torch.softmax(to_float64(scores), 1).cpu().numpy()
         return float(roc_auc_score(right.cpu().numpy(), shares, multi_class="ovr"))
 
 
@@ -313,10 +315,10 @@ def is_in_top_k(scores: Tensor, right: Tensor, k: int) -> Tensor:
     return (scores.topk(k, dim=1).indices == right.unsqueeze(1)).any(1)
 
 
-def _f1(right: np.ndarray, predicted: np.ndarray) -> float:
+def _compute_f1(right: np.ndarray, predicted: np.ndarray) -> float:
     """Compute the F1 score of one class from masks of its elements, which are not both empty."""
     return 2 * int((right & predicted).sum()) / (int(right.sum()) + int(predicted.sum()))
 
 
-def _balanced(right: np.ndarray, predicted: np.ndarray) -> float:
+def _compute_balanced_accuracy(right: np.ndarray, predicted: np.ndarray) -> float:
     return float(np.mean([np.mean(predicted[right == c] == c) for c in np.unique(right)]))

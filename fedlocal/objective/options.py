@@ -6,7 +6,7 @@ from typing import Literal, get_args
 
 from fedlocal.objective.augment import Augment, NoAugment
 from fedlocal.objective.precision import Precision
-from fedlocal.utils.checks import check_number, check_types, check_whole
+from fedlocal.utils.checks import check_integer, check_number, check_types
 
 Buffers = Literal["average", "personal", "frozen"]
 
@@ -43,7 +43,7 @@ class ModelOptions:
             allowed = ", ".join(get_args(Buffers))
             raise ValueError(f"buffers must be one of {allowed}, got {self.buffers!r}")
         check_number("l2", self.l2, "; 0 = no regularization", least=0)
-        check_whole("personal_steps", self.personal_steps, 0)
+        check_integer("personal_steps", self.personal_steps, 0)
         if self.personal_steps and not self.personal:
             raise ValueError(
                 f"personal_steps={self.personal_steps} trains personal parameters, but personal is"
@@ -68,7 +68,7 @@ class StepOptions:
 
     def __post_init__(self) -> None:
         """Refuse an augmentation of another type, or a number that is not positive."""
-        check_whole("accumulate", self.accumulate, 1, "; 1 disables gradient accumulation")
+        check_integer("accumulate", self.accumulate, 1, "; 1 disables gradient accumulation")
         check_types(augment=(self.augment, Augment))
         if self.clip_norm is not None:
             advice = "; null (None) disables gradient clipping"

@@ -42,7 +42,7 @@ def products_in(precision: Precision) -> AbstractContextManager[None]:
     where they are traced, so it encloses the whole run of a cohort. GPUs follow it, most CPUs do
     not.
     """
-    return _matmul_precision("high") if precision == "tf32" else nullcontext()
+    return _use_matmul_precision("high") if precision == "tf32" else nullcontext()
 
 
 @contextmanager
@@ -54,9 +54,9 @@ def comparable() -> Iterator[None]:
     """
     with ExitStack() as undo:
         undo.enter_context(_disable_legacy_tf32())
-        undo.enter_context(_fp32_precision("ieee", *_BACKENDS, *_PRODUCTS, *_LAYERS))
+        undo.enter_context(_use_fp32_precision("ieee", *_BACKENDS, *_PRODUCTS, *_LAYERS))
         if torch.get_float32_matmul_precision() != "highest":
-            undo.enter_context(_matmul_precision("highest"))
+            undo.enter_context(_use_matmul_precision("highest"))
         yield
 
 
@@ -79,7 +79,7 @@ def _disable_legacy_tf32() -> Iterator[None]:
 
 
 @contextmanager
-def _fp32_precision(value: str, *owners: Any) -> Iterator[None]:
+def _use_fp32_precision(value: str, *owners: Any) -> Iterator[None]:
     """Give each owner this precision, unless it has or inherits it; restore it afterwards."""
     with ExitStack() as undo:
         for owner in owners:
@@ -90,14 +90,14 @@ def _fp32_precision(value: str, *owners: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _matmul_precision(name: str) -> Iterator[None]:
+def _use_matmul_precision(name: str) -> Iterator[None]:
     """Call `torch.set_float32_matmul_precision`; restore all that it changes afterwards.
 
     It sets both the legacy flag and `fp32_precision`. Torch refuses to read the legacy flag while
     the two contradict each other, as they do if a program has set only `fp32_precision`.
     """
     with ExitStack() as undo:
-        with _fp32_precision("none", *_BACKENDS):
+        with _use_fp32_precision("none", *_BACKENDS):
             for owner in _PRODUCTS:
                 undo.callback(setattr, owner, "fp32_precision", owner.fp32_precision)
                 # This contradicts no value of the legacy flag.

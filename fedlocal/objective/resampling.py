@@ -16,17 +16,20 @@ Fill = float | Sequence[float] | None
 _ONE = 2**30
 
 
-def cropped(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fill) -> Tensor:
+def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fill) -> Tensor:
     """Gather rows [B, H] and columns [B, W] of images [B, C, H, W] after padding each side."""
     if fill is None:
         height, width = x.shape[-2:]
-        rows, columns = _reflected(rows - padding, height), _reflected(columns - padding, width)
+        rows, columns = (
+            _reflect_indices(rows - padding, height),
+            _reflect_indices(columns - padding, width),
+        )
     else:
-        x = _padded(x, padding, fill)
+        x = _pad_images(x, padding, fill)
     return take_pixels(x, rows[:, :, None], columns[:, None, :])
 
 
-def turns_of(degrees: FloatArray) -> IntArray:
+def encode_rotations(degrees: FloatArray) -> IntArray:
     """Return the fixed-point cosines and sines of angles [...] for `rotated`, [..., 2]."""
     angles = np.deg2rad(degrees)
     return np.rint(_ONE * np.stack([np.cos(angles), np.sin(angles)], -1)).astype(np.int64)
@@ -42,9 +45,9 @@ def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
     rows = (sin * across + cos * down + height * _ONE) // (2 * _ONE)
     columns = (cos * across - sin * down + width * _ONE) // (2 * _ONE)
     if fill is None:
-        return take_pixels(x, _reflected(rows, height), _reflected(columns, width))
+        return take_pixels(x, _reflect_indices(rows, height), _reflect_indices(columns, width))
     rows, columns = (rows + 1).clamp(0, height + 1), (columns + 1).clamp(0, width + 1)
-    return take_pixels(_padded(x, 1, fill), rows, columns)
+    return take_pixels(_pad_images(x, 1, fill), rows, columns)
 
 
 def take_pixels(x: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
@@ -69,14 +72,14 @@ def _gather(x: Tensor, axis: int, indices: Tensor) -> Tensor:
     return x.gather(axis, indices.expand(*x.shape[:axis], -1, *x.shape[axis + 1 :]))
 
 
-def _padded(x: Tensor, padding: int, fill: float | Sequence[float]) -> Tensor:
+def _pad_images(x: Tensor, padding: int, fill: float | Sequence[float]) -> Tensor:
     if not isinstance(fill, Sequence):
         return F.pad(x, [padding] * 4, value=fill)
     channels = zip(x.split(1, 1), fill, strict=True)
-    return torch.cat([_padded(channel, padding, value) for channel, value in channels], 1)
+    return torch.cat([_pad_images(channel, padding, value) for channel, value in channels], 1)
 
 
-def _reflected(lines: Tensor, size: int) -> Tensor:
+def _reflect_indices(lines: Tensor, size: int) -> Tensor:
     """Reflect row or column indices outside 0..size-1 at the borders of the image."""
     last = size - 1
     return last - (last - lines % max(2 * last, 1)).abs()

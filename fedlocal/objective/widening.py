@@ -15,16 +15,18 @@ MIXED_RESULTS = (
 )
 
 
-def is_own_loss(output: Any, targets: Any) -> bool:
+def is_precomputed_loss(output: Any, targets: Any) -> bool:
     """Return whether a result of `Task.run` stands for a loss that `forward` has computed."""
     return getattr(output, "shape", None) == () and getattr(targets, "shape", None) == (0,)
 
 
-def widen(value: Any) -> Any:
+def widen_to_float32(value: Any) -> Any:
     """Convert a floating-point tensor of fewer than 32 bits to float32; keep any other value.
 
-    >>> widen(torch.ones(1).bfloat16()).dtype, widen(torch.ones(1).double()).dtype
-    (torch.float32, torch.float64)
+    >>> widen_to_float32(torch.ones(1).bfloat16()).dtype
+    torch.float32
+    >>> widen_to_float32(torch.ones(1).double()).dtype
+    torch.float64
     """
     is_narrow = isinstance(value, Tensor) and value.is_floating_point() and value.itemsize < 4
     return value.float() if is_narrow else value
@@ -35,15 +37,15 @@ def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> 
     try:
         return _call_in_float32(function, output, *others)
     except Exception as error:
-        if others and is_own_loss(output, others[0]):
+        if others and is_precomputed_loss(output, others[0]):
             raise HookError(MIXED_RESULTS) from error
         raise
 
 
 def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
-    if (widened := widen(output)) is output:
+    if (widened := widen_to_float32(output)) is output:
         return function(output, *others)
-    arguments = [*map(widen, others)]
+    arguments = [*map(widen_to_float32, others)]
     with _Widening():
         return function(widened, *arguments)
 
@@ -64,4 +66,7 @@ class _Widening(TorchFunctionMode):
             or torch.float32 not in dtypes
         ):
             return func(*args, **kwargs)
-        return func(*map(widen, args), **{key: widen(one) for key, one in kwargs.items()})
+        return func(
+            *map(widen_to_float32, args),
+            **{key: widen_to_float32(one) for key, one in kwargs.items()},
+        )

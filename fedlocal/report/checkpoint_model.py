@@ -26,10 +26,10 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.tables.preparation import read_preparation
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.report.new_inputs import read_preprocessing
-from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.report.selection.hydra_records import read_hydra_record
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
-from fedlocal.rounds.progress import with_whole_stacks
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
+from fedlocal.rounds.progress import expand_shared_rows
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, has_checkpoint, load_checkpoint
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.slots.capabilities import LearnsOnReceipt
@@ -39,7 +39,7 @@ from fedlocal.utils.formats import (
     with_present_targets,
     writing_version,
 )
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import CHECKPOINT, CLIENT_NAMES, IMAGE_FORMAT, ORIGIN, PREPARATION
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
@@ -69,7 +69,7 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
         FileNotFoundError: The run is neither on a table nor on images.
         ValueError: It has no checkpoint, or needs training data that are missing or have changed.
     """
-    cfg = _configuration(folder)
+    cfg = _read_run_config(folder)
     if cfg.dataset.get("_target_") != TABLE:
         read_preprocessing(folder)
     if not has_checkpoint(folder / CHECKPOINT):
@@ -78,22 +78,22 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             f" resume={folder}"
         )
     try:
-        job, saved = _on_training_data(folder, cfg)
+        job, saved = _build_on_training_data(folder, cfg)
     except ConfigError as error:
-        if (job := _on_placeholders(folder, cfg)) is None:
+        if (job := _build_on_placeholders(folder, cfg)) is None:
             raise ValueError(
                 f"{folder} is unfinished, and using its checkpoint needs its training data: {error}"
             ) from error
         saved = _checkpoint(folder)
     sim = job.simulation
-    if _needs_absent_models(sim, saved.progress.state.clients):
+    if _is_missing_site_models(sim, saved.progress.state.clients):
         raise ValueError(
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
         )
     kept = saved.progress.best
     progress = saved.progress if best else saved.progress._replace(best=None)
-    result = create_trainer(sim).build_result(with_whole_stacks(progress))
+    result = create_trainer(sim).build_result(expand_shared_rows(progress))
     result.save_files(into)
     if job.preparation is not None:
         (into / PREPARATION).write_text(job.preparation.to_json(), encoding="utf-8")
@@ -115,18 +115,18 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
     return {"config": OmegaConf.to_container(cfg, resolve=True)} | own | best_round
 
 
-def _configuration(folder: Path) -> DictConfig:
+def _read_run_config(folder: Path) -> DictConfig:
     """Return the configuration of a run, with the defaults of keys that later versions brought."""
-    with parsing(folder / ORIGIN, "the origin of a run"):
+    with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
         origin = read_json(folder / ORIGIN)
         check_format(folder / ORIGIN, number := origin.get("format", 1))
         version = writing_version(origin["versions"]["fedlocal"], number)
         stored = with_present_targets(with_former_settings(origin["config"], version))
-    merged: Any = OmegaConf.to_container(OmegaConf.merge(_defaults(), stored))
+    merged: Any = OmegaConf.to_container(OmegaConf.merge(_read_defaults(), stored))
     return DictConfig(merged | _HERE)
 
 
-def _defaults() -> dict[str, Any]:
+def _read_defaults() -> dict[str, Any]:
     config = yaml.safe_load(files("fedlocal.conf").joinpath("config.yaml").read_bytes())
     return {key: value for key, value in config.items() if key not in ("defaults", "hydra")}
 
@@ -138,15 +138,15 @@ def _checkpoint(folder: Path) -> Checkpoint:
     return saved
 
 
-def _needs_absent_models(sim: AnySimulation, clients: Any) -> bool:
+def _is_missing_site_models(sim: AnySimulation, clients: Any) -> bool:
     """Return whether the result needs models that only the sites have; `clients` is their state."""
     if isinstance(sim, MethodSimulation):
         # The state of clients in this process is a plain tuple.
         return sim.keeps_models and type(clients) is not tuple
-    return not isinstance(clients, ClientTable) and has_own_models(sim)
+    return not isinstance(clients, ClientTable) and has_per_client_models(sim)
 
 
-def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
+def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     """Build the run; a relative path that is not found here is taken from where the run began.
 
     Raises:
@@ -156,7 +156,12 @@ def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     is_table = cfg.dataset.get("_target_") == TABLE and stored.exists()
     # A run of format 3 reads its table anew.
     reading = stored if is_table and read_preparation(stored).layouts else None
-    began = (read_record(folder, "hydra") or {}).get("hydra", {}).get("runtime", {}).get("cwd", ".")
+    began = (
+        (read_hydra_record(folder, "hydra") or {})
+        .get("hydra", {})
+        .get("runtime", {})
+        .get("cwd", ".")
+    )
     path = str(cfg.dataset.get("path"))
     is_there = not Path(path).expanduser().exists() and Path(began, path).exists()
     kept = deepcopy(cfg)
@@ -171,7 +176,7 @@ def _on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
     return job, saved
 
 
-def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
+def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     """Build the run without its examples; None if its models may depend on them."""
     if not (folder / PREPARATION).exists() or cfg.get("attack"):
         return None
@@ -184,7 +189,7 @@ def _on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
         "validation_fraction": 0.0,
     }
     plain: Any = OmegaConf.to_container(cfg)
-    unobserved = {key: _defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
+    unobserved = {key: _read_defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
     unobserved["evaluate"]["clients"] = False
     # These defaults need fedlocal's resolvers, which `predict` does not register.
     unobserved["evaluate"]["every"] = unobserved["checkpoint"]["every"] = 1

@@ -69,21 +69,21 @@ _NAME = re.compile(r"[\w.]+")
 
 def main(arguments: list[str] | None = None) -> None:
     """Write the report; exits with 2 if there is no run or an option does not fit."""
-    options = _parser().parse_args(arguments)
+    options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (
-        ask_for_direction,
         declare_directions,
         direction,
+        explain_unknown_direction,
     )
     from fedlocal.report.analysis.series import is_evaluation
     from fedlocal.report.figures.panels import draw_groups
-    from fedlocal.report.report import ReportOptions, report_on
+    from fedlocal.report.report import ReportOptions, build_report
     from fedlocal.report.selection.groups import select
     from fedlocal.report.selection.unfinished import read_all_runs
     from fedlocal.report.show import show, show_published, show_table
     from fedlocal.report.tabular.for_paper import build_paper_tables
-    from fedlocal.report.write import hide_private_report, outdated_notes, write_report
+    from fedlocal.report.write import hide_private_report, note_outdated_comparison, write_report
 
     try:
         clock = {
@@ -98,7 +98,7 @@ def main(arguments: list[str] | None = None) -> None:
         runs, notes = read_all_runs(options.folders)
         _resolve_aliases(options, runs)
         runs = declare_directions(select(runs, options.only), options.maximize, options.minimize)
-        into = _place(options.out, options.folders, runs, bool(clock))
+        into = _choose_output_folder(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError(
                 "--by names the metric for --best; give both, as --best lr --by " + options.by
@@ -112,24 +112,28 @@ def main(arguments: list[str] | None = None) -> None:
             *(options.heat, options.metric, options.target, clock),
             *(options.best, options.by, options.label, options.compare),
         )
-        report = report_on(runs, chosen, options.percent)
+        report = build_report(runs, chosen, options.percent)
         # They may explain why a comparison is refused.
-        _tell([*notes, *report.notes])
+        _print_notes([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
         asked = [key for key in options.columns if is_evaluation(key) and not key.endswith("_std")]
-        _tell([ask_for_direction(key) for key in asked if not direction(key, report.groups)])
+        _print_notes(
+            [explain_unknown_direction(key) for key in asked if not direction(key, report.groups)]
+        )
         table = options.table and _inside(options.out, options.table)
         with hide_private_report(report, into):
             write_report(report, into, options.html)
             paper.write(into, table)
-            _tell([f"warning of {line}" for line in report.warnings])
-            _tell(outdated_notes(report, into))
+            _print_notes([f"warning of {line}" for line in report.warnings])
+            _print_notes(note_outdated_comparison(report, into))
             if options.figure is not None:
-                design = report.design._replace(panels=options.panel, width=_inches(options.width))
+                design = report.design._replace(
+                    panels=options.panel, width=_parse_figure_width(options.width)
+                )
                 figure = _inside(options.out, options.figure)
-                _tell(draw_groups(report.shown, figure, options.y, options.x, design))
+                _print_notes(draw_groups(report.shown, figure, options.y, options.x, design))
     except (ValueError, OSError) as error:
-        _tell([str(error)])
+        _print_notes([str(error)])
         sys.exit(2)
     if table or options.columns or options.across or options.best or options.compare:
         for one in filter(None, [paper.results, paper.comparison]):
@@ -157,7 +161,7 @@ def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> No
     options.label = [resolve(name) + equals + text for name, equals, text in labels]
 
 
-def _tell(lines: list[str]) -> None:
+def _print_notes(lines: list[str]) -> None:
     for line in lines:
         print(visible(f"fedlocal-report: {line}"), file=sys.stderr)
 
@@ -167,7 +171,7 @@ def _keys(text: str) -> list[str]:
     return [*dict.fromkeys(filter(None, map(str.strip, text.split(","))))]
 
 
-def _inches(width: str) -> float:
+def _parse_figure_width(width: str) -> float:
     """Parse `--width` into inches."""
     inches = WIDTHS.get(width) or (float(width) if is_number(width) else 0.0)
     if not 2 <= inches <= 50:
@@ -175,7 +179,7 @@ def _inches(width: str) -> float:
     return inches
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fedlocal-report",
         description="Plot and tabulate the runs in or below the given folders. Runs that"
@@ -318,7 +322,9 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _place(out: Path | None, folders: list[Path], runs: list[FinishedRun], clock: bool) -> Path:
+def _choose_output_folder(
+    out: Path | None, folders: list[Path], runs: list[FinishedRun], clock: bool
+) -> Path:
     """Return the output folder; with a different clock this is never a run's folder."""
     here = folders[0].resolve()
     if out is None and len(folders) > 1:

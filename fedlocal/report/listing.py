@@ -15,9 +15,9 @@ import yaml
 
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ERROR, HYDRA_RECORDS, METRICS_CSV, ORIGIN, SUMMARY
-from fedlocal.utils.used_settings import used_settings, with_used
+from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
 
 # Where runs and sweeps go by default.
 USUAL = ("outputs", "multirun")
@@ -59,7 +59,7 @@ def main(arguments: list[str] | None = None) -> None:
     )
     folders = parser.parse_args(arguments).folders or [Path(name) for name in USUAL]
     runs = sorted(
-        (listed(found) for folder in folders for found in run_folders(folder)), reverse=True
+        (listed(found) for folder in folders for found in find_run_folders(folder)), reverse=True
     )
     if not runs:
         searched = ", ".join(map(str, folders))
@@ -72,7 +72,7 @@ def main(arguments: list[str] | None = None) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def run_folders(folder: Path) -> Iterator[Path]:
+def find_run_folders(folder: Path) -> Iterator[Path]:
     """Yield the folders of runs in or below a folder."""
     for path, below, files in os.walk(folder):
         if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in below:
@@ -88,14 +88,14 @@ def listed(folder: Path) -> Listed:
             row = about = json.loads(file.read_bytes())
             state = "diverged" if about.get("diverged") else "finished"
         else:
-            row, state = _last_row(folder), _unfinished(folder)
+            row, state = _read_last_row(folder), _read_unfinished_status(folder)
             about = _begun(folder)
-        given = with_used(about.get("overrides") or [], used_settings(about))
+        given = apply_used_settings(about.get("overrides") or [], read_used_settings(about))
         plain = [one.lstrip("+") for one in given]
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
         name = str((about.get("config") or {}).get("name") or name)
         settings = " ".join(one for one in plain if not one.startswith(("name=", "tracking")))
-        result, rounds = _result(row), count_of(row.get("round", 0), "round", ".0f")
+        result, rounds = _format_result(row), format_count(row.get("round", 0), "round", ".0f")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):
         name, result, state, rounds, settings = "", "", "damaged", "", ""
     return Listed(_began(folder), name, result, state, rounds, str(folder), settings)
@@ -132,7 +132,7 @@ def _began(folder: Path) -> float:
     return folder.stat().st_mtime
 
 
-def _last_row(folder: Path) -> dict[str, Any]:
+def _read_last_row(folder: Path) -> dict[str, Any]:
     """Return the last row of an unfinished run's metrics, each cell as a number if it is one."""
     file = folder / METRICS_CSV
     if not file.exists():
@@ -142,12 +142,12 @@ def _last_row(folder: Path) -> dict[str, Any]:
     return {key: float(cell) for key, cell in rows[-1].items() if cell} if rows else {}
 
 
-def _unfinished(folder: Path) -> str:
+def _read_unfinished_status(folder: Path) -> str:
     if is_in_use(folder):
         return "running"
     return "failed" if (folder / ERROR).exists() else "interrupted"
 
 
-def _result(row: dict[str, Any]) -> str:
+def _format_result(row: dict[str, Any]) -> str:
     known = (text.format(row[key]) for key, text in RESULTS.items() if row.get(key) is not None)
     return next(known, "")

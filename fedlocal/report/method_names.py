@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from fedlocal.report.overrides import NAME, resolved_value
+from fedlocal.report.overrides import NAME, get_resolved_value
 from fedlocal.report.runs import FinishedRun
 
 STRATEGY, TARGET, OWN = "strategy", "strategy._target_", "own"
@@ -38,7 +38,7 @@ class OwnMethods(NamedTuple):
         return {**row, STRATEGY: path} | {key: "" for key in implied if key in row}
 
 
-def find_own_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str]) -> OwnMethods:
+def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str]) -> OwnMethods:
     """Return the user's methods, named by the last part of their paths.
 
     A method keeps its whole path if another method of the report has the same name. If only some
@@ -51,10 +51,10 @@ def find_own_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str]) 
     targets: dict[str, set[str]] = {}
     given: dict[str, set[str]] = {}
     for run in runs:
-        choice, target = resolved_value(run, STRATEGY), resolved_value(run, TARGET)
+        choice, target = get_resolved_value(run, STRATEGY), get_resolved_value(run, TARGET)
         targets.setdefault(choice, set()).add(target)
         path = target or choice if choice == OWN else choice
-        given.setdefault(path, set()).add(resolved_value(run, NAME))
+        given.setdefault(path, set()).add(get_resolved_value(run, NAME))
     short = {path: _shorten_path(path) for path in given}
     taken = Counter(
         name

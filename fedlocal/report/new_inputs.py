@@ -14,13 +14,13 @@ from torch import Tensor
 from fedlocal.config.image_format import ImageReading, read_image_format
 from fedlocal.data.loaders.vision.image_cache import crop, read_rgb, stretch
 from fedlocal.data.loaders.vision.imagefolder import hidden
-from fedlocal.data.pixels import Pixels, standardise
+from fedlocal.data.pixels import Pixels, standardize_bytes
 from fedlocal.data.tables.class_answers import tabulate_classes
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import read_sheet
 from fedlocal.data.tables.preparation import Preparation, read_preparation
 from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
@@ -109,7 +109,7 @@ def _read_image(file: Path, how: ImageReading) -> Tensor:
         if (values != values[0]).any():
             raise ValueError(f"{file} has colors, and the run's images were gray; convert it")
         values = values[:1]
-    return standardise(values[None], how.scaling.mean, how.scaling.std).view(how.shape)
+    return standardize_bytes(values[None], how.scaling.mean, how.scaling.std).view(how.shape)
 
 
 def _read_rows(rows: Any, preparation: Preparation, dataset: DictConfig) -> NewInputs:
@@ -117,10 +117,12 @@ def _read_rows(rows: Any, preparation: Preparation, dataset: DictConfig) -> NewI
         reading = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
     else:
-        frame = _as_read(rows if hasattr(rows, "columns") else _frame_of(rows), preparation)
+        frame = _normalize_frame(
+            rows if hasattr(rows, "columns") else _build_frame(rows), preparation
+        )
         sheet = preparation.sheet_of(frame)
     sheet = preparation.adopted(sheet)
-    with located([sheet]) if isinstance(rows, str | Path) else nullcontext():
+    with locate_cell_errors([sheet]) if isinstance(rows, str | Path) else nullcontext():
         x = torch.from_numpy(preparation.encoded(sheet.frame))
     log_schema_warnings(sheet, preparation)
     index = sheet.frame.index if sheet.places is None else sheet.places
@@ -128,14 +130,14 @@ def _read_rows(rows: Any, preparation: Preparation, dataset: DictConfig) -> NewI
     return NewInputs(x.split(_ROWS), (x.shape[1],), preparation.target.classes, tabulate)
 
 
-def _frame_of(rows: Any) -> Frame:
+def _build_frame(rows: Any) -> Frame:
     """Return a frame of one row, {column: value}, or of several, [{column: value}, ...]."""
     import pandas as pd
 
     return pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
 
 
-def _as_read(frame: Frame, preparation: Preparation) -> Frame:
+def _normalize_frame(frame: Frame, preparation: Preparation) -> Frame:
     """Return a user's frame with column names and strings normalized as for a file.
 
     Raises:

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from fedlocal.objective.accuracy import convert_to_logits
 from fedlocal.objective.scoring.evidence import (
     are_bounded,
-    compute_moved_outputs,
+    compute_perturbed_outputs,
     is_in_unit_range,
     sums_to_one,
 )
@@ -46,7 +46,7 @@ def compute_outputs(
     outputs = torch.cat(parts)
     if not outputs.isfinite().all():
         raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
-    stored = _read_stored(folder)
+    stored = _read_stored_scoring(folder)
     if inputs.classes is None:
         is_logit = (stated.outputs or stored.outputs) == "logits" and stated.task != "regression"
         return (outputs.sigmoid() if is_logit else outputs).numpy()
@@ -57,25 +57,25 @@ def compute_outputs(
         )
     if stated.outputs == "probabilities" and not is_in_unit_range(outputs):
         log.warning("scoring states probabilities, but some outputs are not between 0 and 1")
-    meaning = stated.outputs or stored.outputs or _infer_meaning(folder, model, batch, outputs)
+    meaning = stated.outputs or stored.outputs or _infer_output_kind(folder, model, batch, outputs)
     if meaning == "probabilities":
         outputs = convert_to_logits(outputs.squeeze(1)).reshape(outputs.shape)
     return outputs.numpy()
 
 
-def _read_stored(folder: Path) -> Scoring:
+def _read_stored_scoring(folder: Path) -> Scoring:
     if (record := read_scoring(folder)) is None:
         return Scoring()
     check_unchanged(folder / SCORING)
     return record.scoring
 
 
-def _infer_meaning(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
+def _infer_output_kind(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
     """Return "logits" or "probabilities" for a folder that does not say."""
     is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
     if not (len(batch) and is_normalized and is_in_unit_range(outputs)):
         return "logits"
-    if not are_bounded(compute_moved_outputs(model, lambda: model(batch.clone()))):
+    if not are_bounded(compute_perturbed_outputs(model, lambda: model(batch.clone()))):
         return "logits"
     log.warning(
         "%s does not record its scoring, and its outputs are read as probabilities because they"

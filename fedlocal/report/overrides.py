@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fedlocal.config.baselines import override_key
-from fedlocal.config.per_strategy import PER_STRATEGY, MethodSetting, method_setting
+from fedlocal.config.per_strategy import PER_STRATEGY, MethodSetting, parse_strategy_setting
 from fedlocal.config.rounding import round_override, round_setting
 from fedlocal.report.runs import FinishedRun
-from fedlocal.utils.escaping import encodable, is_number
+from fedlocal.utils.escaping import escape_surrogates, is_number
 from fedlocal.utils.flat_config import flatten
 
 # Texts within a list that need no quotes: names and paths.
@@ -29,28 +29,28 @@ def overrides(run: FinishedRun) -> dict[str, str]:
     """Return the values that were given on the run's command line, by key."""
     given = run.summary.get("overrides", [])
     # A setting of the run's own strategy is also stored as an ordinary override.
-    given = [one for one in given if not _applied_setting(one, given)]
+    given = [one for one in given if not _parse_applied_setting(one, given)]
     # Hydra escapes the colons of a graph's settings.
     plain = [override.lstrip("+").replace("\\:", ":") for override in given]
     return dict(round_override(override).split("=", 1) for override in plain if "=" in override)
 
 
-def with_method_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
+def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Give all runs the setting `per_strategy`, which lists the keys that a method sets itself."""
     stored = (run.summary.get("overrides", []) for run in runs)
-    found = (_applied_setting(one, given) for given in stored for one in given)
+    found = (_parse_applied_setting(one, given) for given in stored for one in given)
     keys = ",".join(dict.fromkeys(setting.key for setting in found if setting))
-    return [with_setting(run, PER_STRATEGY, keys) for run in runs]
+    return [add_setting(run, PER_STRATEGY, keys) for run in runs]
 
 
-def _applied_setting(override: str, overrides: Sequence[str]) -> MethodSetting | None:
+def _parse_applied_setting(override: str, overrides: Sequence[str]) -> MethodSetting | None:
     """Return the setting of an override `+per_strategy.NAME.KEY=VALUE` that was applied."""
-    setting = method_setting(override)
+    setting = parse_strategy_setting(override)
     keys = () if setting is None else map(override_key, overrides)
     return setting if setting and setting.key in keys else None
 
 
-def with_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:
+def add_setting(run: FinishedRun, key: str, value: str) -> FinishedRun:
     """Return a run as if it had been given a further setting; unchanged for an empty value."""
     if not value:
         return run
@@ -64,98 +64,116 @@ def is_unfinished(run: FinishedRun) -> bool:
     return UNFINISHED in run.summary.get("config", ())
 
 
-def override_keys(runs: list[FinishedRun]) -> list[str]:
+def list_override_keys(runs: list[FinishedRun]) -> list[str]:
     """Return the keys that any of the runs overrides, in order."""
     return list(dict.fromkeys(key for run in runs for key in overrides(run)))
 
 
-def resolved_value(run: FinishedRun, key: str) -> str:
+def get_resolved_value(run: FinishedRun, key: str) -> str:
     """Return a key's choice or value after all defaults, in one spelling."""
     choice = run.summary.get("choices", {}).get(key)
     if choice is not None:
         return str(choice)
     if "config" not in run.summary:
         return overrides(run).get(key, "")
-    return as_text(round_setting(_value(run, key)))
+    return format_setting_value(round_setting(_value(run, key)))
 
 
-def resolved_settings(run: FinishedRun, runs: list[FinishedRun]) -> dict[str, str]:
+def get_resolved_settings(run: FinishedRun, runs: list[FinishedRun]) -> dict[str, str]:
     """Return the run's seed and its values of all keys that any of the runs overrides."""
-    values = {key: resolved_value(run, key) for key in override_keys(runs)}
+    values = {key: get_resolved_value(run, key) for key in list_override_keys(runs)}
     return {"seed": str(run.seed)} | values
 
 
-def flat_text(config: dict[str, Any]) -> dict[str, str]:
+def flatten_to_text(config: dict[str, Any]) -> dict[str, str]:
     """Return every value of a configuration as text, by its dotted key.
 
-    >>> flat_text({"K": 8, "model": {"hidden": [4, 3]}})
+    >>> flatten_to_text({"K": 8, "model": {"hidden": [4, 3]}})
     {'K': '8', 'model.hidden': '[4,3]'}
     """
-    return {key: as_text(round_setting(value)) for key, value in flatten(config).items()}
+    return {
+        key: format_setting_value(round_setting(value)) for key, value in flatten(config).items()
+    }
 
 
-def as_text(value: Any) -> str:
+def format_setting_value(value: Any) -> str:
     """Return a value as it would be given, in one spelling.
 
-    >>> as_text(1.0), as_text(0.1), as_text(None), as_text([4, "a", "b, c"])
-    ('1', '0.1', '', "[4,a,'b, c']")
+    >>> format_setting_value(1.0)
+    '1'
+    >>> format_setting_value(0.1)
+    '0.1'
+    >>> format_setting_value(None)
+    ''
+    >>> format_setting_value([4, "a", "b, c"])
+    "[4,a,'b, c']"
     """
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float) and value.is_integer() and abs(value) < 1e15:
         return str(int(value))
     if isinstance(value, list | tuple):
-        return f"[{','.join(map(_element, value))}]"
+        return f"[{','.join(map(_format_nested_value, value))}]"
     if isinstance(value, dict):
-        return f"{{{','.join(f'{key}:{_element(one)}' for key, one in value.items())}}}"
-    return "" if value is None else encodable(str(value))
+        return f"{{{','.join(f'{key}:{_format_nested_value(one)}' for key, one in value.items())}}}"
+    return "" if value is None else escape_surrogates(str(value))
 
 
-def short_names(keys: list[str]) -> dict[str, str]:
+def shorten_keys(keys: list[str]) -> dict[str, str]:
     """Return the last part of each key if these are distinct, else the keys.
 
-    >>> short_names(["partition.alpha", "K"])
+    >>> shorten_keys(["partition.alpha", "K"])
     {'partition.alpha': 'alpha', 'K': 'K'}
     """
     last = [key.rpartition(".")[2] for key in keys]
     return dict(zip(keys, last if len(set(last)) == len(last) else keys, strict=True))
 
 
-def varied_keys(rows: list[dict[str, str]]) -> list[str]:
+def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
     """Return the keys whose values differ between the rows, which all have the same keys.
 
     If all rows have a name, the name replaces the settings that it determines. Likewise a group's
     option replaces its `_target_`, and `lr` replaces a `strategy.lr` that equals it in all rows.
 
-    >>> varied_keys([{"name": "A", "lr": "1", "H": "1"}, {"name": "B", "lr": "2", "H": "1"}])
+    >>> list_varied_keys([{"name": "A", "lr": "1", "H": "1"}, {"name": "B", "lr": "2", "H": "1"}])
     ['name']
-    >>> varied_keys([{"loss": "mse", "loss._target_": "a"}, {"loss": "own", "loss._target_": "b"}])
+    >>> rows = [{"loss": "mse", "loss._target_": "a"}, {"loss": "own", "loss._target_": "b"}]
+    >>> list_varied_keys(rows)
     ['loss']
     """
     differ = [key for key in rows[0] if len({row[key] for row in rows}) > 1]
-    differ = [key for key in differ if not _is_told_by_option(rows, key) and not _again(rows, key)]
+    differ = [
+        key
+        for key in differ
+        if not _is_implied_by_option(rows, key) and not _is_copy_of_top_level(rows, key)
+    ]
     if NAME not in differ or not all(row[NAME] for row in rows):
         return differ
     return [key for key in differ if key in (NAME, *ADDED) or not is_determined(rows, key, NAME)]
 
 
-def usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
+def find_usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
     """Return the varying values that nearly all of many rows share, and labels leave out."""
     usual = dict[str, str]()
-    for key in varied_keys(rows):
+    for key in list_varied_keys(rows):
         (value, count), *others = Counter(row[key] for row in rows).most_common()
         # An empty value cannot be named in its place.
         named = not value or all(other for other, _ in others)
         common = count >= USUAL * len(rows) and len(rows) > FEW
-        if common and named and key not in (NAME, "strategy", *ADDED) and not _telling(rows, key):
+        if (
+            common
+            and named
+            and key not in (NAME, "strategy", *ADDED)
+            and not _find_single_target_options(rows, key)
+        ):
             usual[key] = value
     return usual
 
 
-def unless_named(rows: list[dict[str, str]]) -> str:
+def describe_usual_values(rows: list[dict[str, str]]) -> str:
     """Return a line on the values that labels leave out; "" if there are none."""
-    usual = {key: value for key, value in usual_values(rows).items() if value}
-    short = short_names([*usual])
+    usual = {key: value for key, value in find_usual_values(rows).items() if value}
+    short = shorten_keys([*usual])
     values = "  ".join(f"{short[key]}={value}" for key, value in usual.items())
     return f"unless named: {values}" if values else ""
 
@@ -163,20 +181,24 @@ def unless_named(rows: list[dict[str, str]]) -> str:
 def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -> list[str]:
     """Return a label for each row: its name, and its nonempty values of the keys that differ.
 
-    Left out are the values of `usual_values`, and an object's path where its group says as much.
-    `heads` has the prefix for the values of each key, in place of "key=".
+    Left out are the values of `find_usual_values`, and an object's path where its group says as
+    much. `heads` has the prefix for the values of each key, in place of "key=".
 
     >>> labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
     """
-    usual = usual_values(rows)
-    keys = sorted(varied_keys(rows), key=lambda key: key != NAME)
-    heads = heads or {key: f"{name}=" for key, name in short_names(keys).items()} | {NAME: ""}
+    usual = find_usual_values(rows)
+    keys = sorted(list_varied_keys(rows), key=lambda key: key != NAME)
+    heads = heads or {key: f"{name}=" for key, name in shorten_keys(keys).items()} | {NAME: ""}
     of_name = {"": {*keys}}
     for name in _values(rows, NAME) - {""}:
-        of_name[name] = {NAME, *ADDED, *varied_keys([row for row in rows if row.get(NAME) == name])}
-    told = {key: _telling(rows, key) for key in keys}
-    text = {key: _shortened([row[key] for row in rows]) for key in keys}
+        of_name[name] = {
+            NAME,
+            *ADDED,
+            *list_varied_keys([row for row in rows if row.get(NAME) == name]),
+        }
+    told = {key: _find_single_target_options(rows, key) for key in keys}
+    text = {key: _shorten_numbers([row[key] for row in rows]) for key in keys}
     parts = [
         [
             heads[key] + text[key][row[key]]
@@ -190,7 +212,7 @@ def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -
     return ["  ".join(one) or "default" for one in parts]
 
 
-def _shortened(values: list[str]) -> dict[str, str]:
+def _shorten_numbers(values: list[str]) -> dict[str, str]:
     """Map each value to its label; long numbers get four digits if the labels stay distinct."""
     short = {value: f"{float(value):.4g}" if is_number(value) else value for value in values}
     short = {value: min(value, text, key=len) for value, text in short.items()}
@@ -207,18 +229,18 @@ def is_determined(rows: list[dict[str, str]], key: str, by: str) -> bool:
     return len({(row[by], row[key]) for row in rows}) == len(_values(rows, by))
 
 
-def _is_told_by_option(rows: list[dict[str, str]], key: str) -> bool:
+def _is_implied_by_option(rows: list[dict[str, str]], key: str) -> bool:
     group, _, last = key.rpartition(".")
     return last == "_target_" and group in rows[0] and is_determined(rows, key, group)
 
 
-def _again(rows: list[dict[str, str]], key: str) -> bool:
+def _is_copy_of_top_level(rows: list[dict[str, str]], key: str) -> bool:
     """Return whether a key in a group has the same values as the top-level key of that name."""
     last = key.rpartition(".")[2]
     return last != key and all(row[key] == row.get(last) for row in rows)
 
 
-def _telling(rows: list[dict[str, str]], key: str) -> set[str]:
+def _find_single_target_options(rows: list[dict[str, str]], key: str) -> set[str]:
     """Return the options that determine the value of a `_target_` key; empty for other keys."""
     group, _, last = key.rpartition(".")
     if last != "_target_" or group not in rows[0]:
@@ -229,11 +251,11 @@ def _telling(rows: list[dict[str, str]], key: str) -> set[str]:
     return {choice for choice, found in paths.items() if len(found) == 1}
 
 
-def _element(value: Any) -> str:
+def _format_nested_value(value: Any) -> str:
     """Format an item of a list or mapping, and quote a string unless it is a plain word."""
     if not isinstance(value, str) or WORD.fullmatch(value):
-        return "null" if value is None else as_text(value)
-    quoted = as_text(value).replace("'", "\\'")
+        return "null" if value is None else format_setting_value(value)
+    quoted = format_setting_value(value).replace("'", "\\'")
     return f"'{quoted}'"
 
 

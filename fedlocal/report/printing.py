@@ -10,7 +10,7 @@ from math import floor, isfinite, isnan, log10
 from fedlocal._compat.package_shadowing import HOME
 from fedlocal.report.analysis.series import COSTS, METRICS, REGION_COSTS
 from fedlocal.report.method_names import STRATEGY, TARGET, OwnMethods
-from fedlocal.report.overrides import NAME, labels, short_names
+from fedlocal.report.overrides import NAME, labels, shorten_keys
 from fedlocal.report.runs import Group
 from fedlocal.utils.checks import did_you_mean
 
@@ -91,13 +91,13 @@ class Names:
             return self.chosen.get(text, text)
         path = self.own.find_path(text)
         if (name := self.own.names.get(path)) is None:
-            return spellings().get(text, text)
+            return read_strategy_spellings().get(text, text)
         return self.chosen.get(path) or self.chosen.get(name, name)
 
     def keys(self, keys: Sequence[str]) -> dict[str, str]:
         """Return the display name of each key."""
         is_method = self.own.names and STRATEGY not in keys
-        short = short_names([*keys]) | {TARGET if is_method else STRATEGY: "method"}
+        short = shorten_keys([*keys]) | {TARGET if is_method else STRATEGY: "method"}
         short |= {key: key for key in keys if short[key] in VAGUE}
         return {
             key: self.chosen.get(key) or self.chosen.get(short[key], short[key]) for key in keys
@@ -176,7 +176,7 @@ PLAIN = Names()
 
 
 @cache
-def spellings() -> dict[str, str]:
+def read_strategy_spellings() -> dict[str, str]:
     """Return the names of the methods as their papers spell them."""
     return tomllib.loads((HOME / "strategies/spellings.toml").read_text(encoding="utf-8"))
 
@@ -202,7 +202,7 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
     clean = [(mean, 0.0 if one <= NOISE * abs(mean) else one) for mean, one in values]
     finite = [(mean, deviation) for mean, deviation in clean if isfinite(mean)]
     sizes = [abs(mean) for mean, _ in finite if mean] or [1.0]
-    decimals = _decimals(finite, min(sizes))
+    decimals = _choose_decimal_places(finite, min(sizes))
     plain = decimals <= LONGEST and (max(sizes) < WIDEST * min(sizes) or not decimals)
     forms = (f".{decimals}f",) * 2 if plain and max(sizes) < 1e15 else (".2e", ".0e")
     varies = any(one > 0 for _, one in finite)
@@ -214,7 +214,7 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
     ]
 
 
-def _decimals(values: Sequence[tuple[float, float]], smallest: float) -> int:
+def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: float) -> int:
     most = max(0, DIGITS - 1 - floor(log10(smallest)))
     if deviations := [one for _, one in values if 0 < one < float("inf")]:
         return min(most, max(0, -floor(log10(min(deviations)))))
@@ -222,10 +222,10 @@ def _decimals(values: Sequence[tuple[float, float]], smallest: float) -> int:
     return next(same, most)
 
 
-def interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str], list[str]]:
+def format_interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str], list[str]]:
     """Format estimates and intervals, to two significant digits of a quarter of the least width.
 
-    >>> interval_columns([(0.0213, 0.0191, 0.0235), (-0.2, -0.5, 0.1)])
+    >>> format_interval_columns([(0.0213, 0.0191, 0.0235), (-0.2, -0.5, 0.1)])
     (['0.0213', '-0.2000'], ['[0.0191, 0.0235]', '[-0.5000, 0.1000]'])
     """
     widths = [(high - low) / 4 for mean, low, high in rows if high - low > NOISE * abs(mean)]

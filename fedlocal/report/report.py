@@ -11,8 +11,8 @@ from fedlocal.report.analysis.budgets import note_budgets
 from fedlocal.report.analysis.by_client import split_by_client
 from fedlocal.report.analysis.comparable import drop_incomparable_metrics
 from fedlocal.report.analysis.comparison_keys import (
+    note_unequal_schedules,
     repeat_shared_groups,
-    schedule_notes,
     split_comparison_keys,
 )
 from fedlocal.report.analysis.dense_broadcast import note_dense_broadcast
@@ -26,36 +26,40 @@ from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.swept_keys import note_identical_weights, note_missing_keys
 from fedlocal.report.analysis.target import (
     MetricTarget,
-    automatic_target,
     check_target,
-    goal_of,
+    choose_target_accuracy,
+    find_shared_target,
     tabulate_target,
 )
 from fedlocal.report.analysis.tuning import Tuned, select_best_values
 from fedlocal.report.analysis.unequal import note_conditions, note_protocols
 from fedlocal.report.analysis.update_shares import note_update_shares
-from fedlocal.report.figures.heat_maps import default_metric, heat_keys, size_problem
+from fedlocal.report.figures.heat_maps import (
+    choose_default_metric,
+    choose_heat_map_keys,
+    explain_skipped_heat_maps,
+)
 from fedlocal.report.figures.lines import USUAL, Design
-from fedlocal.report.method_names import find_own_methods
-from fedlocal.report.overrides import flat_text, resolved_value, with_method_keys
-from fedlocal.report.printing import Names, spellings
+from fedlocal.report.method_names import find_user_methods
+from fedlocal.report.overrides import add_per_strategy_keys, flatten_to_text, get_resolved_value
+from fedlocal.report.printing import Names, read_strategy_spellings
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.conditions import expose_conditions
 from fedlocal.report.selection.groups import (
-    choice_notes,
-    data_notes,
-    groups_of,
+    group_runs,
     mark_data_versions,
-    repeat_notes,
+    note_mixed_datasets,
+    note_selection_privacy_cost,
+    note_unequal_repeats,
+    note_unequal_training_sets,
     select_finished,
-    training_notes,
 )
-from fedlocal.report.selection.lengths import with_schedules, without_caps
+from fedlocal.report.selection.lengths import drop_unused_round_limits, separate_by_schedule_length
 from fedlocal.report.selection.record_notes import list_record_notes
 from fedlocal.report.selection.scoring_notes import list_scoring_notes
 from fedlocal.report.selection.stored_warnings import list_warnings
-from fedlocal.report.tabular.published import Comparison, comparisons_of
-from fedlocal.report.tabular.tables import tabulate, tabulate_groups
+from fedlocal.report.tabular.published import Comparison, compare_with_published
+from fedlocal.report.tabular.tables import tabulate_groups, tabulate_runs
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.utils.run_layout import LEDGER
 
@@ -129,7 +133,7 @@ class Report:
     @cached_property
     def published(self) -> list[Comparison]:
         """The groups with the published results that their recipes state."""
-        return comparisons_of(self.groups)
+        return compare_with_published(self.groups)
 
     @cached_property
     def unequal(self) -> list[str]:
@@ -156,54 +160,58 @@ class Report:
     @property
     def below(self) -> list[str]:
         """Notes under the table of runs, with the privacy cost of selecting one run."""
-        return self.unequal + choice_notes(self.runs)
+        return self.unequal + note_selection_privacy_cost(self.runs)
 
 
-def report_on(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
+def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool = False) -> Report:
     """Make the report; with `percent` it displays accuracies and similar fractions in percent.
 
     Raises:
         ValueError: An option does not fit the runs; names the values that would.
     """
     runs, notes = _timed(runs, options.clock)
-    runs, more = drop_incomparable_metrics(with_method_keys(runs))
+    runs, more = drop_incomparable_metrics(add_per_strategy_keys(runs))
     notes = notes + more
     runs, more = mark_data_versions(runs)
     runs, compared = expose_conditions(runs, options.compared)
-    runs, compared, on_schedules = with_schedules(runs, compared)
-    uncapped, on_caps = without_caps(runs)
-    groups = groups_of(uncapped)
-    notes = notes + more + on_schedules + on_caps + repeat_notes(groups)
+    runs, compared, on_schedules = separate_by_schedule_length(runs, compared)
+    uncapped, on_caps = drop_unused_round_limits(runs)
+    groups = group_runs(uncapped)
+    notes = notes + more + on_schedules + on_caps + note_unequal_repeats(groups)
     names = _read_labels(options.labels, groups)
     names = replace(names, percent=percent, time_kind=describe_time(runs))
     tuned = select_best_values(groups, options.best, options.by) if options.best else None
     if tuned is not None:
         groups, notes = tuned.groups, notes + tuned.notes
     rows = [group.settings for group in repeat_shared_groups(groups)]
-    notes += schedule_notes(
+    notes += note_unequal_schedules(
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
     )
-    heat = heat_keys(groups if options.heat else names.merge_groups(groups), options.heat)
+    heat = choose_heat_map_keys(
+        groups if options.heat else names.merge_groups(groups), options.heat
+    )
     mapped = _select_heat_groups(groups, names, heat)
-    if heat is not None and (reason := size_problem(mapped, heat, options.heat is None)):
+    if heat is not None and (
+        reason := explain_skipped_heat_maps(mapped, heat, options.heat is None)
+    ):
         if options.heat is not None:
             raise ValueError(reason)
         heat, notes = None, [*notes, reason]
     target, reason = _target(select_finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
-    remarks = data_notes(runs) + training_notes(runs) + notes
+    remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes
     remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
-    remarks += _step_notes(runs) + ([] if priced else _batch_notes(runs))
+    remarks += _note_untimed_copies(runs) + ([] if priced else _note_untimed_batch_sizes(runs))
     return Report(
         runs,
         groups,
-        tabulate(runs),
+        tabulate_runs(runs),
         tabulate_groups(groups if tuned is None else tuned.with_values),
         target,
         reason,
         None if target is None else tabulate_target(groups, target),
         heat,
-        _metric(groups, options.metric),
+        _choose_heat_map_metric(groups, options.metric),
         remarks,
         Design(names=names, compared=compared),
         tuned,
@@ -223,12 +231,14 @@ def _select_heat_groups(
 
 
 def _read_labels(arguments: Sequence[str], groups: list[Group]) -> Names:
-    own = find_own_methods([run for group in groups for run in group.runs], spellings())
-    allowed = {*_nameable(groups), *own.names, *own.names.values()} if arguments else ()
+    own = find_user_methods(
+        [run for group in groups for run in group.runs], read_strategy_spellings()
+    )
+    allowed = {*_list_labelable_names(groups), *own.names, *own.names.values()} if arguments else ()
     return replace(Names.of(arguments, allowed), own=own)
 
 
-def _nameable(groups: list[Group]) -> set[str]:
+def _list_labelable_names(groups: list[Group]) -> set[str]:
     """Return all that a label may replace: keys, values, metrics and axes."""
     rows = [group.settings for group in (*groups, *split_by_client(groups))]
     keys = {name for key in rows[-1] for name in (key, key.rpartition(".")[2])}
@@ -236,7 +246,7 @@ def _nameable(groups: list[Group]) -> set[str]:
     return {*keys, *values, *Finals(groups, 1.0).metrics, *(axis.key for axis in AXES)}
 
 
-def _step_notes(runs: list[FinishedRun]) -> list[str]:
+def _note_untimed_copies(runs: list[FinishedRun]) -> list[str]:
     """Return a note on runs from before 0.4, whose simulated time ignores duplicated examples."""
     paths = {run.label: run.folder / LEDGER for run in runs if _has_copies(run)}
     former = [label for label, path in paths.items() if load_ledger(path).examples is None]
@@ -248,13 +258,13 @@ def _step_notes(runs: list[FinishedRun]) -> list[str]:
     ]
 
 
-def _batch_notes(runs: list[FinishedRun]) -> list[str]:
+def _note_untimed_batch_sizes(runs: list[FinishedRun]) -> list[str]:
     """Return a note if batch sizes differ but the simulated time per step ignores them."""
     runs = [run for run in runs if not has_measured_seconds(run)]
     # The time of a step is for the smallest size of a list.
-    lists = (resolved_value(run, "batch_size").strip("[]").split(",") for run in runs)
+    lists = (get_resolved_value(run, "batch_size").strip("[]").split(",") for run in runs)
     sizes = dict.fromkeys(min(each, key=lambda size: (len(size), size)) for each in lists)
-    if len(sizes) < 2 or any(resolved_value(run, "clock.seconds_per_example") for run in runs):
+    if len(sizes) < 2 or any(get_resolved_value(run, "clock.seconds_per_example") for run in runs):
         return []
     return [
         f"simulated seconds are the same for a step with batch_size={' and '.join(sizes)}; set"
@@ -276,10 +286,10 @@ def _timed(
     if not clock:
         return runs, []
     # A clock imports torch.
-    from fedlocal.report.analysis.retimed import describe_reasons, list_extrapolations, retime
+    from fedlocal.report.analysis.retimed import describe_reasons, list_extrapolations, retime_runs
 
-    runs, left_out = retime(runs, clock)
-    settings = ", ".join(f"{key}={value}" for key, value in flat_text(clock).items())
+    runs, left_out = retime_runs(runs, clock)
+    settings = ", ".join(f"{key}={value}" for key, value in flatten_to_text(clock).items())
     notes = [
         f"simulated seconds are recomputed for a clock with {settings}, instead of the runs' own"
         " clock"
@@ -295,10 +305,10 @@ def _timed(
 
 def _target(groups: list[Group], given: float | None) -> tuple[float | None, str]:
     """Return the target, and where it comes from."""
-    found = automatic_target(groups)
+    found = choose_target_accuracy(groups)
     if given is None:
         # A run that ended at its goal might have reached more.
-        goal = goal_of(groups)
+        goal = find_shared_target(groups)
         if isinstance(goal, MetricTarget) or (goal and found is not None):
             return goal, "goal.target of the runs"
         return found, (
@@ -310,9 +320,9 @@ def _target(groups: list[Group], given: float | None) -> tuple[float | None, str
     return check_target(given), "given with --target"
 
 
-def _metric(groups: list[Group], given: str | None) -> str:
+def _choose_heat_map_metric(groups: list[Group], given: str | None) -> str:
     if given is None:
-        return default_metric(groups)
+        return choose_default_metric(groups)
     values = [item for group in groups for run in group.runs for item in run.summary.items()]
     known = dict.fromkeys(key for key, value in values if type(value) in (int, float))
     if given not in known:

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedlocal._compat.import_hooks import present_name
-from fedlocal.report.selection.later_settings import with_later_settings
+from fedlocal.report.selection.later_settings import fill_missing_defaults
 from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.escaping import encodable
+from fedlocal.utils.escaping import escape_surrogates
 from fedlocal.utils.formats import check_format, with_lost_metrics
-from fedlocal.utils.reading import parsing, read_json, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
-from fedlocal.utils.used_settings import used_settings
+from fedlocal.utils.used_settings import read_used_settings
 
 # Types of the summary's values that a report reads besides metrics.
 SUMMARY_TYPES = {
@@ -115,19 +115,21 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
 def find_folders(folders: list[Path], *names: str) -> list[Path]:
     """Return the folders in or below these that hold a file with one of the names, in order."""
     files = (path for folder in folders for name in names for path in folder.rglob(name))
-    return sorted({path.parent.resolve() for path in files}, key=_natural_key)
+    return sorted({path.parent.resolve() for path in files}, key=_build_natural_sort_key)
 
 
 def labels_of(folders: list[Path]) -> list[str]:
     """Return the path of each run below the folder that all have in common."""
     common = commonpath([folder.parent for folder in folders])
-    return [encodable(str(folder.relative_to(common))) for folder in folders]
+    return [escape_surrogates(str(folder.relative_to(common))) for folder in folders]
 
 
 def unfinished_notes(folders: list[Path]) -> list[str]:
     """Name the runs in or below the folders that have begun, and have no result."""
     begun = {path.parent for folder in folders for path in folder.rglob(ORIGIN)}
-    left = sorted((one for one in begun if not (one / SUMMARY).exists()), key=_natural_key)
+    left = sorted(
+        (one for one in begun if not (one / SUMMARY).exists()), key=_build_natural_sort_key
+    )
     more = f" and {len(left) - 1} more" * (len(left) > 1)
     return [f"not finished, and left out: {left[0]}{more}; continue with resume="] if left else []
 
@@ -150,9 +152,9 @@ def read_rows(folder: Path) -> list[dict[str, Any]]:
 
 def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
     """Return the rows in the text of a metrics.csv; see `read_rows`."""
-    with parsing(path, "the metrics of a run"):
+    with explain_parse_errors(path, "the metrics of a run"):
         cells = csv.DictReader(io.StringIO(text))
-        rows = [{key: _number(cell) for key, cell in row.items()} for row in cells]
+        rows = [{key: _parse_number(cell) for key, cell in row.items()} for row in cells]
         for number, row in enumerate(rows, start=1):
             missing = [key for key in PLACES if row.get(key) is None]
             # This one may be empty.
@@ -162,7 +164,7 @@ def parse_rows(path: Path, text: str) -> list[dict[str, Any]]:
         return [with_lost_metrics(row) for row in rows]
 
 
-def _natural_key(path: Path) -> list[Any]:
+def _build_natural_sort_key(path: Path) -> list[Any]:
     # Job folders are numbers: 2 comes before 10.
     return [(0, int(part), "") if part.isdigit() else (1, 0, part) for part in path.parts]
 
@@ -173,7 +175,7 @@ def read_run(folder: Path, label: str) -> FinishedRun:
     check_unchanged(path)
     rows = read_rows(folder)
     summary = read_json(path)
-    with parsing(path, "the summary of a run"):
+    with explain_parse_errors(path, "the summary of a run"):
         _check_summary(summary, rows)
         check_format(path, summary.get("format", 0))
     end = rows[-1] if rows else {}
@@ -188,22 +190,22 @@ def read_run(folder: Path, label: str) -> FinishedRun:
         lost = [k for k, v in rows[-1].items() if isinstance(v, float) and k not in NO_RESULT]
         rows[-1] |= dict.fromkeys(lost, nan)
         summary |= dict.fromkeys(lost)
-    return FinishedRun(folder, label, rows, with_present_settings(summary))
+    return FinishedRun(folder, label, rows, upgrade_summary_settings(summary))
 
 
-def with_present_settings(summary: dict[str, Any]) -> dict[str, Any]:
+def upgrade_summary_settings(summary: dict[str, Any]) -> dict[str, Any]:
     """Return a summary with the settings as the run used them, under their present names."""
-    summary = summary | {"used": used_settings(summary)}
+    summary = summary | {"used": read_used_settings(summary)}
     if "config" in summary:
-        config = _with_present_names(summary["config"])
-        summary["config"] = with_later_settings(config, summary) | summary["used"]
+        config = _upgrade_target_paths(summary["config"])
+        summary["config"] = fill_missing_defaults(config, summary) | summary["used"]
     return summary
 
 
-def _with_present_names(config: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
     """Return a configuration with current `_target_` paths, so that moved ones compare equal."""
     return {
-        key: _with_present_names(value)
+        key: _upgrade_target_paths(value)
         if isinstance(value, dict)
         else (key == "_target_" and present_name(str(value))) or value
         for key, value in config.items()
@@ -221,7 +223,7 @@ def _check_summary(summary: Any, rows: list[dict[str, Any]]) -> None:
         raise ValueError("overrides must be strings")
 
 
-def _number(text: str) -> int | float | None:
+def _parse_number(text: str) -> int | float | None:
     if not text:
         return None
     return int(text) if text.isdigit() else float(text)

@@ -12,10 +12,10 @@ from rich.table import Table
 
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.analysis.series import is_evaluation
-from fedlocal.report.overrides import labels, short_names, unless_named, varied_keys
+from fedlocal.report.overrides import describe_usual_values, labels, list_varied_keys, shorten_keys
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils.escaping import terminal, visible
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 
 if TYPE_CHECKING:
     from fedlocal.report.report import Report
@@ -72,10 +72,10 @@ def show(report: "Report", folder: Path) -> None:
     settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation(key)]
     texts = [{key: str(row[key]) for key in settings} for row in table]
     same = [key for key in settings if len({row[key] for row in texts}) == 1 and texts[0][key]]
-    shared = _describe_shared({key: table[0][key] for key in same}, len(table))
+    shared = _describe_shared_settings({key: table[0][key] for key in same}, len(table))
     means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
     if head := "; ".join(
-        filter(None, (shared, "" if means else unless_named(_without_run(texts))))
+        filter(None, (shared, "" if means else describe_usual_values(_drop_run_columns(texts))))
     ):
         print(visible(head))
     if means:
@@ -83,18 +83,20 @@ def show(report: "Report", folder: Path) -> None:
 
         show_table(build_paper_tables(report).results)
     else:
-        print_rows(table, varied_keys(texts), names)
+        print_rows(table, list_varied_keys(texts), names)
     show_published(report.published, names)
     print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
     for remark in () if means else report.below:
         print(visible(remark))
 
 
-def _describe_shared(same: dict[str, Any], runs: int) -> str:
+def _describe_shared_settings(same: dict[str, Any], runs: int) -> str:
     """Return the settings and the length that all runs have in common; "" if there are none."""
     given = [f"{key}={value}" for key, value in same.items() if key not in (*PLACE, PER_STRATEGY)]
     nouns = {"round": "round", "local_steps": "local step"}
-    length = [count_of(same[key], noun) for key, noun in nouns.items() if same.get(key) is not None]
+    length = [
+        format_count(same[key], noun) for key, noun in nouns.items() if same.get(key) is not None
+    ]
     ran = f"ran {' and '.join(length)}" if length else ""
     text = "; ".join(filter(None, [" ".join(given), ran]))
     return f"all runs: {text}" if text and runs > 1 else text
@@ -102,19 +104,19 @@ def _describe_shared(same: dict[str, Any], runs: int) -> str:
 
 def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) -> None:
     """Print our results next to the published ones, if the runs' recipes state any."""
-    from fedlocal.report.tabular.published import published_table
+    from fedlocal.report.tabular.published import build_published_table
 
     if comparisons:
         print()
-        show_table(published_table(comparisons, names))
+        show_table(build_published_table(comparisons, names))
 
 
 def show_published_run(folder: Path) -> None:
     """Print the result of the run in `folder` next to the published ones."""
     from fedlocal.report.runs import Group, read_run
-    from fedlocal.report.tabular.published import comparisons_of
+    from fedlocal.report.tabular.published import compare_with_published
 
-    comparisons = comparisons_of([Group("", {}, (read_run(folder, ""),))])
+    comparisons = compare_with_published([Group("", {}, (read_run(folder, ""),))])
     show_published(comparisons)
     if not comparisons:
         print("the recipe has no published result for this method and these settings")
@@ -155,7 +157,7 @@ def show_exchanged_bytes(summary: dict[str, Any]) -> None:
     )
 
 
-def time_spent(summary: dict[str, Any]) -> str:
+def format_time_spent(summary: dict[str, Any]) -> str:
     """Format a run's wall time by phase; "" if its version did not record the phases."""
     parts = {name: summary.get(f"{name}_seconds") for name in ("training", "evaluation", "other")}
     if None in parts.values():
@@ -175,12 +177,12 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
         for key in shown
     }
     # The setting privacy.epsilon is no metric.
-    heads = {key: key if name in metrics else name for key, name in short_names(settings).items()}
+    heads = {key: key if name in metrics else name for key, name in shorten_keys(settings).items()}
     texts = {name: [visible(str(row[key])) for row in rows] for key, name in heads.items()}
     least = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
     least += sum(_width([name, *cells]) + 2 for name, cells in metrics.items())
-    others = _without_run([{key: str(row[key]) for key in settings} for row in rows])
-    if "run" in texts and (least > _console().width or unless_named(others)):
+    others = _drop_run_columns([{key: str(row[key]) for key in settings} for row in rows])
+    if "run" in texts and (least > _create_console().width or describe_usual_values(others)):
         texts = {"run": texts["run"], "settings": labels(others)}
     _print_columns(texts, metrics)
 
@@ -203,7 +205,7 @@ def _get_style(key: str) -> tuple[str, Callable[[Any], str]]:
     return COLUMNS.get(key, (visible(key.replace("_", " ", 1)), "{:.4g}".format))
 
 
-def _console() -> Console:
+def _create_console() -> Console:
     # Piped into a file a table must not be cut to eighty columns.
     return Console() if Console().is_terminal else Console(width=200)
 
@@ -212,7 +214,7 @@ def _print_columns(
     texts: dict[str, list[str]], metrics: dict[str, list[str]], repeated: int = 1
 ) -> None:
     """Print settings and results; leading settings are repeated for columns that did not fit."""
-    console = _console()
+    console = _create_console()
     while metrics:
         taken = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
         part = _fitting(metrics, console.width - taken)
@@ -230,7 +232,7 @@ def _print_columns(
         texts = dict([*texts.items()][:repeated])
 
 
-def _without_run(rows: list[dict[str, str]]) -> list[dict[str, str]]:
+def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
     """Return the settings without the folder and the length of each run."""
     return [{key: row[key] for key in row if key not in PLACE} for row in rows]
 

@@ -42,20 +42,24 @@ class SweepReport(Callback):
     def on_multirun_end(self, config: DictConfig, **kwargs: Any) -> None:
         """Write the tables and figures of the jobs."""
         # Every command imports this file, and few end a sweep.
-        from fedlocal.report.report import ReportOptions, report_on
+        from fedlocal.report.report import ReportOptions, build_report
         from fedlocal.report.runs import read_runs
         from fedlocal.report.show import show
-        from fedlocal.report.write import hide_private_report, outdated_notes, write_report
+        from fedlocal.report.write import (
+            hide_private_report,
+            note_outdated_comparison,
+            write_report,
+        )
         from fedlocal.utils.escaping import visible
 
         folder = Path(config.hydra.sweep.dir)
         if any(folder.rglob(SUMMARY)):
-            report = report_on(read_runs([folder]), ReportOptions())
-            for note in [*report.notes, *outdated_notes(report, folder)]:
+            report = build_report(read_runs([folder]), ReportOptions())
+            for note in [*report.notes, *note_outdated_comparison(report, folder)]:
                 print(visible(f"fedlocal: {note}"), file=sys.stderr)
             # First the table: the figures take a few seconds.
             show(report, folder)
-            show_failed(folder / FAILED)
+            show_failed_jobs(folder / FAILED)
             SweepReport.untold = False
             with hide_private_report(report, folder):
                 write_report(report, folder)
@@ -76,15 +80,15 @@ def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
     hide_seed(folder)
 
 
-def show_failed(file: Path) -> None:
+def show_failed_jobs(file: Path) -> None:
     """Print the jobs that failed once more: their lines may be far above the table."""
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
-    jobs = sorted((line.partition(" in ")[2] for line in lines), key=_number)
+    jobs = sorted((line.partition(" in ")[2] for line in lines), key=_parse_job_number)
     if jobs:
         print("fedlocal: without a result:", file=sys.stderr)
     for job in jobs:
         print(f"  {job}", file=sys.stderr)
 
 
-def _number(job: str) -> int:
+def _parse_job_number(job: str) -> int:
     return int(job.split()[1].rstrip(":"))

@@ -14,7 +14,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 from fedlocal.config.components import loss_function
-from fedlocal.config.model import load_weights, model_maker, select_scaling, takes_client_id
+from fedlocal.config.model import (
+    build_model_factory,
+    has_client_id_parameter,
+    load_weights,
+    select_scaling,
+)
 from fedlocal.config.target_lookup import search_working_directory
 from fedlocal.data.tables.columns import listed
 from fedlocal.objective.losses import BinaryCrossEntropy
@@ -100,15 +105,17 @@ def predict(
                 " leave out best=True, or give the run folder"
             )
         about = {"config": stored.config, "client": stored.clients[0]}
-        return _predict(folder, folder, about, rows, None, best, scoring)
+        return _predict_from_files(folder, folder, about, rows, None, best, scoring)
     if (folder / SUMMARY).exists() or not (folder / ORIGIN).exists():
-        return _predict(folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring)
+        return _predict_from_files(
+            folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring
+        )
     with TemporaryDirectory() as place:
         summary = export_checkpoint(folder, Path(place), bool(best))
-        return _predict(folder, Path(place), summary, rows, client, best, scoring)
+        return _predict_from_files(folder, Path(place), summary, rows, client, best, scoring)
 
 
-def _predict(
+def _predict_from_files(
     folder: Path,
     files: Path,
     summary: Mapping[str, Any],
@@ -122,7 +129,7 @@ def _predict(
     assert isinstance(cfg, DictConfig)
     preprocessing = read_preprocessing(files)
     suffix = _choose_round(folder, summary.get("best_round"), best)
-    number = None if client is None else _number_of(client, folder, files, cfg.K)
+    number = None if client is None else _resolve_client_index(client, folder, files, cfg.K)
     inputs = read_inputs(rows, preprocessing, cfg.dataset)
     model = _choose_model(folder, files, suffix, summary, cfg, inputs, number)
     return inputs.tabulate(compute_outputs(folder, model, inputs, scoring or Scoring()))
@@ -144,7 +151,7 @@ def _choose_model(
     is_global = client is None and summary.get("own_models") == "beside"
     if get_client_file(files, 0, suffix).exists() and not is_global:
         if client is None:
-            raise _ask_for_client(folder, cfg.K)
+            raise _build_missing_client_error(folder, cfg.K)
         return _model(get_client_file(files, client, suffix), cfg, inputs, client)
     path, personal = (files / insert_suffix(name, suffix) for name in (MODEL, PERSONAL))
     if "own_models" in summary and not (is_global or personal.exists()):
@@ -154,11 +161,11 @@ def _choose_model(
         )
     model = _model(path, cfg, inputs, summary.get("client", 0))
     if personal.exists() and not is_global:
-        _take_own(model, folder, personal, client)
+        _load_personal_state(model, folder, personal, client)
     return model
 
 
-def _ask_for_client(folder: Path, count: int) -> ValueError:
+def _build_missing_client_error(folder: Path, count: int) -> ValueError:
     return ValueError(
         f"{folder}: each client has a personalized model; give client=0 to {count - 1}, got None"
     )
@@ -189,25 +196,25 @@ def _model(path: Path, cfg: DictConfig, inputs: NewInputs, client: int) -> nn.Mo
     classes = inputs.classes
     binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
-    own = {"client_id": client} if takes_client_id(cfg) else {}
+    own = {"client_id": client} if has_client_id_parameter(cfg) else {}
     own |= select_scaling(cfg, inputs.scaling)
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        model = model_maker(cfg)(inputs.shape, outputs, **own).float()
+        model = build_model_factory(cfg)(inputs.shape, outputs, **own).float()
     check_unchanged(path)
     load_weights(model, path)
     # After loading: `eval()` may cache values of the weights.
     return model.eval()
 
 
-def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
+def _resolve_client_index(client: int | str, folder: Path, files: Path, count: int) -> int:
     """Return the number of a client that is given by number or name.
 
     Raises:
         ValueError: There is no such client, or the number may be a name.
     """
-    names = _tested_clients(files)
+    names = _read_tested_clients(files)
     # A finished run has always accepted a number that is the name of an untested client.
     if isinstance(client, str) or files != folder:
         stored = read_client_names(folder, count) or ()
@@ -230,7 +237,7 @@ def _number_of(client: int | str, folder: Path, files: Path, count: int) -> int:
     )
 
 
-def _tested_clients(files: Path) -> dict[str, int]:
+def _read_tested_clients(files: Path) -> dict[str, int]:
     """Return the numbers of the clients in `clients.csv` by their names."""
     table = files / CLIENT_SCORES
     if not table.exists():
@@ -240,10 +247,12 @@ def _tested_clients(files: Path) -> dict[str, int]:
         return {row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row}
 
 
-def _take_own(model: nn.Module, folder: Path, personal: Path, client: int | None) -> None:
+def _load_personal_state(
+    model: nn.Module, folder: Path, personal: Path, client: int | None
+) -> None:
     """Load a client's personalized tensors into the model."""
     check_unchanged(personal)
     parts: dict[str, Any] = load_file(personal)
     if client is None:
-        raise _ask_for_client(folder, len(next(iter(parts.values()))))
+        raise _build_missing_client_error(folder, len(next(iter(parts.values()))))
     model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)

@@ -22,7 +22,7 @@ def seconds(text: str) -> Numbers:
     >>> seconds("50ms"), seconds("0")
     (0.05, 0.0)
     """
-    return _parse(text, SECONDS, "a time", "50ms")
+    return _parse_quantities(text, SECONDS, "a time", "50ms")
 
 
 def bytes_per_second(text: str) -> Numbers:
@@ -34,15 +34,21 @@ def bytes_per_second(text: str) -> Numbers:
     >>> bytes_per_second("100Mbit"), bytes_per_second("12.5MB/s")
     (12500000.0, 12500000.0)
     """
-    return _parse(text, BYTES, "a bandwidth", "100Mbit or 12.5MB", after="(?:/s)?")
+    return _parse_quantities(text, BYTES, "a bandwidth", "100Mbit or 12.5MB", after="(?:/s)?")
 
 
-def _parse(text: str, units: dict[str, float], kind: str, example: str, after: str = "") -> Numbers:
-    numbers = [_parse_one(part.strip(), units, kind, example, after) for part in text.split(",")]
+def _parse_quantities(
+    text: str, units: dict[str, float], kind: str, example: str, after: str = ""
+) -> Numbers:
+    numbers = [
+        _parse_quantity(part.strip(), units, kind, example, after) for part in text.split(",")
+    ]
     return numbers[0] if len(numbers) == 1 else numbers
 
 
-def _parse_one(text: str, units: dict[str, float], kind: str, example: str, after: str) -> float:
+def _parse_quantity(
+    text: str, units: dict[str, float], kind: str, example: str, after: str
+) -> float:
     if text == "0":
         return 0.0
     found = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){after}", text)

@@ -3,16 +3,16 @@
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
-from fedlocal.report.analysis.by_client import predicted_metrics, split_by_client
+from fedlocal.report.analysis.by_client import list_prediction_metrics, split_by_client
 from fedlocal.report.analysis.final_metrics import direction
-from fedlocal.report.figures.client_curves import draw_clients, has_clients
+from fedlocal.report.figures.client_curves import draw_clients, has_client_scores
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.figures.heat_maps import draw_heat, heat_maps
 from fedlocal.report.figures.lines import save_picture
 from fedlocal.report.figures.panels import (
     OF_CLASSIFIER,
     add_client_panels,
-    classifier_plot,
+    build_classifier_plot,
     figure_of,
 )
 from fedlocal.report.report import Report
@@ -80,12 +80,12 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     if report.published:
         write_published(report.published, names, into)
     draw(report.shown, into / CURVES, report.design)
-    if has_clients(report.groups):
+    if has_client_scores(report.groups):
         draw_clients(report.groups, into / "clients.png", names)
     if parts := split_by_client(report.shown):
         write_client_table(parts, names, into, report.unequal)
-    for kind in OF_CLASSIFIER if "auc" in predicted_metrics(report.groups) else ():
-        plot = classifier_plot(report.shown, kind)
+    for kind in OF_CLASSIFIER if "auc" in list_prediction_metrics(report.groups) else ():
+        plot = build_classifier_plot(report.shown, kind)
         save_picture(figure_of(plot, add_client_panels(plot, report.design)), into / f"{kind}.png")
     if report.heat is not None:
         maps = heat_maps(report.heat_groups, report.heat, report.metric, names)
@@ -103,7 +103,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
     renew_checksums(into, FILES)
 
 
-def outdated_notes(report: Report, into: Path) -> list[str]:
+def note_outdated_comparison(report: Report, into: Path) -> list[str]:
     """Warn if the folder has the files of an earlier `--compare` that predate one of the runs."""
     comparison, summaries = (
         into / "comparison.csv",

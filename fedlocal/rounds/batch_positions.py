@@ -17,7 +17,7 @@ _KEY = "batch positions"
 
 def read_positions(sim: Simulation, state: RunState, members: IntArray) -> IntArray | None:
     """Return the members' positions, [S]; None with `batch_order=round`."""
-    return None if sim.batch_order == "round" else _read_all(sim, state)[members]
+    return None if sim.batch_order == "round" else _read_all_positions(sim, state)[members]
 
 
 def advance_positions(
@@ -26,7 +26,7 @@ def advance_positions(
     """Return the state after these clients have taken these steps."""
     if sim.batch_order == "round":
         return state
-    positions = _read_all(sim, state).copy()
+    positions = _read_all_positions(sim, state).copy()
     np.add.at(positions, clients, steps)
     return state._replace(extensions={**dict(state.extensions), _KEY: positions})
 
@@ -38,7 +38,7 @@ def draw_from_positions(sim: Simulation, plan: RoundPlan, positions: IntArray) -
     return [sequences.draw(client, position, steps) for client, position, steps in members]
 
 
-def _read_all(sim: Simulation, state: RunState) -> IntArray:
+def _read_all_positions(sim: Simulation, state: RunState) -> IntArray:
     if _KEY in state.extensions:
         return state.extensions[_KEY]
     return np.zeros(len(sim.clients), np.int64)

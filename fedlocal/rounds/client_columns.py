@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.rounds.directions import BUILT_IN, OF_STATISTICS, get_declared
+from fedlocal.rounds.directions import BUILT_IN, OF_STATISTICS, get_declared_directions
 from fedlocal.rounds.evaluations.batched_metrics import has_perplexity
 from fedlocal.rounds.evaluations.client_scores import GLOBAL, TUNED
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
@@ -21,8 +21,8 @@ Statistics = dict[str, Callable[[Any], Any]]
 OF_ALL: Statistics = {"n": len, "mean": np.mean, "std": np.std}
 OF_OTHERS = OF_ALL | {"min": np.min, "p10": lambda values: np.percentile(values, 10)}
 OF_GAINS = OF_OTHERS | {
-    "worst10": lambda values: tenth(values),
-    "best10": lambda values: tenth(values, best=True),
+    "worst10": lambda values: average_extreme_decile(values),
+    "best10": lambda values: average_extreme_decile(values, best=True),
 }
 OF_LOSSES = OF_ALL | {"max": np.max, "p90": lambda values: np.percentile(values, 90)}
 
@@ -30,20 +30,20 @@ OF_LOSSES = OF_ALL | {"max": np.max, "p90": lambda values: np.percentile(values,
 def summarize_clients(metrics: OwnMetrics, scores: Sequence[ClientScore]) -> Columns:
     """Return statistics of each metric over the clients for whom it is defined."""
     columns: Columns = {}
-    for name in list_names(scores):
+    for name in list_score_names(scores):
         defined = [value for one in scores if (value := one.values.get(name)) is not None]
         # The deviation of infinite losses is NaN, without a warning for every round.
         with np.errstate(invalid="ignore"):
             for statistic, compute in _select_statistics(metrics, name).items():
-                columns[client_column(name, statistic)] = (
+                columns[format_client_column(name, statistic)] = (
                     float(compute(defined)) if defined else None
                 )
         if _is_pooled(metrics, name):
-            columns[client_column(name, "pooled")] = _pool(metrics, name, scores)
+            columns[format_client_column(name, "pooled")] = _pool(metrics, name, scores)
     return columns
 
 
-def list_names(scores: Iterable[ClientScore]) -> list[str]:
+def list_score_names(scores: Iterable[ClientScore]) -> list[str]:
     """Return the names of the metrics that any client has."""
     return [*dict.fromkeys(name for one in scores for name in one.values)]
 
@@ -52,7 +52,7 @@ def list_client_columns(metrics: OwnMetrics, name: str) -> dict[str, bool | None
     """Return one metric's columns of `summarize_clients`, with their declared directions."""
     is_larger = _get_direction(metrics, name)
     names = [*_select_statistics(metrics, name), *["pooled"] * _is_pooled(metrics, name)]
-    return {client_column(name, one): OF_STATISTICS.get(one, is_larger) for one in names}
+    return {format_client_column(name, one): OF_STATISTICS.get(one, is_larger) for one in names}
 
 
 def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> float | None:
@@ -60,7 +60,7 @@ def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> floa
 
     None if a client with examples has no state.
     """
-    is_accuracy = _plain(name) == "accuracy"
+    is_accuracy = _strip_metric_prefix(name) == "accuracy"
     states = []
     for one in scores:
         if name in one.states:
@@ -69,7 +69,11 @@ def _pool(metrics: OwnMetrics, name: str, scores: Sequence[ClientScore]) -> floa
             return None
         elif not is_accuracy and one.values.get("loss") is not None:
             return None
-    return pool_accuracy(states) if is_accuracy else metrics.of_states(_plain(name), states)
+    return (
+        pool_accuracy(states)
+        if is_accuracy
+        else metrics.of_states(_strip_metric_prefix(name), states)
+    )
 
 
 def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
@@ -78,7 +82,7 @@ def pool_accuracy(states: Sequence[dict[str, Any]]) -> float | None:
     return sum(state["right"] for state in states) / counted if counted else None
 
 
-def metrics_of(sim: Simulation, is_measured: bool = True) -> dict[str, bool | None]:
+def list_metric_directions(sim: Simulation, is_measured: bool = True) -> dict[str, bool | None]:
     """Return the names of all metrics, with whether larger values are better.
 
     A set that the run lacks is not `is_measured`, and has no columns for r2 and perplexity.
@@ -90,7 +94,7 @@ def metrics_of(sim: Simulation, is_measured: bool = True) -> dict[str, bool | No
         names.append("r2")
     if is_measured and has_perplexity(sim.objective):
         names.append("perplexity")
-    return {name: BUILT_IN[name] for name in names} | get_declared(sim.metrics.metrics)
+    return {name: BUILT_IN[name] for name in names} | get_declared_directions(sim.metrics.metrics)
 
 
 def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
@@ -107,47 +111,49 @@ def list_client_metrics(sim: Simulation, names: Iterable[str]) -> list[str]:
 
 def is_optional_score(sim: Simulation, name: str) -> bool:
     """Return whether a client may report this metric, although the server cannot foresee it."""
-    plain = _plain(name)
+    plain = _strip_metric_prefix(name)
     is_known = plain in ("r2", "perplexity") or sim.metrics.is_of_model(plain)
     return is_known and plain.isidentifier() and name in list_client_metrics(sim, [plain])
 
 
-def client_column(name: str, statistic: str) -> str:
+def format_client_column(name: str, statistic: str) -> str:
     """Return the column of a statistic over the clients.
 
-    >>> client_column("accuracy", "mean"), client_column("global.accuracy", "mean")
+    >>> format_client_column("accuracy", "mean"), format_client_column("global.accuracy", "mean")
     ('client_accuracy_mean', 'global_client_accuracy_mean')
     """
     column = f"client_{name.removeprefix(GLOBAL)}_{statistic}"
     return f"global_{column}" if name.startswith(GLOBAL) else column
 
 
-def _plain(name: str) -> str:
+def _strip_metric_prefix(name: str) -> str:
     """Return the name of a client metric without a prefix."""
     return name.removeprefix(TUNED).removeprefix(GLOBAL)
 
 
 def _get_direction(metrics: OwnMetrics, name: str) -> bool | None:
-    return (BUILT_IN | get_declared({**metrics.metrics, **metrics.of_model})).get(_plain(name))
+    return (BUILT_IN | get_declared_directions({**metrics.metrics, **metrics.of_model})).get(
+        _strip_metric_prefix(name)
+    )
 
 
 def _select_statistics(metrics: OwnMetrics, name: str) -> Statistics:
     """Return the statistics over the clients that a metric gets, by the name of their column."""
     if (is_larger := _get_direction(metrics, name)) is not None:
         return OF_GAINS if is_larger else OF_LOSSES
-    if (is_larger := metrics.find_direction(_plain(name))) is None:
+    if (is_larger := metrics.find_direction(_strip_metric_prefix(name))) is None:
         return OF_OTHERS
     # A direction inferred from the name may be wrong, so keep the default statistics too.
     return OF_OTHERS | (OF_GAINS if is_larger else OF_LOSSES)
 
 
-def tenth(values: Sequence[float], best: bool = False) -> float:
+def average_extreme_decile(values: Sequence[float], best: bool = False) -> float:
     """Return the mean of the smallest (or largest) tenth of the values, at least one value.
 
     Reference: Li et al. Fair Resource Allocation in Federated Learning. 2020.
     https://arxiv.org/abs/1905.10497
 
-    >>> tenth([0.5, 0.1, 0.9]), tenth([0.5, 0.1, 0.9], best=True)
+    >>> average_extreme_decile([0.5, 0.1, 0.9]), average_extreme_decile([0.5, 0.1, 0.9], best=True)
     (0.1, 0.9)
     """
     ordered, count = np.sort(values), max(1, len(values) // 10)
@@ -158,4 +164,4 @@ def tenth(values: Sequence[float], best: bool = False) -> float:
 
 def _is_pooled(metrics: OwnMetrics, name: str) -> bool:
     """Return whether a client metric also has a value on the test examples of all clients."""
-    return _plain(name) in ("accuracy", *metrics.pooled)
+    return _strip_metric_prefix(name) in ("accuracy", *metrics.pooled)

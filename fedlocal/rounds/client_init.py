@@ -30,7 +30,7 @@ def init_client(
         correction=strategy.correction.init(x),
         uplink=strategy.uplink.init(x),
         mixing=strategy.mixing.memory(x),
-        own=_init_own(strategy, parts, kept),
+        own=_init_personal_state(strategy, parts, kept),
         companion=_init_companion(strategy.companion, x, parts),
         previous=x if remembers else (),
     )
@@ -43,6 +43,6 @@ def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -
     return CompanionState(companion.init(x), parts.buffers if takes_steps else ())
 
 
-def _init_own(strategy: Strategy, parts: LocalParts, kept: bool) -> PersonalState:
+def _init_personal_state(strategy: Strategy, parts: LocalParts, kept: bool) -> PersonalState:
     inner = () if parts.personal == () else strategy.inner.init(parts.personal)
     return PersonalState(parts.personal, inner, parts.buffers if kept else ())

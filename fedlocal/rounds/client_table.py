@@ -21,7 +21,7 @@ from torch import Tensor
 from fedlocal.rounds.spill_files import spill_rows
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
-from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.running_sums import split_row_indices
 from fedlocal.vectors.trees import Tree, concatenate, leaves, tree_map
 
 # Asynchronous clients add one block each, and one file each if states are offloaded to disk.
@@ -135,9 +135,9 @@ class ClientTable:
         if len(moved):
             block[moved], row[moved] = new, len(ids) + np.arange(len(moved))
             # A few at a time: offloaded rows are copied from file to file.
-            some = consecutive_blocks(len(moved), self.state_nbytes // 4)
+            some = split_row_indices(len(moved), self.state_nbytes // 4)
             parts = chain(parts, (self.take(moved[rows]) for rows in some))
-        blocks = (*self.blocks, _stored(parts, len(ids) + len(moved), spill))
+        blocks = (*self.blocks, _create_block(parts, len(ids) + len(moved), spill))
         kept = np.flatnonzero(~given_up[:-1])
         place = np.full(new + 2, -1)
         place[kept] = np.arange(len(kept))
@@ -153,7 +153,7 @@ class ClientTable:
         block, row = self.block.copy(), self.row.copy()
         for number, (ids, _) in enumerate(first, len(self.blocks)):
             block[ids], row[ids] = number, np.arange(len(ids))
-        stored = (_stored([states], len(ids), spill) for ids, states in first)
+        stored = (_create_block([states], len(ids), spill) for ids, states in first)
         return replace(self, blocks=(*self.blocks, *stored), block=block, row=row).put(*last, spill)
 
     @contextmanager
@@ -197,7 +197,7 @@ class ClientTable:
 
     def in_files(self, spill: str) -> "ClientTable":
         """Return the table with all of its rows offloaded to files in the folder `spill`."""
-        blocks = (b if b.spilled else _stored([b.states], b.size, spill) for b in self.blocks)
+        blocks = (b if b.spilled else _create_block([b.states], b.size, spill) for b in self.blocks)
         return replace(self, blocks=tuple(blocks))
 
     def _source(self, number: int) -> Block:
@@ -234,7 +234,7 @@ def _given_up(sizes: IntArray, live: IntArray, most: int) -> NDArray[np.bool_]:
     return gone
 
 
-def _stored(parts: Iterable[Tree], size: int, spill: str | None) -> Block:
+def _create_block(parts: Iterable[Tree], size: int, spill: str | None) -> Block:
     """Return the block of `size` rows, which are given in consecutive parts."""
     if spill is not None:
         return Block(spill_rows(iter(parts), size, Path(spill)), size, spilled=True)

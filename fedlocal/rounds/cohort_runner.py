@@ -11,7 +11,7 @@ from fedlocal.objective import Objective, padding_is_exact
 from fedlocal.objective.gradients import Gradients
 from fedlocal.objective.network.memory_options import describe_memory_options
 from fedlocal.objective.network.writes import get_writes
-from fedlocal.objective.steps.trimming import with_fixed_length
+from fedlocal.objective.steps.trimming import bind_fixed_length
 from fedlocal.rounds.client import Client
 from fedlocal.rounds.component_watch import WatchedClient, needs_watch
 from fedlocal.rounds.runtime_interface import EXAMPLES_AT_ONCE, Runner, RunSize
@@ -48,7 +48,7 @@ def build_runner(sim: "Simulation") -> Runner:
         in_context=objective.in_context is not None,
         targets=objective.counted_targets,
     )
-    gradients = with_fixed_length(gradients, objective.trimming, objective.y)
+    gradients = bind_fixed_length(gradients, objective.trimming, objective.y)
     period = sim.strategy.period
     steps = ceil(period.steps(period.init(), 0, sim.epochs).mean())
     members = ceil(sim.participation * len(sim.clients))
@@ -106,10 +106,10 @@ def can_pad_batches(sim: "Simulation") -> bool:
     """Return whether padding leaves the gradients of the run's batches unchanged."""
     chunks = [chunk for k in sim.clients.present for chunk in sim.clients.chunks[k]]
     examples = np.concatenate(chunks)
-    return padding_is_exact(sim.objective, sim.start, sim.own, _list_widths(sim), examples)
+    return padding_is_exact(sim.objective, sim.start, sim.own, _list_batch_sizes(sim), examples)
 
 
-def _list_widths(sim: "Simulation") -> list[int]:
+def _list_batch_sizes(sim: "Simulation") -> list[int]:
     """Return the numbers of examples in batches and in parts of full gradients."""
     widths = sim.widths[sim.clients.present]
     strategy = sim.strategy

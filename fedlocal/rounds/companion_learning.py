@@ -12,7 +12,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import Batch, LocalParts
 from fedlocal.objective.loss_context import ClientContext
 from fedlocal.objective.precision import products_in
-from fedlocal.rounds.cohort import count_labels, select_members, trained_examples
+from fedlocal.rounds.cohort import count_labels, list_training_examples, select_members
 from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import BatchGradient, LearnsOnReceipt
@@ -53,7 +53,7 @@ def _draw_batches(
     sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, share: float
 ) -> list[BatchGradient]:
     """Return the full mini-batches, at least one, of a random share of one member's examples."""
-    client, (examples,) = int(plan.members[0]), trained_examples(sim, plan)
+    client, (examples,) = int(plan.members[0]), list_training_examples(sim, plan)
     rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
     width = min(int(sim.widths[client]), len(examples))
     count = max(int(share * len(examples)) // width, 1)

@@ -49,7 +49,7 @@ class ComponentWatch:
     """
 
     def __init__(self, strategy: Strategy) -> None:
-        self._parts = _find_parts(strategy)
+        self._parts = _find_watched_components(strategy)
         self._unreported = self._parts
         self._rounds = 0
         self.reason = ""
@@ -111,7 +111,7 @@ class WatchedClient(Client):
     watch: ComponentWatch = field(kw_only=True)
 
 
-def watch_of(client: object) -> ComponentWatch | None:
+def get_component_watch(client: object) -> ComponentWatch | None:
     """Return the watch of a client's components; None if all of them are fedlocal's."""
     return client.watch if isinstance(client, WatchedClient) else None
 
@@ -124,10 +124,10 @@ def unit_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
 
 def needs_watch(strategy: Strategy) -> bool:
     """Return whether a strategy has components that are defined outside of `fedlocal`."""
-    return bool(_find_parts(strategy))
+    return bool(_find_watched_components(strategy))
 
 
-def _find_parts(strategy: Strategy) -> list[_Watched]:
+def _find_watched_components(strategy: Strategy) -> list[_Watched]:
     """Return the outermost objects in each slot whose classes are not in `fedlocal`."""
     parts: list[_Watched] = []
     for slot, component in strategy.components():

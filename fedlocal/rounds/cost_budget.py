@@ -32,7 +32,7 @@ class CostBudget(NamedTuple):
         return cost >= self.limit - slack
 
 
-def sets_budget(goal: Mapping[str, Any] | None) -> bool:
+def is_budget_goal(goal: Mapping[str, Any] | None) -> bool:
     """Return whether the settings of a goal, which need not be valid, describe a budget."""
     if not goal or goal.get("target") is None or not goal.get("stop"):
         return False

@@ -51,7 +51,7 @@ _OF_CLIENTS = re.compile(r"(?:global_)?client_(.+)_(n|std|mean|min|max|pooled|(?
 OF_STATISTICS = {"n": True, "std": False}
 
 
-def get_declared(metrics: Mapping[str, object]) -> dict[str, bool | None]:
+def get_declared_directions(metrics: Mapping[str, object]) -> dict[str, bool | None]:
     """Return `higher_is_better` of each metric; None for a metric without it."""
     return {name: getattr(metric, DECLARED, None) for name, metric in metrics.items()}
 
@@ -77,25 +77,25 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
     if declared.get(own) is not None:
         return declared[own]
     words = re.sub("(?<=[a-z])(?=[A-Z][a-z0-9])", "_", column).lower()
-    if _find_last(_REVERSED, words):
+    if _find_last_match(_REVERSED, words):
         return None
     # `rounds_to_accuracy` counts rounds, and `accuracy_per_round` is an accuracy.
     head, *rest = re.split("_(?:to|per|at|after|until)_", words)
-    if rest and not _find_last(f"{_LARGER}|(?!err)(?:{_SMALLER})|{_COSTS}", words):
+    if rest and not _find_last_match(f"{_LARGER}|(?!err)(?:{_SMALLER})|{_COSTS}", words):
         # `tpr_at_1_fpr` is no false positive rate.
         words = head
     for part in (head, words):
         # A tie is one word, such as `f1loss`.
-        larger, smaller = _find_last(_LARGER, part), _find_last(_SMALLER, part)
+        larger, smaller = _find_last_match(_LARGER, part), _find_last_match(_SMALLER, part)
         if larger or smaller:
             return larger > smaller
         if (of_metric := declared.get(max(within, key=len, default=""))) is not None:
             return of_metric
-        larger = _find_last(_OFTEN_LARGER, part)
-        smaller = _find_last(f"{_OFTEN_SMALLER}|{_COSTS}", part)
+        larger = _find_last_match(_OFTEN_LARGER, part)
+        smaller = _find_last_match(f"{_OFTEN_SMALLER}|{_COSTS}", part)
         if larger or smaller:
             return None if larger and smaller else bool(larger)
-        if _find_last(_TASK_SCORES, part) and not _find_last("neg|negative", part):
+        if _find_last_match(_TASK_SCORES, part) and not _find_last_match("neg|negative", part):
             return True
     return None
 
@@ -105,7 +105,7 @@ def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | 
 
     A key of a `ModelMetric`'s dict precedes the metric's name: test_f1_wer is a word error rate.
     """
-    declared = get_declared(metrics)
+    declared = get_declared_directions(metrics)
     name = max((one for one in metrics if f"_{one}_" in f"_{column}_"), key=len, default="")
     if isinstance(metrics.get(name), ModelMetric) and declared[name] is None:
         of_key = infer_direction(f"_{column}".replace(f"_{name}_", "_", 1)[1:])
@@ -114,16 +114,17 @@ def find_metric_direction(column: str, metrics: Mapping[str, object]) -> bool | 
     return infer_direction(column, declared)
 
 
-def _find_last(pattern: str, words: str) -> int:
+def _find_last_match(pattern: str, words: str) -> int:
     """Return the position after the last match of whole words; 0 if there is none."""
     matches = re.finditer(f"(?<![a-z])(?:{pattern})(?![a-z])", words)
     return max((match.end() for match in matches), default=0)
 
 
-def beyond_names(columns: Mapping[str, bool | None]) -> dict[str, bool]:
+def select_direction_overrides(columns: Mapping[str, bool | None]) -> dict[str, bool]:
     """Return the declared directions that `infer_direction` would miss or get wrong.
 
-    >>> beyond_names({"test_loss": False, "test_background": True, "test_other": None})
+    >>> directions = {"test_loss": False, "test_background": True, "test_other": None}
+    >>> select_direction_overrides(directions)
     {'test_background': True}
     """
     return {

@@ -6,7 +6,7 @@ from fedlocal.rounds.metrics import columns_of
 from fedlocal.rounds.simulation import Simulation
 
 
-def check_measured(sim: Simulation, away: bool) -> None:
+def check_columns_measured(sim: Simulation, away: bool) -> None:
     """Raise ValueError if the goal or an adaptive period reads a metric that is never measured.
 
     Args:
@@ -14,7 +14,7 @@ def check_measured(sim: Simulation, away: bool) -> None:
         away: Whether the clients run on other machines.
     """
     period = sim.strategy.period
-    absent = empty_columns(sim, away)
+    absent = list_empty_columns(sim, away)
     parts = "the personal parts of the model" if sim.has_personal else "the training examples"
     why = f"is empty in every row, as {parts} stay on their machines"
     if sim.goal.is_set and sim.goal.metric in absent:
@@ -27,8 +27,8 @@ def check_measured(sim: Simulation, away: bool) -> None:
         raise ValueError(f"{name} with loss={period.column} {why}; use loss=local_loss")
 
 
-def empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
-    """Return the columns that cannot be measured; `away` as in `check_measured`."""
+def list_empty_columns(sim: Simulation, away: bool) -> tuple[str, ...]:
+    """Return the columns that cannot be measured; `away` as in `check_columns_measured`."""
     if sim.has_personal and away:
         return tuple(name for name in columns_of(sim) if not name.startswith("client_"))
     if sim.train is not None:

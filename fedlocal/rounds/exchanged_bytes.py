@@ -45,10 +45,10 @@ def summarize_exchanged_bytes(state: RunState) -> dict[str, int]:
     """Return the entries of a run's summary; none for a run in one process."""
     if not has_exchanged_bytes(state):
         return {}
-    return summarize_count(*state.extensions[_KEY])
+    return summarize_byte_count(*state.extensions[_KEY])
 
 
-def summarize_count(total: int, first_round: int) -> dict[str, int]:
+def summarize_byte_count(total: int, first_round: int) -> dict[str, int]:
     """Return the entries of a run's summary for the bytes since the start of a round."""
     entries = {EXCHANGED_BYTES: total}
     if first_round > 1:

@@ -6,11 +6,11 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.vectors.trees import Tree
 
 
-def full_gradient(
+def compute_full_gradient(
     gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
 ) -> Tree:
     """Compute the gradient at x over all of a client's examples, [P]; () where none are given."""
@@ -18,10 +18,10 @@ def full_gradient(
     def of(batch: Batch) -> Tensor:
         return gradients.plain(x, parts, batch._replace(known=context)).shared
 
-    return _over_all(of, full_batch, x.dtype)
+    return _average_over_examples(of, full_batch, x.dtype)
 
 
-def full_loss(
+def compute_full_loss(
     gradients: Gradients, x: Tensor, parts: LocalParts, full_batch: Tree, context: Tree = ()
 ) -> Tree:
     """Compute the loss at x over all of a client's examples, []; () where none are given."""
@@ -29,10 +29,12 @@ def full_loss(
     def of(batch: Batch) -> Tensor:
         return gradients.plain(x, parts, batch._replace(known=context)).loss
 
-    return _over_all(of, full_batch, x.dtype)
+    return _average_over_examples(of, full_batch, x.dtype)
 
 
-def _over_all(value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype) -> Tree:
+def _average_over_examples(
+    value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype
+) -> Tree:
     """Return the mean of a value over all of a client's examples; () where none are given."""
     if full_batch == ():
         return ()
@@ -41,7 +43,7 @@ def _over_all(value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.d
     def at(part: int) -> Tensor:
         keyed = key if key == () else key + part
         mask = real if real == () else real[part]
-        return widen(value(Batch(indices[part], mask, key=keyed)))
+        return widen_to_float32(value(Batch(indices[part], mask, key=keyed)))
 
     if real == ():
         # One part, or parts of equal length: their mean.

@@ -17,7 +17,7 @@ TO_TARGET = ("rounds_to_target", "bytes_to_target", "sim_seconds_to_target")
 Rows = Sequence[Mapping[str, Any]]
 
 
-def larger_is_better(metric: str, mode: str = "auto") -> bool:
+def is_larger_better(metric: str, mode: str = "auto") -> bool:
     """Return the direction of a metric, by its name if the mode leaves it open."""
     return bool(infer_direction(metric)) if mode == "auto" else mode == "max"
 
@@ -126,7 +126,7 @@ class Goal:
         """Return the cost of reaching the target: None values if missed, {} without a target."""
         if self.target is None:
             return {}
-        spent = (_spent(row) for row in rows if self.reached(row))
+        spent = (_read_costs(row) for row in rows if self.reached(row))
         return next(spent, dict.fromkeys(TO_TARGET))
 
     def _given_up(self, rows: Rows) -> bool:
@@ -143,7 +143,7 @@ class Goal:
 
     def _signed(self, value: float) -> float:
         """Return the value with the sign for which larger is better."""
-        return value if larger_is_better(self.column, self.mode) else -value
+        return value if is_larger_better(self.column, self.mode) else -value
 
 
 def find_budget(goal: Goal) -> CostBudget | None:
@@ -174,6 +174,6 @@ def _check_budget(goal: Goal) -> None:
     check_number(f"goal.target of {goal.column}", goal.target, above=0)
 
 
-def _spent(row: Mapping[str, Any]) -> dict[str, Any]:
+def _read_costs(row: Mapping[str, Any]) -> dict[str, Any]:
     moved = row["uplink_bytes"] + row["downlink_bytes"]
     return dict(zip(TO_TARGET, (row["round"], moved, row["sim_seconds"]), strict=True))

@@ -5,21 +5,21 @@ import torch
 from torch import Tensor
 
 from fedlocal.rounds.cohort import select_members
-from fedlocal.rounds.extensions.guard import LEAVES_OUT, guard_of, reason
+from fedlocal.rounds.extensions.guard import LEAVES_OUT, get_guard, reason
 from fedlocal.rounds.memory_needs import single_update_readers
 from fedlocal.rounds.population import InProcess, in_parts
 from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.run_state import RoundPlan, RunState
-from fedlocal.rounds.server import round_info
+from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import stack_readers
+from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.running_sums import (
     Rows,
     RunningSums,
-    consecutive_blocks,
     is_large,
+    split_row_indices,
 )
 from fedlocal.vectors.stacking import summed
 
@@ -40,7 +40,7 @@ def exchange_gradients(
     plan = plan._replace(members=members, steps=plan.steps_of(members))
     if len(members) == 0:
         return state, plan
-    mode = guard_of(sim).mode
+    mode = get_guard(sim).mode
     bad = ~length(gradients).isfinite().cpu().numpy() & (mode != "off")
     if bad.any() and mode not in LEAVES_OUT:
         state = state._replace(divergence=reason(sim, members, bad, "gradient"))
@@ -50,9 +50,9 @@ def exchange_gradients(
         members, gradients = members[~bad], gradients[good]
     if len(members) == 0:
         return state, plan
-    info = round_info(sim, state, plan, members)
-    if isinstance(gradients, Tensor) and _sums_gradients(sim, len(members)):
-        stack, blocks = gradients, consecutive_blocks(len(members), len(sim.start))
+    info = build_round_info(sim, state, plan, members)
+    if isinstance(gradients, Tensor) and _can_sum_gradients(sim, len(members)):
+        stack, blocks = gradients, split_row_indices(len(members), len(sim.start))
         gradients = summed(((rows, stack[rows]) for rows in blocks), info.weights)
     gradients = sim.hooks.screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)
@@ -63,11 +63,11 @@ def _gradients(sim: Simulation, state: RunState, plan: RoundPlan) -> tuple[IntAr
     """Return the members that answer and their gradients; only the sum where that is enough."""
     if isinstance(sim.population, SpansRanks) and not sim.once(single_update_readers):
         return plan.members, _sum_over_ranks(sim, state, plan, sim.population.ranks)
-    is_here = type(sim.population) is InProcess and guard_of(sim).mode not in LEAVES_OUT
-    if not (is_here and _sums_gradients(sim, len(plan.members))):
+    is_here = type(sim.population) is InProcess and get_guard(sim).mode not in LEAVES_OUT
+    if not (is_here and _can_sum_gradients(sim, len(plan.members))):
         return sim.population.gradients(sim, state, plan)
     parts = ((rows, some.gradients()) for rows, some in in_parts(sim, state, plan))
-    return plan.members, summed(parts, round_info(sim, state, plan, plan.members).weights)
+    return plan.members, summed(parts, build_round_info(sim, state, plan, plan.members).weights)
 
 
 def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ranks) -> RunningSums:
@@ -76,12 +76,14 @@ def _sum_over_ranks(sim: Simulation, state: RunState, plan: RoundPlan, ranks: Ra
     own = select_members(plan, places)
     parts = ((places[rows], some.gradients()) for rows, some in in_parts(sim, state, own))
     nothing = [(np.array([0]), torch.zeros_like(sim.start)[None])] if len(places) == 0 else None
-    sums = summed(nothing or parts, round_info(sim, state, plan, plan.members, lazy=True).weights)
+    sums = summed(
+        nothing or parts, build_round_info(sim, state, plan, plan.members, lazy=True).weights
+    )
     # The norms of the other ranks' rows are zero here.
     sums.join(ranks.add_up(sums.lengths), ranks.add_up)
     return sums
 
 
-def _sums_gradients(sim: Simulation, count: int) -> bool:
+def _can_sum_gradients(sim: Simulation, count: int) -> bool:
     """Return whether `count` gradients are accumulated in a running sum instead of stacked."""
-    return is_large(count, len(sim.start)) and not stack_readers(sim.strategy)
+    return is_large(count, len(sim.start)) and not list_stack_readers(sim.strategy)

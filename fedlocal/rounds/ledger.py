@@ -103,7 +103,9 @@ def save_ledger(ledger: Ledger, path: Path) -> None:
     """
     records = ledger.records
     columns = by_round(records)
-    columns |= {key: _joined([getattr(one, key) for one in records]) for key in BY_MEMBER}
+    columns |= {
+        key: _concatenate_arrays([getattr(one, key) for one in records]) for key in BY_MEMBER
+    }
     if ledger.examples is not None:
         columns |= {"examples": ledger.examples, "batch_size": np.array(ledger.batch_size)}
     np.savez_compressed(path, format=np.array(FORMAT), **columns)
@@ -142,7 +144,7 @@ def pack_records(records: Sequence[RoundRecord]) -> dict[str, Array]:
         arrays = [getattr(one, key) for one in records]
         new = [index == 0 or one is not arrays[index - 1] for index, one in enumerate(arrays)]
         columns[f"new_{key}"] = np.array(new, dtype=np.bool_)
-        columns[key] = _joined(list(compress(arrays, new)))
+        columns[key] = _concatenate_arrays(list(compress(arrays, new)))
     return columns
 
 
@@ -190,7 +192,7 @@ def _records(
         )
 
 
-def _joined(parts: list[IntArray]) -> IntArray:
+def _concatenate_arrays(parts: list[IntArray]) -> IntArray:
     return np.concatenate(parts) if parts else np.array([], dtype=np.int64)
 
 

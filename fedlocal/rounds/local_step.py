@@ -16,7 +16,7 @@ from fedlocal.rounds.run_state import (
     SentModel,
 )
 from fedlocal.slots import Companion, InnerOptimiser, View
-from fedlocal.slots.correction.after_step import corrects_after_step, shift_model
+from fedlocal.slots.correction.after_step import has_post_step_shift, shift_model
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
@@ -55,12 +55,12 @@ class LocalStep:
             state = correction if self.hooks.updates_state else at_start.correction
             x = shift_model(self.strategy.correction, x, state, control, lr)
         if self.hooks.delay:
-            sent = _until_sent(local.sent, x)
+            sent = _advance_sent_model(local.sent, x)
         personal = self._step_own(local.own, grad, lr)
         loss_sum, step_sum = local.loss_sum + loss, local.step_sum + lr
         after = LocalState(x, buffers, loss_sum, step_sum, personal, correction, companion, sent)
         if batch.shared != ():
-            after = _one_part(batch.shared, local, after)
+            after = _select_shared_or_personal(batch.shared, local, after)
         # The state of a client that has finished its steps stays the same.
         return after if batch.active == () else select(batch.active, after, before)
 
@@ -72,7 +72,10 @@ class LocalStep:
         if self._sends_gradients:
             targets = self.gradients.targets(batch).to(sent.targets.dtype)
             # The mean over no targets is NaN in torch's losses.
-            sent, loss = _with_batch(sent, direction, targets), torch.where(targets > 0, loss, 0.0)
+            sent, loss = (
+                _accumulate_gradient(sent, direction, targets),
+                torch.where(targets > 0, loss, 0.0),
+            )
         else:
             x, buffers = self.strategy.inner.step(x, direction, buffers, lr)
         if self._adds_up:
@@ -159,7 +162,7 @@ class LocalStep:
     @cached_property
     def _shifts(self) -> bool:
         """True if the correction shifts the model after the optimizer's step."""
-        return corrects_after_step(self.strategy.correction)
+        return has_post_step_shift(self.strategy.correction)
 
     @cached_property
     def _adds_up(self) -> bool:
@@ -182,19 +185,19 @@ def _replaced(point: Tensor) -> Tensor:
     )
 
 
-def _with_batch(before: MeanGradient, gradient: Tensor, targets: Tensor) -> MeanGradient:
+def _accumulate_gradient(before: MeanGradient, gradient: Tensor, targets: Tensor) -> MeanGradient:
     """Add one batch's gradient [P] to the mean gradient, weighted by its `targets` []."""
     total = before.targets + targets
     mean = before.gradient + targets / total * (gradient - before.gradient)
     return MeanGradient(torch.where(targets > 0, mean, before.gradient), total)
 
 
-def _until_sent(before: SentModel, x: Tensor) -> SentModel:
+def _advance_sent_model(before: SentModel, x: Tensor) -> SentModel:
     """Count one step, and record its model x [P] unless the client has already sent."""
     return SentModel(torch.where(before.left > 0, x, before.x), before.left - 1)
 
 
-def _one_part(shared: Tensor, before: LocalState, after: LocalState) -> LocalState:
+def _select_shared_or_personal(shared: Tensor, before: LocalState, after: LocalState) -> LocalState:
     """Keep the step of the shared parameters if `shared` [], else that of the personal ones."""
     still = before.own._replace(buffers=after.own.buffers)
     return select(

@@ -19,7 +19,7 @@ from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.region_rows import can_share_rows
 from fedlocal.rounds.runtime_interface import TrainsInGroups
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import stack_readers
+from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.utils.opt_in import opted_in
 
 # Extensions that read no more of an update than its norm and its loss, and no old client state.
@@ -32,7 +32,7 @@ READ_NEITHER = (
 READ_UPDATES = (Diagnostics, ByzantineAttack, WithinDeadline)
 
 
-def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
+def find_group_runner(sim: Simulation) -> type[TrainsInGroups] | None:
     """Return the runner's class if it delivers results group by group in this process."""
     is_here = type(sim.population) in (InProcess, OnRanks) and has_cohorts(sim)
     return opted_in(sim.cohort, "run", TrainsInGroups) if is_here else None
@@ -40,8 +40,8 @@ def trains_in_groups(sim: Simulation) -> type[TrainsInGroups] | None:
 
 def single_update_readers(sim: Simulation) -> list[str]:
     """Return the names of the components and extensions that read the update of each client."""
-    names = (describe_extension(sim, each) for each in sim.extensions if _reads_updates(each))
-    return [*dict.fromkeys([*stack_readers(sim.strategy), *names])]
+    names = (describe_extension(sim, each) for each in sim.extensions if _is_update_reader(each))
+    return [*dict.fromkeys([*list_stack_readers(sim.strategy), *names])]
 
 
 def old_state_readers(sim: Simulation) -> list[str]:
@@ -55,16 +55,16 @@ def list_state_readers(sim: Simulation) -> list[str]:
     # The last two only restore states, which each rank can do for its own clients.
     harmless = ByzantineAttack, WithinDeadline, SkipBadUpdates, EnoughUpdates
     readers = (each for each in sim.extensions if type(each) not in harmless)
-    return [describe_extension(sim, each) for each in readers if _reads_updates(each)]
+    return [describe_extension(sim, each) for each in readers if _is_update_reader(each)]
 
 
-def stores_rows_once(sim: Simulation) -> bool:
+def can_store_region_rows(sim: Simulation) -> bool:
     """Return whether the server's state may have one stored row for each region."""
-    is_read = not trains_in_groups(sim) or single_update_readers(sim) or old_state_readers(sim)
+    is_read = not find_group_runner(sim) or single_update_readers(sim) or old_state_readers(sim)
     return can_share_rows(sim.strategy, len(sim.clients), len(sim.start)) and not is_read
 
 
-def _reads_updates(extension: Extension) -> bool:
+def _is_update_reader(extension: Extension) -> bool:
     if type(extension) is WithinDeadline:
         return extension.options.late == "next_round"
     if type(extension) is Diagnostics:

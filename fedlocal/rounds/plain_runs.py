@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
 
 
-def without_ranks(sim: "Simulation") -> "Simulation":
+def derive_single_process(sim: "Simulation") -> "Simulation":
     """Return the run with the runtime of one process, which never waits for other processes."""
     return replace(sim, runtime=getattr(sim.runtime, "inner", sim.runtime))
 

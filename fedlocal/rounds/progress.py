@@ -8,7 +8,7 @@ from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, columns_of
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.vectors.shared_rows import unshared
 
 
@@ -49,7 +49,7 @@ class RunLength(Protocol):
 
 def initial_progress(sim: Simulation) -> Progress:
     """Return the progress before the first round."""
-    return Progress(initial_state(sim), [], [])
+    return Progress(init_run_state(sim), [], [])
 
 
 def add_new_columns(sim: Simulation, progress: Progress) -> Progress:
@@ -72,7 +72,7 @@ def has_all_rounds(length: RunLength, history: list[Row]) -> bool:
     return len(history) >= length.rounds or length.goal.met(history)
 
 
-def with_whole_stacks(progress: Progress) -> Progress:
+def expand_shared_rows(progress: Progress) -> Progress:
     """Return the progress without `SharedRows`, which a checkpoint may hold."""
     state, best = unshared((progress.state, progress.best or ()))
     return progress._replace(state=state, best=best or None)

@@ -22,14 +22,14 @@ from fedlocal.rounds.in_flight import (
     InFlight,
     create_in_flight,
     plan_exchange,
-    read_model,
     receive,
+    record_dispatch,
 )
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.utils.device import seconds_when_done
+from fedlocal.utils.device import read_synchronized_time
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -49,7 +49,7 @@ class EventSource(ABC):
 def run_real_round(sim: Simulation, state: RunState) -> tuple[RunState, Row, RoundRecord]:
     """Follow the events up to the K-th arrival; see `run_exchanges`."""
     if state.round_index == 0:
-        _compare_sizes(sim)
+        _warn_of_size_mismatch(sim)
         state = state._replace(in_flight=create_in_flight(sim, state))
     return run_exchanges(sim, state, _follow_to_arrival)
 
@@ -71,7 +71,7 @@ def choose_steps(sim: Simulation, state: RunState, client: int) -> int:
 
 def open_request(sim: Simulation, state: RunState, event: Event) -> RunState:
     """Return the state after a dispatch."""
-    in_flight = read_model(sim, state, event.client, event.steps, arrival=event.seconds)
+    in_flight = record_dispatch(sim, state, event.client, event.steps, arrival=event.seconds)
     is_client = np.arange(len(sim.clients)) == event.client
     in_flight = in_flight._replace(
         done=np.where(is_client, in_flight.exchanges, in_flight.done),
@@ -88,7 +88,7 @@ def build_request(state: RunState, client: int) -> tuple[RunState, RoundPlan]:
     return state._replace(round_index=plan.round_index, server=server), plan
 
 
-def _compare_sizes(sim: Simulation) -> None:
+def _warn_of_size_mismatch(sim: Simulation) -> None:
     stored = sim.clock.sizes if isinstance(sim.clock, StoredClock) else ()
     for client, (before, now) in enumerate(zip(stored, sim.clients.counts, strict=False)):
         if before is not None and abs(before - now) > 0.5:
@@ -113,7 +113,7 @@ def _follow_to_arrival(sim: Simulation, state: RunState) -> tuple[RunState, Exch
         apply_event = open_request if event.kind is EventKind.DISPATCH else _abandon_request
         state = apply_event(sim, state, event)
     state, upload, noise = _take_update(sim, state, event.client)
-    seconds = seconds_when_done(sim.start.device) - began
+    seconds = read_synchronized_time(sim.start.device) - began
     state = state._replace(training_seconds=state.training_seconds + seconds)
     state, exchange, has_stepped = apply_update(sim, state, event.client, upload, noise)
     return receive(state, event.client, has_stepped), exchange

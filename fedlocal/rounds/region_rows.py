@@ -28,7 +28,9 @@ def can_share_rows(strategy: Strategy, num_clients: int, size: int) -> bool:
     return known and MixesRegions in type(strategy.mixing).__bases__ and is_large(num_clients, size)
 
 
-def initial_server(strategy: Strategy, x: Tensor, num_clients: int, buffers: Tree) -> ServerState:
+def init_compact_server(
+    strategy: Strategy, x: Tensor, num_clients: int, buffers: Tree
+) -> ServerState:
     """Return the state of `init_server`; rows that can be shared are views of a single row."""
     if not can_share_rows(strategy, num_clients, len(x)):
         return init_server(strategy, x, num_clients, buffers)
@@ -38,7 +40,7 @@ def initial_server(strategy: Strategy, x: Tensor, num_clients: int, buffers: Tre
     return ServerState(anchor, inner, correction, mixing, outer, (), buffers)
 
 
-def with_shared_rows(strategy: Strategy, state: RunState) -> RunState:
+def share_region_rows(strategy: Strategy, state: RunState) -> RunState:
     """Return the state with one stored row for each region."""
     anchor = state.server.anchor
     if isinstance(anchor, SharedRows):

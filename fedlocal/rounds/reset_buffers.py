@@ -14,7 +14,7 @@ from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.trees import expand, leaves, take, tree_map
 
 
-def are_reset(strategy: Strategy) -> bool:
+def is_optimizer_state_reset(strategy: Strategy) -> bool:
     """Return whether every round resets the optimizer state, so that it need not be stored."""
     inner = strategy.inner
     if not isinstance(inner, Buffered) or inner.buffers != "reset" or strategy.sends_gradients:
@@ -22,17 +22,17 @@ def are_reset(strategy: Strategy) -> bool:
     return type(inner).begin is Buffered.begin and type(inner).output is InnerOptimiser.output
 
 
-def without_buffers(state: ClientState) -> ClientState:
+def drop_optimizer_state(state: ClientState) -> ClientState:
     """Drop the optimizer state of a client's shared and personal parameters."""
     return state._replace(inner=(), own=state.own._replace(inner=()))
 
 
-def lacks_buffers(state: ClientState) -> bool:
-    """Return whether a client state has no optimizer state; see `without_buffers`."""
+def lacks_optimizer_state(state: ClientState) -> bool:
+    """Return whether a client state has no optimizer state; see `drop_optimizer_state`."""
     return state.inner == () and state.own.inner == ()
 
 
-def with_buffers(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
+def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
     """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
     own = state.own
     own = own if own.personal == () else own._replace(inner=inner.init(own.personal))
@@ -42,14 +42,16 @@ def with_buffers(state: ClientState, inner: InnerOptimiser, x: Tensor) -> Client
 def add_small_buffers(state: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
     """Add optimizer state to a client's initial state, unless `count` models are large."""
     size = len(x) + sum(tensor.numel() for tensor in leaves(state.own.personal))
-    is_wanted = are_reset(strategy) and not is_large(count, size)
-    return with_buffers(state, strategy.inner, x) if is_wanted else state
+    is_wanted = is_optimizer_state_reset(strategy) and not is_large(count, size)
+    return add_optimizer_state(state, strategy.inner, x) if is_wanted else state
 
 
-def all_with_buffers(states: ClientState, strategy: Strategy, x: Tensor, count: int) -> ClientState:
+def fill_optimizer_states(
+    states: ClientState, strategy: Strategy, x: Tensor, count: int
+) -> ClientState:
     """Fill missing optimizer state in client states [count, ...] with views of zeros."""
-    if not (are_reset(strategy) and lacks_buffers(states)):
+    if not (is_optimizer_state_reset(strategy) and lacks_optimizer_state(states)):
         return states
-    one = with_buffers(take(states, 0), strategy.inner, x)
+    one = add_optimizer_state(take(states, 0), strategy.inner, x)
     shared, personal = expand(tree_map(torch.zeros_like, (one.inner, one.own.inner)), count)
     return states._replace(inner=shared, own=states.own._replace(inner=personal))

@@ -8,22 +8,22 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.messages.summed import SummedMessages, decoded
+from fedlocal.rounds.messages.summed import SummedMessages, decode_uploads
 from fedlocal.rounds.region_rows import shared
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, ServerState, Upload
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.start_models import start_models
+from fedlocal.rounds.start_models import build_start_models
 from fedlocal.slots import Compressor, Round, Timing, Updates
 from fedlocal.slots.capabilities import ForwardsUpdates, RunsOnClients, TracksDirection
 from fedlocal.slots.correction.after_step import compute_step_lengths
-from fedlocal.slots.correction.example_weights import weighs_examples
+from fedlocal.slots.correction.example_weights import is_example_weighted
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.mixing.regions import MixesRegions
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.shared_rows import SharedRows, distinct_rows
+from fedlocal.vectors.shared_rows import SharedRows, get_distinct_rows
 from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
 
 
@@ -62,7 +62,7 @@ class _LazyRound(Round):
         return self[Round._fields.index("read")][:]  # type: ignore[index]
 
 
-def round_info(
+def build_round_info(
     sim: Simulation,
     state: RunState,
     plan: RoundPlan,
@@ -95,13 +95,13 @@ def round_info(
         return torch.as_tensor(value, dtype=like.dtype).to(like.device)
 
     rows = torch.as_tensor(members, device=like.device) if choice == () else choice
-    read = start_models(sim, state.server.anchor, rows, members, plan.round_index, lazy)
+    read = build_start_models(sim, state.server.anchor, rows, members, plan.round_index, lazy)
     return (_LazyRound if isinstance(read, LazyRows) else Round)(
         round_index=plan.round_index,
         read=read,
         weights=placed(weights),
-        fraction=_fraction(sim, members),
-        lr=placed(average_rates(rates)),
+        fraction=_compute_cohort_fraction(sim, members),
+        lr=placed(average_learning_rates(rates)),
         steps=placed(steps),
         step_sums=placed(torch.cumsum(effective, 0)[torch.from_numpy(answered - 1)]),
         seed=sim.seed,
@@ -111,26 +111,26 @@ def round_info(
     )
 
 
-def _fraction(sim: Simulation, members: IntArray) -> float:
+def _compute_cohort_fraction(sim: Simulation, members: IntArray) -> float:
     """Return `Round.fraction` of a cohort."""
-    if weighs_examples(sim.strategy.correction):
+    if is_example_weighted(sim.strategy.correction):
         return float(sim.weight_counts[members].sum() / sim.weight_counts.sum())
     return len(members) / len(sim.clients)
 
 
-def received_of(
+def build_received_updates(
     sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
 ) -> ReceivedUpdates | None:
     """Return the clients' uploads together with their `Round`; None if there are no uploads."""
     if answers.uploads is None:
         return None
     members, is_summed = answers.members, isinstance(answers.uploads.message, SummedMessages)
-    info = round_info(sim, state, plan, members, answers.uploads.choice, lazy=is_summed)
-    info = by_targets(sim, info, answers.uploads)
+    info = build_round_info(sim, state, plan, members, answers.uploads.choice, lazy=is_summed)
+    info = weigh_by_targets(sim, info, answers.uploads)
     return ReceivedUpdates(members, answers.uploads, answers.noise, info, np.zeros_like(members))
 
 
-def by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
+def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
     """Weight uploaded gradients by their numbers of targets, as in one combined batch.
 
     If the uploads carry no target counts, as with model updates, return `info` unchanged.
@@ -142,12 +142,12 @@ def by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
     return info._replace(weights=weights, scale=1.0, clip_norm=sim.objective.clip_norm)
 
 
-def mean_step_size(sim: Simulation, plan: RoundPlan) -> float:
+def compute_mean_lr(sim: Simulation, plan: RoundPlan) -> float:
     """Return the mean learning rate of the shared parameters."""
-    return average_rates(sim.step_sizes(plan)[sim.personal_steps :])
+    return average_learning_rates(sim.step_sizes(plan)[sim.personal_steps :])
 
 
-def average_rates(rates: FloatArray) -> float:
+def average_learning_rates(rates: FloatArray) -> float:
     """Return the mean of learning rates; exact where all are equal."""
     return float(rates[0]) if (rates == rates[0]).all() else fsum(rates) / len(rates)
 
@@ -183,9 +183,9 @@ def server_round(
         The next state and the message of the broadcast, every tensor [A, ...]; () as the message
         if the server takes no step yet, or clients must receive the full global model.
     """
-    size = distinct_rows(state.anchor).shape[1]
+    size = get_distinct_rows(state.anchor).shape[1]
     # This may be summed messages, which some components accept in place of the stacked updates.
-    received = cast(Tensor, decoded(strategy, uploads, uplink_noise, size))
+    received = cast(Tensor, decode_uploads(strategy, uploads, uplink_noise, size))
     if max_norm is not None:
         received = torch.renorm(received, p=2, dim=0, maxnorm=max_norm)
     updates = Updates(received, uploads.inner, uploads.correction, uploads.buffers)
@@ -209,7 +209,13 @@ def apply_updates(
         return _step(strategy, strategy.mixing.mix, state, updates, clients, downlink_noise, info)
     mix, noise = cast(MixesRegions, strategy.mixing).mix_regions, downlink_noise
     after = _step(
-        strategy, mix, distinct_rows(state), updates, clients, noise[: len(anchor.distinct)], info
+        strategy,
+        mix,
+        get_distinct_rows(state),
+        updates,
+        clients,
+        noise[: len(anchor.distinct)],
+        info,
     )
     return shared(*after, anchor.index)
 
@@ -228,7 +234,9 @@ def _step(
     updates, mixing = hooks.screen(state.mixing, updates, info)
     info = hooks.screen_info(info)
     received = updates.changes
-    move, mixing = _check_mixed(mix(mixing, state.anchor, received, clients, info), strategy, info)
+    move, mixing = _check_aggregation_result(
+        mix(mixing, state.anchor, received, clients, info), strategy, info
+    )
     if move is None:
         return state._replace(mixing=mixing), ()
     # The pseudo-gradient replaces the update, so that only one of them is in memory.
@@ -262,7 +270,9 @@ def _average_buffers(rows: Tree, weights: Tensor) -> Tree:
     return weighted_mean(rows.float(), weights.float() / weights.float().sum()).half()
 
 
-def _check_mixed(mixed: Any, strategy: Strategy, info: Round) -> tuple[Tensor | None, Tree]:
+def _check_aggregation_result(
+    mixed: Any, strategy: Strategy, info: Round
+) -> tuple[Tensor | None, Tree]:
     """Return the update and the state that `mix` returned; raise HookError for anything else."""
     is_sequence = isinstance(mixed, tuple | list)
     if is_sequence and len(mixed) == 2:

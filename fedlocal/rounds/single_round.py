@@ -8,7 +8,7 @@ from time import perf_counter
 from fedlocal.rounds.asynchronous import exchanges_round
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import single_update_readers, trains_in_groups
+from fedlocal.rounds.memory_needs import find_group_runner, single_update_readers
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.real_order import run_real_round
@@ -32,11 +32,11 @@ def advance_progress(
     sim: Simulation, progress: Progress, release: bool
 ) -> tuple[RunState, Row, RoundRecord]:
     """Run the next round; with `release`, a large cohort frees its previous client states."""
-    with explain_memory_errors(sim), _release_clients(progress) if release else nullcontext():
+    with explain_memory_errors(sim), _allow_state_release(progress) if release else nullcontext():
         return advance(sim, progress.state)
 
 
-def _release_clients(progress: Progress) -> AbstractContextManager[None]:
+def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
     """Allow a round to free the previous client states, unless they are the best round's."""
     table, best = progress.state.clients, progress.best
     is_best = best is not None and best.state.clients is table
@@ -64,11 +64,11 @@ def explain_memory_errors(sim: Simulation) -> Iterator[None]:
         yield
     except Exception as error:
         if is_out_of_memory(error):
-            error.add_note(memory_use(sim))
+            error.add_note(describe_memory_use(sim))
         raise
 
 
-def memory_use(sim: Simulation) -> str:
+def describe_memory_use(sim: Simulation) -> str:
     """Describe the memory use of a round in one sentence."""
     from rich.filesize import decimal
 
@@ -78,7 +78,7 @@ def memory_use(sim: Simulation) -> str:
     states = f", and a state of {decimal(state)} for each of {clients:,} (spill=FOLDER: on disk)"
     model = f"a model of {decimal(sim.start.nbytes)}"
     models = f"{model} for each of {members:,} clients (runtime=loop: trained one at a time)"
-    if is_large(members, len(sim.start)) and trains_in_groups(sim):
+    if is_large(members, len(sim.start)) and find_group_runner(sim):
         readers = ", ".join(single_update_readers(sim))
         each = f", and more for each of {members:,} clients ({readers})" if readers else ""
         models = f"some 20 copies of {model}{each}"

@@ -11,7 +11,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
 
 
-def start_models(
+def build_start_models(
     sim: Simulation, anchor: Tensor, rows: Tensor, members: IntArray, round_index: int, lazy: bool
 ) -> Tensor:
     """Return the models that members begin a round with, [S, P].

@@ -14,18 +14,18 @@ from torch import Tensor
 
 from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import for_each, work_of
+from fedlocal.rounds.cohort import build_cohort_work, expand_broadcast
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.memory_needs import old_state_readers, single_update_readers, trains_in_groups
+from fedlocal.rounds.memory_needs import find_group_runner, old_state_readers, single_update_readers
 from fedlocal.rounds.messages.summed import SummedMessages
-from fedlocal.rounds.population import InProcess, receivers
+from fedlocal.rounds.population import InProcess, prepare_broadcast
 from fedlocal.rounds.ranks.population import OnRanks
 from fedlocal.rounds.receivers import Receivers
 from fedlocal.rounds.run_state import Answers, ClientState, RoundPlan, RunState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork
 from fedlocal.rounds.server import ReceivedUpdates
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.rounds.sum_readers import stack_readers
+from fedlocal.rounds.sum_readers import list_stack_readers
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
@@ -38,18 +38,18 @@ from fedlocal.vectors.trees import tree_map
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether the members of a plan train by `train_streamed`."""
-    return is_large(len(plan.members), len(sim.start)) and trains_in_groups(sim) is not None
+    return is_large(len(plan.members), len(sim.start)) and find_group_runner(sim) is not None
 
 
 def train_streamed(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
     """See `Population.train`."""
-    members, cohort = plan.members, receivers(sim, state, plan)
+    members, cohort = plan.members, prepare_broadcast(sim, state, plan)
     is_summed = not sim.once(single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = Stack(len(members))
-    work = work_of(sim, plan, lazy=True, positions=read_positions(sim, state, members))
+    work = build_cohort_work(sim, plan, lazy=True, positions=read_positions(sim, state, members))
     table = train_groups(cohort, state.clients, work, (sums or stack).put)
     uploads, noise = stack.rows if sums is None else sums.result()
     return table, Answers(members, plan.invited, uploads, noise)
@@ -72,10 +72,10 @@ def train_groups(
         early: The `EarlyMessage` of each member, by its index; None if no message is encoded yet.
     """
     sim, members = cohort.sim, cohort.plan.members
-    runner = trains_in_groups(sim)
+    runner = find_group_runner(sim)
     pool = sim.once(create_pool)
     assert runner is not None and isinstance(sim.population, InProcess)
-    broadcast = for_each(cohort.starts(lazy=True))
+    broadcast = expand_broadcast(cohort.starts(lazy=True))
     # From here on only the writer holds the states that were released.
     table = TableWriter(
         before if sim.once(old_state_readers) else before.released(), sim.population.spill, pool
@@ -104,7 +104,7 @@ def train_groups(
     return table.flush()
 
 
-def as_summed(
+def sum_stacked_updates(
     sim: Simulation, now: Outcome, received: ReceivedUpdates
 ) -> tuple[ReceivedUpdates, float | None]:
     """Return a large stack of updates added up as in `train_streamed`, where the method reads sums.
@@ -116,7 +116,7 @@ def as_summed(
     if isinstance(uploads.message, SummedMessages) or not is_large(len(members), len(sim.start)):
         return received, now.longest
     # The weights of late updates do not follow from the plan.
-    if now.before.late != () or len(now.plan.late) or stack_readers(sim.strategy):
+    if now.before.late != () or len(now.plan.late) or list_stack_readers(sim.strategy):
         return received, now.longest
     sums = UploadSums(sim, now.before, now.plan, members, uploads.choice, now.longest)
     sums.put(np.arange(len(members)), (uploads, received.noise))

@@ -16,17 +16,17 @@ from fedlocal.utils.opt_in import opted_in
 from fedlocal.vectors.trees import Tree
 
 
-def stack_readers(strategy: Strategy) -> list[str]:
+def list_stack_readers(strategy: Strategy) -> list[str]:
     """Return the components that read single updates, each as `slot=Class`."""
     screens = any(
         map(Hooks(strategy).mixing_overrides, ("screen", "screen_info", "screen_reports"))
     )
     readers = [
         (slot, part)
-        for slot, part, hook in _readers(strategy)
+        for slot, part, hook in _list_upload_readers(strategy)
         if hook is None or hook.needs_stack(part) or (slot == "mixing" and screens)
     ]
-    exchanging = _parts_with(strategy.correction, "combine_gradients")
+    exchanging = _find_overriding_components(strategy.correction, "combine_gradients")
     readers += [
         ("correction", part)
         for part in exchanging
@@ -40,13 +40,13 @@ def stack_readers(strategy: Strategy) -> list[str]:
 def sum_weights(
     strategy: Strategy, server: ServerState, clients: Tensor, info: Round
 ) -> list[Tensor]:
-    """Return the weights [S] of each sum that a strategy without `stack_readers` asks for."""
-    if _clips(strategy):
+    """Return the weights [S] of each sum that a strategy without `list_stack_readers` asks for."""
+    if _is_sum_clipped(strategy):
         # All other components read the aggregation rule's result in place of the updates.
         return [torch.ones_like(info.weights)]
     # Buffers of the model are averaged with the weights of the round.
     weights = [] if server.buffers == () else [info.weights]
-    for slot, part, hook in _readers(strategy):
+    for slot, part, hook in _list_upload_readers(strategy):
         assert hook is not None
         weights += hook.sum_weights(part, server.mixing if slot == "mixing" else (), clients, info)
     return weights
@@ -55,28 +55,32 @@ def sum_weights(
 def clipping_norm(strategy: Strategy, server: ServerState) -> float | None:
     """Return the norm to which the aggregation rule clips updates before adding them, if any."""
     mixing = strategy.mixing
-    return cast(ReadsClippedSum, mixing).clipping_norm(server.mixing) if _clips(strategy) else None
+    return (
+        cast(ReadsClippedSum, mixing).clipping_norm(server.mixing)
+        if _is_sum_clipped(strategy)
+        else None
+    )
 
 
-def _clips(strategy: Strategy) -> bool:
+def _is_sum_clipped(strategy: Strategy) -> bool:
     return ReadsClippedSum in type(strategy.mixing).__bases__
 
 
-def _readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | None]]:
+def _list_upload_readers(strategy: Strategy) -> Iterator[tuple[str, Tree, type[ReadsSums] | None]]:
     """Yield each component that reads the uploads, with its slot and its hook."""
-    if _clips(strategy):
+    if _is_sum_clipped(strategy):
         return
     yield "mixing", strategy.mixing, opted_in(strategy.mixing, "mix", ReadsSums)
     for slot in ("correction", "inner"):
-        for part in _parts_with(getattr(strategy, slot), "combine"):
+        for part in _find_overriding_components(getattr(strategy, slot), "combine"):
             yield slot, part, opted_in(part, "combine", ReadsSums)
 
 
-def _parts_with(component: Component, method: str) -> Iterator[Component]:
+def _find_overriding_components(component: Component, method: str) -> Iterator[Component]:
     """Yield the corrections or optimizers in a component that define a method of the server."""
     defined = getattr(type(component), method)
     if (wrapper := opted_in(component, method, Delegates)) is not None:
         for part in wrapper.delegates(cast(Delegates, component)):
-            yield from _parts_with(part, method)
+            yield from _find_overriding_components(part, method)
     elif defined not in (getattr(base, method, None) for base in (Correction, InnerOptimiser)):
         yield component

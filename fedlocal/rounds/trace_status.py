@@ -8,7 +8,7 @@ from fedlocal.models.convex import FlatLinear
 from fedlocal.objective import Objective
 from fedlocal.objective.augment import NoAugment
 from fedlocal.objective.network.evaluation_state import has_only_known_code
-from fedlocal.objective.network.variables import select_foreign
+from fedlocal.objective.network.variables import select_third_party
 from fedlocal.rounds.run_state import RunState
 from fedlocal.utils.run_warnings import get_logger
 
@@ -44,7 +44,7 @@ class TraceStatus:
         self.layout = objective and objective.layout
         self.is_huge = objective is not None and objective.spec.size >= _HUGE
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
-        self.foreign = select_foreign(parts or ())
+        self.foreign = select_third_party(parts or ())
         self.is_perceptron = objective is not None and not self.foreign and _is_dense(objective)
         self.reason, self.affected = "", range(0)
         self.begin_round(1, is_last=False)

@@ -1,6 +1,6 @@
 """Uploads of a large cohort, decoded and added to running sums as they arrive.
 
-Rows are added in the order of `longest_first`, in blocks whose size follows from the model. A
+Rows are added in the order of `order_longest_first`, in blocks whose size follows from the model. A
 stack is added in the same way, so a round has the same bits whether or not its uploads were held.
 """
 
@@ -8,25 +8,25 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.messages.summed import SummedMessages, finite_reports
+from fedlocal.rounds.messages.summed import SummedMessages, has_finite_reports
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.run_state import RoundPlan, RunState, Upload
-from fedlocal.rounds.runtime_interface import longest_first
-from fedlocal.rounds.server import by_targets, round_info
+from fedlocal.rounds.runtime_interface import order_longest_first
+from fedlocal.rounds.server import build_round_info, weigh_by_targets
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import clipping_norm, sum_weights
 from fedlocal.slots import Round
 from fedlocal.slots.compress.base import Dense
-from fedlocal.slots.mixing.private import clipped_rows
+from fedlocal.slots.mixing.private import clip_rows
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lengths import length
-from fedlocal.vectors.running_sums import RunningSums, distinct, rows_per_block
+from fedlocal.vectors.running_sums import RunningSums, count_rows_per_block, distinct
 from fedlocal.vectors.stacking import Blocks, add_rows
 from fedlocal.vectors.trees import Tree, take, tree_map
 
 
 class UploadSums:
-    """Adds up the uploads of a round whose strategy has no `stack_readers`."""
+    """Adds up the uploads of a round whose strategy has no `list_stack_readers`."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class UploadSums:
             separates_messages: Whether `put` leaves the messages to calls of `add_messages`.
         """
         self._sim, self._server, self._max_norm = sim, state.server, max_norm
-        self._info = round_info(sim, state, plan, members, choice, lazy=True)._replace(
+        self._info = build_round_info(sim, state, plan, members, choice, lazy=True)._replace(
             choices=choice
         )
         self._clip = clipping_norm(sim.strategy, state.server)
@@ -60,8 +60,8 @@ class UploadSums:
         self._nbytes = np.zeros(len(members), dtype=np.int64)
         self._finite = torch.ones_like(self._clients, dtype=torch.bool)
         self._places = np.arange(len(members)) if places is None else places
-        order = longest_first(plan.steps_of(members)[self._places])
-        self._blocks = Blocks(order, rows_per_block(len(sim.start)))
+        order = order_longest_first(plan.steps_of(members)[self._places])
+        self._blocks = Blocks(order, count_rows_per_block(len(sim.start)))
         self._separates_messages = separates_messages
         # The weights [S] of each sum; empty before the first upload.
         self._weights: list[Tensor] = []
@@ -83,7 +83,7 @@ class UploadSums:
             self._changes = self._create_sums()
         # The guard and adaptive clipping read the norms from before the clipping.
         norms = length(changes.to(self._sim.start.dtype))
-        terms = changes if self._clip is None else clipped_rows(changes, norms, self._clip)
+        terms = changes if self._clip is None else clip_rows(changes, norms, self._clip)
         self._changes.add(torch.from_numpy(places).to(self._clients.device), terms, norms)
 
     def send_changes(self, ranks: Ranks, shares: list[IntArray]) -> None:
@@ -101,7 +101,7 @@ class UploadSums:
         own = take(known, torch.from_numpy(self._places))
         self._numbers, nbytes, self._finite, lengths = ranks.gather_rows(own, shares)
         self._nbytes = nbytes.numpy()
-        if _is_reported(self._numbers):
+        if _has_weighting_reports(self._numbers):
             # Each rank has scaled its sums by the reports that it knew.
             self._reweigh()
         tree_map(lambda sums, norms: sums.join(norms, ranks.add_up), self._sums, lengths)
@@ -127,9 +127,9 @@ class UploadSums:
         # The first member's numbers stand in for those that have not arrived.
         self._numbers = self._numbers or tree_map(lambda t: t[0].repeat(count), numbers)
         tree_map(lambda whole, part: whole.index_copy_(0, ids, part), self._numbers, numbers)
-        is_reported = _is_reported(numbers)
+        is_reported = _has_weighting_reports(numbers)
         if is_reported or reports != ((), (), ()):
-            self._finite.index_copy_(0, ids, finite_reports(uploads))
+            self._finite.index_copy_(0, ids, has_finite_reports(uploads))
         if is_reported:
             self._reweigh()
         if self._reports == ():
@@ -144,7 +144,7 @@ class UploadSums:
 
     def _reweigh(self) -> None:
         """Update the weights with the targets and losses that were reported so far."""
-        info = by_targets(self._sim, self._info, self._numbers)
+        info = weigh_by_targets(self._sim, self._info, self._numbers)
         self._weights = self._compute_weights(info._replace(losses=self._numbers.start_loss))
         tree_map(lambda sums: sums.reweigh(self._weights), self._sums)
 
@@ -159,6 +159,6 @@ class UploadSums:
         return changes if self._max_norm is None else changes.renorm(2, 0, self._max_norm)
 
 
-def _is_reported(numbers: Upload) -> bool:
+def _has_weighting_reports(numbers: Upload) -> bool:
     """Return whether uploads carry target counts or losses, on which weights may depend."""
     return (numbers.targets, numbers.start_loss) != ((), ())

@@ -6,17 +6,17 @@ The folder of a call stores neither its number of rounds nor its checkpoint sche
 from math import ceil
 from pathlib import Path
 
-from fedlocal.rounds.privacy.restarts import can_restart, restarted
+from fedlocal.rounds.privacy.restarts import apply_restarts, can_restart
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import CHECKPOINTS, Checkpoint, has_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.lost_rounds import (
-    latest_next_checkpoint,
-    next_checkpoint,
-    rounds_in_files,
+    bound_next_checkpoint,
+    count_rounds_in_files,
+    find_next_checkpoint,
 )
-from fedlocal.runs.checkpoints.private_resume import ADVICE, restarts_of
-from fedlocal.utils.plurals import count_of
+from fedlocal.runs.checkpoints.private_resume import ADVICE, list_restarts
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import CHECKPOINT, KILLED
 from fedlocal.utils.run_warnings import get_logger
 
@@ -56,19 +56,19 @@ def bound_later_rounds(
             f" accounted for; give the same arguments as before, or {ADVICE}"
         )
     done = len(progress.history)
-    last = _count_calibrated_rounds(restarted(sim, restarts_of(progress)), 2 * done)
-    due = next_checkpoint(done, every, last)
+    last = _count_calibrated_rounds(apply_restarts(sim, list_restarts(progress)), 2 * done)
+    due = find_next_checkpoint(done, every, last)
     if not every or done % every:
         # The schedule of this call cannot have written the checkpoint.
-        due = max(due, latest_next_checkpoint(done, last))
-    elif due < latest_next_checkpoint(done, last):
+        due = max(due, bound_next_checkpoint(done, last))
+    elif due < bound_next_checkpoint(done, last):
         log.warning(
             "%s stores no checkpoint schedule, so epsilon assumes that the interrupted call also"
             " saved every %s; with a longer interval that call may have computed more rounds",
             folder,
-            count_of(every, "round"),
+            format_count(every, "round"),
         )
-    return max(due, rounds_in_files(folder))
+    return max(due, count_rounds_in_files(folder))
 
 
 def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
@@ -95,8 +95,8 @@ def has_lost_attempt(sim: Simulation, folder: Path) -> bool:
 def bound_first_rounds(sim: Simulation, folder: Path, every: int) -> int:
     """Return the last round of a call that saved no checkpoint, on this or the default schedule."""
     intervals = every, ceil(sim.rounds / CHECKPOINTS)
-    due = max(next_checkpoint(0, interval, sim.rounds) for interval in intervals)
-    return max(due, rounds_in_files(folder))
+    due = max(find_next_checkpoint(0, interval, sim.rounds) for interval in intervals)
+    return max(due, count_rounds_in_files(folder))
 
 
 def _count_calibrated_rounds(sim: Simulation, most: int) -> int:

@@ -8,9 +8,9 @@ from fedlocal.rounds.goal import find_budget
 from fedlocal.runs.callbacks import Callback, Callbacks, Checkpoints, StopAtSignal
 from fedlocal.runs.callbacks.progress_checks import (
     Duration,
-    has_short_order,
+    has_short_arrival_order,
+    list_snapshot_keepers,
     progress_checks,
-    snapshot_keepers,
     warn_of_missed_budget,
 )
 from fedlocal.runs.callbacks.rank_checkpoints import RankCheckpoints
@@ -65,9 +65,9 @@ def drive_run(
         ordered += progress_checks(trainer.settings.guard.loss)
     if label is not None:
         # rich takes 50 ms to import.
-        from fedlocal.runs.callbacks.progress_bar import progress_display
+        from fedlocal.runs.callbacks.progress_bar import create_progress_display
 
-        ordered.append(progress_display(label))
+        ordered.append(create_progress_display(label))
     budget = find_budget(trainer.settings.goal)
     if estimates_duration and trainer.settings.max_steps is None and budget is None:
         ordered.append(Duration(trainer.settings.evaluate))
@@ -80,11 +80,11 @@ def drive_run(
         ordered.append(Checkpoints(folder / CHECKPOINT, schedule, trainer, held))
     ordered.append(StopAtSignal(held, folder))
     with Callbacks(trainer, run.progress, ordered) as active:
-        run_rounds(run, active.after_round, release=not snapshot_keepers(callbacks))
+        run_rounds(run, active.after_round, release=not list_snapshot_keepers(callbacks))
         run.progress = trainer.conclude(run.progress)
         if reason := run.progress.state.divergence:
             record_warning(f"the run ended after round {len(run.progress.history)}: {reason}")
-        elif warns and budget is not None and not has_short_order(trainer):
+        elif warns and budget is not None and not has_short_arrival_order(trainer):
             warn_of_missed_budget(budget, run.progress.history)
         if save_result is not None:
             save_result(trainer.build_result(run.progress))

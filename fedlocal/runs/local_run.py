@@ -34,13 +34,13 @@ from fedlocal.runs.dp_resume import (
 )
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import create_trainer
-from fedlocal.runs.rank_start import announce_refusal, follow_run, lead_run
+from fedlocal.runs.rank_start import broadcast_start_error, follow_run, lead_run
 from fedlocal.runs.record.comparison import explain_refusal, warn_of_reuse
 from fedlocal.runs.record.description import create_record
 from fedlocal.runs.record.layers import Network
 from fedlocal.runs.record.record import RunRecord, load_record, save_record
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.result_files import check_python_folder
+from fedlocal.runs.results.result_files import refuse_cli_run_folder
 from fedlocal.runs.resume import ResumeRules, resume_run
 from fedlocal.runs.scoring_record import (
     ScoringRecord,
@@ -89,7 +89,7 @@ def run_to_result(
             assert run is not None
             record = None
         else:
-            with announce_refusal(sim):
+            with broadcast_start_error(sim):
                 run, record = _begin_run(sim, network or Network(), folder, schedule.every, lock)
             if is_shared:
                 is_stored = folder is not None and has_checkpoint(folder / CHECKPOINT)
@@ -146,7 +146,7 @@ def _begin_run(
     if folder is None:
         return create_trainer(sim).begin(), record
     existed = lock.enter_context(_lock_run(folder, sim))
-    check_python_folder(folder)
+    refuse_cli_run_folder(folder)
     place = folder / CHECKPOINT
     stored = load_record(place) if has_checkpoint(place) else None
     if stored is not None and (reason := explain_refusal(stored, record, computes=False)):

@@ -34,9 +34,9 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
         if settings.goal.met(run.progress.history) and lacks_metrics:
             # A goal on `local_loss` can end the run between two evaluations.
             row |= {k: v for k, v in run.trainer.evaluate(state).items() if row.get(k) is None}
-        _add_columns(run.progress.history)
+        _backfill_new_columns(run.progress.history)
         append_record(run.progress.records, record)
-        best = _choose_best(settings.keep_best, run.progress.best, state, row)
+        best = _choose_best_round(settings.keep_best, run.progress.best, state, row)
         run.progress = run.progress._replace(state=state, best=best, executor=executor)
         after_round(run.progress)
         if state.round_index % ROUNDS_PER_TRIM == 0:
@@ -45,14 +45,16 @@ def run_rounds(run: ActiveRun, after_round: Callable[[Progress], None], release:
         return_freed()
 
 
-def _add_columns(history: list[Row]) -> None:
+def _backfill_new_columns(history: list[Row]) -> None:
     """Add the columns that first appear in the last row to the earlier rows, as empty cells."""
     if new := [column for column in history[-1] if column not in history[0]]:
         for row in history[:-1]:
             row.update({column: row.get(column) for column in new})
 
 
-def _choose_best(keep: KeepBest | None, best: Best | None, state: State, row: Row) -> Best | None:
+def _choose_best_round(
+    keep: KeepBest | None, best: Best | None, state: State, row: Row
+) -> Best | None:
     """Return the better one of the best round so far and the one that has just finished.
 
     On a tie the earlier round is kept. A round without a finite value is never the best.

@@ -12,7 +12,7 @@ from fedlocal.methods.packing import Packed
 from fedlocal.methods.round import evaluate_state, run_round
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
-from fedlocal.methods.state_store import check_complete
+from fedlocal.methods.state_store import check_state_complete
 from fedlocal.rounds.extensions.tokens import TOKENS
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import Progress
@@ -67,7 +67,7 @@ class MethodTrainer(Trainer):
         clients = state.clients if type(state.clients) is tuple else ()
         for one in (state.server, *clients) if state.round_index < self.sim.rounds else ():
             if isinstance(one, Packed):
-                check_complete(one)
+                check_state_complete(one)
         if version is not None and parse_release(version) < (0, 8) and state.round_index:
             self._first_exact_rate = state.round_index + 1
         warnings = describe_corrections(self.sim, version, state.round_index)
@@ -77,7 +77,7 @@ class MethodTrainer(Trainer):
     def step(self, progress: Progress, release: bool) -> Step:
         keep_freed()
         if self.sim.population.is_local:
-            _load_optimizers()
+            _warm_up_optimizer_imports()
         with reset_modes(self.sim.device), self._watch.observe_round():
             state, row, record = run_round(self.sim, self.server, progress.state)  # type: ignore[arg-type]
         self._warn_of_earlier_rates()
@@ -128,7 +128,7 @@ def create_trainer(sim: AnySimulation) -> MethodTrainer | SlotTrainer:
 
 
 @cache
-def _load_optimizers() -> None:
+def _warm_up_optimizer_imports() -> None:
     """Create an optimizer before a round is timed: the first one imports modules for seconds."""
     torch.optim.SGD([torch.zeros(1)])
 

@@ -12,20 +12,20 @@ from fedlocal.rounds.progress import Progress, map_tables
 from fedlocal.rounds.ranks.exchange import Exchange, choose_exchange
 from fedlocal.rounds.ranks.group import SENT_BYTES, from_first, gather_values
 from fedlocal.rounds.ranks.notice import describe_simulated_savings
-from fedlocal.rounds.ranks.tables import distribute_states, list_stored
+from fedlocal.rounds.ranks.tables import distribute_states, list_stored_clients
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.progress_checks import snapshot_keepers
+from fedlocal.runs.callbacks.progress_checks import list_snapshot_keepers
 from fedlocal.runs.checkpoints.checkpoint import copy_progress
-from fedlocal.runs.checkpoints.private_resume import as_resumed
+from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation
 from fedlocal.runs.rank_trainer import RankTrainer
 from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime.distributed import (
     DistributedRunner,
-    divides_clients,
+    can_shard_clients,
     has_ranks,
-    list_division_obstacles,
+    list_sharding_obstacles,
 )
 from fedlocal.runtime.rendezvous import find_ranks
 from fedlocal.utils.rank_error import RankError
@@ -53,7 +53,7 @@ class _Start(NamedTuple):
 
 
 @contextmanager
-def announce_refusal(sim: object) -> Iterator[None]:
+def broadcast_start_error(sim: object) -> Iterator[None]:
     """On rank 0, pass an error that precedes `lead_run` on to the ranks that wait for it."""
     try:
         yield
@@ -107,7 +107,7 @@ def follow_run(
     else:
         if not sim.start.is_cpu:
             progress = copy_progress(progress, sim.start.device)
-        run = ActiveRun(SlotTrainer(as_resumed(sim, progress)), progress)
+        run = ActiveRun(SlotTrainer(build_resumed_simulation(sim, progress)), progress)
     if run.progress.history:
         torch.set_num_threads(start.threads)
     _join_ranks(run, callbacks, returns_results)
@@ -120,18 +120,18 @@ def _join_ranks(run: ActiveRun, callbacks: Sequence[Any], returns_results: bool)
     sim = run.trainer.sim
     ranks = find_ranks(sim.start.device)
     _compare_inputs(sim, ranks.rank)
-    keepers = {name for names in gather_values(snapshot_keepers(callbacks)) for name in names}
+    keepers = {name for names in gather_values(list_snapshot_keepers(callbacks)) for name in names}
     keeps_snapshots = bool(keepers)
     if ranks.rank == 0:
         _warn_of_simulated_savings(sim, sorted(keepers), not run.progress.state.clients.is_empty)
     run.trainer = trainer = RankTrainer(sim, ranks, keeps_snapshots, returns_results)
-    divides = divides_clients(sim) and not keeps_snapshots
+    divides = can_shard_clients(sim) and not keeps_snapshots
 
     def distribute(table: ClientTable) -> ClientTable:
-        stored = from_first(list_stored(table))
+        stored = from_first(list_stored_clients(table))
         return distribute_states(table, stored, ranks, divides, trainer.spill)
 
-    progress = _keep_threads(run.progress, ranks.rank, ranks.size)
+    progress = _restore_thread_counts(run.progress, ranks.rank, ranks.size)
     run.progress = map_tables(progress, distribute)
 
 
@@ -140,7 +140,7 @@ def _warn_of_simulated_savings(sim: Simulation, callbacks: list[str], has_states
     if not isinstance(sim.cohort, DistributedRunner):
         log.warning("every rank trains all clients, because they share a component's attributes")
         return
-    obstacles = list_division_obstacles(sim)
+    obstacles = list_sharding_obstacles(sim)
     exchange = Exchange("states", overlaps=False) if obstacles else choose_exchange(sim)
     readers = obstacles + [f"the callback {name}" for name in callbacks]
     if line := describe_simulated_savings(sim, exchange, readers if has_states else []):
@@ -168,7 +168,7 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
             )
 
 
-def _keep_threads(progress: Progress, rank: int, size: int) -> Progress:
+def _restore_thread_counts(progress: Progress, rank: int, size: int) -> Progress:
     """Restore and record the ranks' numbers of threads where they differ from that of rank 0."""
     others = dict(progress.state.extensions)
     stored = others.pop(THREADS, ())

@@ -8,11 +8,11 @@ from typing import cast
 import torch
 
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.evaluated_model import have_own_rows
+from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ
 from fedlocal.rounds.exchanged_bytes import add_exchanged_bytes, has_exchanged_bytes
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.metrics import Row, model_metrics
-from fedlocal.rounds.plain_runs import without_ranks
+from fedlocal.rounds.plain_runs import derive_single_process
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.progress import Progress, map_tables
 from fedlocal.rounds.ranks.group import SENT_BYTES, Ranks, from_first, gather_values, share_warnings
@@ -26,9 +26,9 @@ from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import SlotTrainer
-from fedlocal.runtime.distributed import DistributedRunner, divides_clients
+from fedlocal.runtime.distributed import DistributedRunner, can_shard_clients
 
 
 class RankTrainer(SlotTrainer):
@@ -73,7 +73,7 @@ class RankTrainer(SlotTrainer):
         return model_metrics(self.running, state)
 
     def build_result(self, progress: Progress) -> Result:
-        return result_of(self._alone, progress)
+        return build_run_result(self._alone, progress)
 
     def save(self, progress: Progress, folder: Path | None) -> None:
         """Write the complete checkpoint on rank 0, which alone has a folder.
@@ -85,19 +85,19 @@ class RankTrainer(SlotTrainer):
         progress = _collect(progress, 0, file, stay_mapped=self.spill is not None)
         if folder is not None:
             # The checkpoint includes its own transfer, which the running count gets a round later.
-            progress = _add_bytes(progress, SENT_BYTES.count)
+            progress = _add_transfer_bytes(progress, SENT_BYTES.count)
             save_checkpoint(folder, Checkpoint(self._identity, progress), file.evict)
 
     def conclude(self, progress: Progress) -> Progress:
         share_warnings()
         sim = self.sim
         has_models = sim.has_personal or sim.strategy.companion is not None
-        if self.returns_results or has_models or have_own_rows(sim, progress.state):
+        if self.returns_results or has_models or can_client_models_differ(sim, progress.state):
             target = None if self.returns_results else 0
             progress = _collect(progress, target, StateFile(self.spill), stay_mapped=True)
         # No process may end while another one still receives its states.
         (nbytes,) = self.ranks.find_largest([self._pop_sent_bytes()])
-        return _add_bytes(progress, nbytes)
+        return _add_transfer_bytes(progress, nbytes)
 
     @property
     def runner(self) -> Runner:
@@ -105,12 +105,12 @@ class RankTrainer(SlotTrainer):
         return self._shared_runner or super().runner
 
     def select_population(self, sim: Simulation) -> Simulation:
-        if not divides_clients(sim):
+        if not can_shard_clients(sim):
             return sim
         self._shared_runner = runner = cast(DistributedRunner, sim.cohort)
         threads = min(gather_values(torch.get_num_threads()))
         population = OnRanks(self.spill, ranks=self.ranks, threads=threads)
-        divided = replace(without_ranks(sim), population=population)
+        divided = replace(derive_single_process(sim), population=population)
         vars(divided).update(cohort=runner.inner, watch=sim.watch, tracing=sim.tracing)
         return divided
 
@@ -122,14 +122,14 @@ class RankTrainer(SlotTrainer):
     @cached_property
     def _alone(self) -> Simulation:
         """The run as a single process, without ranks."""
-        return without_ranks(self.sim).with_runner_of(self.sim)
+        return derive_single_process(self.sim).with_runner_of(self.sim)
 
     @cached_property
     def _identity(self) -> Identity:
         return self.identify()
 
 
-def _add_bytes(progress: Progress, nbytes: int) -> Progress:
+def _add_transfer_bytes(progress: Progress, nbytes: int) -> Progress:
     """Return the progress with the bytes of transfers after its round, if that was counted."""
     if not has_exchanged_bytes(progress.state):
         return progress

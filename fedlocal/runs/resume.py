@@ -6,14 +6,14 @@ from pathlib import Path
 
 import torch
 
-from fedlocal.rounds.privacy.checks import is_on_nodes, why_not_resumed
+from fedlocal.rounds.privacy.checks import find_resume_obstacle, is_on_nodes
 from fedlocal.rounds.privacy.restarts import can_restart
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint
 from fedlocal.runs.checkpoints.data_corrections import list_changed_draws
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.checkpoints.private_resume import as_resumed, restart
+from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation, restart
 from fedlocal.runs.record.comparison import accept_changes, compare_settings, format_changes
 from fedlocal.runs.record.record import RunRecord
 from fedlocal.runs.slot_trainer import SlotTrainer
@@ -179,11 +179,11 @@ def _charge_restart(run: ActiveRun, code: str, saved: Identity | None, rules: Re
         return
     sim = run.trainer.sim
     if code != identify_code() or is_on_nodes(sim):
-        if reason := why_not_resumed(sim, code, identify_code(), can_restart(sim)):
+        if reason := find_resume_obstacle(sim, code, identify_code(), can_restart(sim)):
             raise rules.build_error(reason)
         try:
             until = rules.bound_lost_rounds(sim, run.progress, saved)
             run.progress = restart(sim, run.progress, until, rules.folder / CHECKPOINT)
         except ValueError as error:
             raise rules.build_error(str(error)) from error
-    run.trainer = SlotTrainer(as_resumed(sim, run.progress))
+    run.trainer = SlotTrainer(build_resumed_simulation(sim, run.progress))

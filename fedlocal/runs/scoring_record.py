@@ -10,7 +10,7 @@ from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 from fedlocal.runs.results.result import Result
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import SCORING
 from fedlocal.utils.run_warnings import get_logger
 
@@ -42,7 +42,7 @@ def read_scoring(folder: Path) -> ScoringRecord | None:
     path = folder / SCORING
     if not path.is_file():
         return None
-    with parsing(path, "the scoring of a run", "remove the file"):
+    with explain_parse_errors(path, "the scoring of a run", "remove the file"):
         content = json.loads(path.read_bytes())
         check_format(path, content["format"])
         scoring = Scoring(content["task"], content["outputs"], content["ignore_index"])

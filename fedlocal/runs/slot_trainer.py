@@ -5,16 +5,16 @@ from collections.abc import Callable
 from torch import nn
 
 from fedlocal.rounds.clock.arrivals import is_live
-from fedlocal.rounds.extensions.guard import guard_of
+from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.memory_needs import stores_rows_once
-from fedlocal.rounds.messages.traffic import with_count_of
+from fedlocal.rounds.memory_needs import can_store_region_rows
+from fedlocal.rounds.messages.traffic import restore_byte_counting
 from fedlocal.rounds.metrics import Row, model_metrics
-from fedlocal.rounds.progress import Progress, add_new_columns, with_whole_stacks
-from fedlocal.rounds.region_rows import with_shared_rows
+from fedlocal.rounds.progress import Progress, add_new_columns, expand_shared_rows
+from fedlocal.rounds.region_rows import share_region_rows
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.runtime_interface import Runner
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import advance_progress
 from fedlocal.rounds.trace_status import get_eager_reason
 from fedlocal.runs.checkpoints.batch_corrections import describe_batch_correction
@@ -25,8 +25,8 @@ from fedlocal.runs.checkpoints.model_corrections import correct_progress
 from fedlocal.runs.checkpoints.quantized_corrections import describe_8_bit_correction
 from fedlocal.runs.loop import run_rounds
 from fedlocal.runs.results.result import Result
-from fedlocal.runs.results.run_result import consensus_model, result_of
-from fedlocal.runs.results.shared_model import own_frozen
+from fedlocal.runs.results.run_result import build_consensus_model, build_run_result
+from fedlocal.runs.results.shared_model import copy_with_frozen
 from fedlocal.runs.trainer import ActiveRun, RunSettings, Step, Trainer
 
 
@@ -41,7 +41,7 @@ class SlotTrainer(Trainer):
             evaluate=sim.evaluate,
             goal=sim.goal,
             keep_best=sim.keep_best,
-            guard=guard_of(sim),
+            guard=get_guard(sim),
             max_steps=sim.max_steps,
             model_nbytes=sim.start.nbytes,
             defers_scores=is_live(sim.clock),
@@ -50,17 +50,17 @@ class SlotTrainer(Trainer):
         self.running: Simulation | None = None
 
     def create_state(self) -> RunState:
-        return initial_state(self.sim)
+        return init_run_state(self.sim)
 
     def step(self, progress: Progress, release: bool) -> Step:
         if self.running is None:
             sim = self.select_population(restore_legacy_clock(self.sim, progress))
-            self.running = with_count_of(sim, progress.state)
-            if release and stores_rows_once(self.running):
-                state = with_shared_rows(self.running.strategy, progress.state)
+            self.running = restore_byte_counting(sim, progress.state)
+            if release and can_store_region_rows(self.running):
+                state = share_region_rows(self.running.strategy, progress.state)
                 progress = progress._replace(state=state)
             else:
-                progress = with_whole_stacks(progress)
+                progress = expand_shared_rows(progress)
         state, row, record = self.run_round(self.running, progress, release)
         about, reason = self.runner.about, get_eager_reason(state)
         if reason not in about:
@@ -75,13 +75,13 @@ class SlotTrainer(Trainer):
         return advance_progress(sim, progress, release)
 
     def build_result(self, progress: Progress) -> Result:
-        return result_of(self.sim, progress)
+        return build_run_result(self.sim, progress)
 
     def identify(self, saved: Identity | None = None) -> Identity:
         return identify_run(self.sim, saved)
 
     def build_model(self, progress: Progress) -> nn.Module:
-        return own_frozen(consensus_model(self.sim, progress.state))
+        return copy_with_frozen(build_consensus_model(self.sim, progress.state))
 
     def evaluate(self, state: RunState) -> Row:
         return model_metrics(self.sim, state)
@@ -104,7 +104,7 @@ class SlotTrainer(Trainer):
         return sim
 
 
-def as_trainer(source: Simulation | Trainer) -> Trainer:
+def ensure_trainer(source: Simulation | Trainer) -> Trainer:
     """Return the trainer for an argument that earlier releases took as a `Simulation`."""
     return source if isinstance(source, Trainer) else SlotTrainer(source)
 

@@ -12,7 +12,7 @@ from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal, KeepBest
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.metrics import Row, ends_early, is_due
+from fedlocal.rounds.metrics import Row, is_early_stop, is_evaluation_due
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.results.result import Result
@@ -52,8 +52,8 @@ class RunSettings:
 
     def is_evaluated(self, state: State) -> bool:
         """Return whether the round that ended in this state has an evaluation."""
-        is_last = ends_early(state, self.max_steps, self.goal)
-        return is_last or is_due(self.evaluate, state.round_index, self.rounds)
+        is_last = is_early_stop(state, self.max_steps, self.goal)
+        return is_last or is_evaluation_due(self.evaluate, state.round_index, self.rounds)
 
 
 class Step(NamedTuple):

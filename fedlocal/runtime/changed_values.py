@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective import Loss, Objective
 from fedlocal.objective.checks.tolerances import are_close
-from fedlocal.objective.checks.trial_examples import first_examples
+from fedlocal.objective.checks.trial_examples import select_first_examples
 from fedlocal.objective.checks.trial_memory import cover_examples, limit_gradient_trial, run_check
 from fedlocal.objective.criteria import Criterion, place_loss
 from fedlocal.objective.gradients import Batch
@@ -51,7 +51,7 @@ class Changes:
         self._moved = MOVED * torch.randn(sim.start.shape, generator=generator).to(sim.start)
         rows = np.arange(min(len(sim.objective.x), PROBED))
         if sim.objective.task is not None:
-            rows = first_examples(sim.clients, 0, min(PROBED, sim.widths[0]))
+            rows = select_first_examples(sim.clients, 0, min(PROBED, sim.widths[0]))
         self._batch = Batch(
             torch.tensor(rows, device=sim.start.device),
             key=torch.tensor(KEY, device=sim.start.device) if any(sim.objective.random) else (),

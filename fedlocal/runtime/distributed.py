@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.component_watch import watch_of
+from fedlocal.rounds.component_watch import get_component_watch
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.memory_needs import list_state_readers
 from fedlocal.rounds.ranks.group import Ranks
@@ -35,7 +35,7 @@ from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_stat
 from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect, find_ranks
 from fedlocal.runtime.vmapped import Vmapped
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.launchers import RANK, join_tasks
+from fedlocal.utils.launchers import RANK, export_torchrun_variables
 from fedlocal.utils.opt_in import opted_in
 from fedlocal.vectors.trees import Tree, take
 
@@ -54,7 +54,7 @@ class Distributed:
 
     def __post_init__(self) -> None:
         """Raise ValueError if this process was not started by one of these launchers."""
-        join_tasks()
+        export_torchrun_variables()
         if RANK not in os.environ:
             raise ValueError(
                 "runtime=distributed needs the processes of torchrun or srun; start it with"
@@ -70,7 +70,7 @@ class Distributed:
         """See `Runtime.runner`."""
         self.connect()
         # Where clients share the state of a component, every process trains all of them.
-        shares_state = (watch := watch_of(client)) is not None and watch.reason
+        shares_state = (watch := get_component_watch(client)) is not None and watch.reason
         if shares_state or not dist.is_initialized():
             return self.inner.runner(client, ahead)
         of_process = ahead._replace(clients=ceil(ahead.clients / dist.get_world_size()))
@@ -110,9 +110,9 @@ class DistributedRunner(TracingRunner):
         def of_rows(rows: IntArray) -> Tree:
             ids = torch.from_numpy(rows).to(broadcast.model.device)
             of_process, received = take((states, broadcast), ids)
-            return self.inner.run(of_process, received, _work_of_rows(plan, rows))
+            return self.inner.run(of_process, received, _select_work_rows(plan, rows))
 
-        return _divide(of_rows, len(plan.clients), ranks)
+        return _compute_across_ranks(of_rows, len(plan.clients), ranks)
 
     def gradients(
         self, models: Tensor, parts: LocalParts, examples: list[IntArray], keys: IntArray
@@ -125,7 +125,7 @@ class DistributedRunner(TracingRunner):
             held = [examples[row] for row in rows]
             return self.inner.gradients(models[ids], take(parts, ids), held, picked)
 
-        return _divide(of_rows, len(examples), self._join(models.device))
+        return _compute_across_ranks(of_rows, len(examples), self._join(models.device))
 
     def _join(self, device: torch.device) -> Ranks:
         """Find the ranks lazily: this waits for all, and rank 0 may build a runner alone."""
@@ -141,12 +141,12 @@ def has_ranks(sim: object) -> bool:
     return dist.is_initialized() and dist.get_world_size() > 1
 
 
-def divides_clients(sim: Simulation) -> bool:
+def can_shard_clients(sim: Simulation) -> bool:
     """Return whether a run has several ranks, each of which trains its own clients."""
-    return has_ranks(sim) and not list_division_obstacles(sim)
+    return has_ranks(sim) and not list_sharding_obstacles(sim)
 
 
-def list_division_obstacles(sim: Simulation) -> list[str]:
+def list_sharding_obstacles(sim: Simulation) -> list[str]:
     """Return the features for which every rank needs the states of all clients."""
     runner = sim.cohort
     if not isinstance(runner, DistributedRunner):
@@ -156,13 +156,13 @@ def list_division_obstacles(sim: Simulation) -> list[str]:
     return list_state_readers(sim) if has_cohorts(sim) else ["timing=asynchronous"]
 
 
-def _divide(of_rows: Callable[[IntArray], Tree], count: int, ranks: Ranks) -> Tree:
+def _compute_across_ranks(of_rows: Callable[[IntArray], Tree], count: int, ranks: Ranks) -> Tree:
     """Compute a share of `count` rows in each process, and return all of them in each."""
     shares = np.array_split(np.arange(count), ranks.size)
     return ranks.gather_rows(of_rows(ranks.select_rows(shares)), shares)
 
 
-def _work_of_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
+def _select_work_rows(plan: CohortWork, rows: IntArray) -> CohortWork:
     """Return the work of some members of a cohort."""
 
     def picked(field: Any) -> Any:

@@ -7,7 +7,7 @@
 import re
 
 from fedlocal.rounds.trace_status import describe_affected
-from fedlocal.runtime.tracing.trace import NotTraceable, in_a_line
+from fedlocal.runtime.tracing.trace import NotTraceable, shorten_error
 from fedlocal.runtime.tracing.traced_function import TraceMismatch
 
 # The reason to stop tracing, and the rounds that may be affected.
@@ -46,7 +46,7 @@ def explain_failure(error: Exception, number: int, trained: int) -> Failure:
     if isinstance(error, NotTraceable):
         return f"they cannot be recorded: {error}", range(0)
     if not isinstance(error, TraceMismatch):
-        return f"a trace failed in round {number}: {in_a_line(error)}", range(0)
+        return f"a trace failed in round {number}: {shorten_error(error)}", range(0)
     # In the first round, each finished group has just had its own graphs checked.
     affected = range(error.first_affected, number + (1 < number == trained))
     reason = f"the traced and the eager result for {error} differ in round {number}"

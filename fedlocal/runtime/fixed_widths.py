@@ -20,10 +20,11 @@ MOST_WASTE = 1.125
 _Scan = Callable[[Tree, Tree, Tree], Tree]
 
 
-def cover(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
+def split_into_fixed_widths(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
     """Split clients into batches of fixed widths; yield each batch's slice and width.
 
-    >>> [[(rows.stop - rows.start, width) for rows, width in cover(n, 10)] for n in (9, 8, 6)]
+    >>> splits = [split_into_fixed_widths(n, 10) for n in (9, 8, 6)]
+    >>> [[(rows.stop - rows.start, width) for rows, width in split] for split in splits]
     [[(9, 10)], [(4, 4), (4, 4)], [(4, 4), (1, 1), (1, 1)]]
     """
     first = 0
@@ -33,7 +34,7 @@ def cover(clients: int, widest: int) -> Iterator[tuple[slice, int]]:
             first += width
 
 
-def in_fixed_widths(taken: _Scan, widest: int) -> _Scan:
+def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
     """Return a scan in fixed-width batches, for clients sorted by decreasing number of steps.
 
     Args:
@@ -52,9 +53,11 @@ def in_fixed_widths(taken: _Scan, widest: int) -> _Scan:
                 # A view would keep the whole batch in memory.
                 finished.append(tree_map(Tensor.clone, take(state, slice(going, clients))))
             given = state, take(each, slice(first, last)), shared
-            state = _joined([_batch(taken, *given, *one) for one in cover(going, widest)])
+            state = _concatenate_parts(
+                [_batch(taken, *given, *one) for one in split_into_fixed_widths(going, widest)]
+            )
             first, clients = last, going
-        return _joined([state, *reversed(finished)])
+        return _concatenate_parts([state, *reversed(finished)])
 
     return scan
 
@@ -66,10 +69,10 @@ def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, wid
         places = torch.arange(rows.start, rows.start + width, device=each[1].device)
         picked = places.clamp(max=rows.stop - 1)
     given = take(state, picked), take(each, (slice(None), picked)), take(shared, picked)  # type: ignore[arg-type]
-    return take(taken(*_contiguous(given)), slice(count))
+    return take(taken(*_make_contiguous(given)), slice(count))
 
 
-def _contiguous(tree: Tree) -> Tree:
+def _make_contiguous(tree: Tree) -> Tree:
     """Return contiguous tensors; equal views, such as of the global model, are copied once."""
     copies: dict[Hashable, Tensor] = {}
 
@@ -82,5 +85,5 @@ def _contiguous(tree: Tree) -> Tree:
     return tree_map(copy, tree)
 
 
-def _joined(parts: list[Tree]) -> Tree:
+def _concatenate_parts(parts: list[Tree]) -> Tree:
     return parts[0] if len(parts) == 1 else concatenate(parts)

@@ -12,8 +12,8 @@ from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import VIEWS
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.device import device_memory
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.device import get_gpu_memory_budget
+from fedlocal.utils.plurals import format_count
 
 Executor = Literal["auto", "vectorized", "vectorised", "chunked", "sequential"]
 EXECUTORS = ("auto", "vectorized", "chunked", "sequential")
@@ -72,7 +72,7 @@ def width_of_heavy(clients: int, flops: float) -> int | None:
 
 def budget(device: torch.device) -> int:
     """Return the bytes that a group's step may take."""
-    return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * device_memory(device))
+    return CPU_BYTES if device.type == "cpu" else int(GPU_SHARE * get_gpu_memory_budget(device))
 
 
 def groups(rows: IntArray, most: int) -> list[IntArray]:
@@ -99,7 +99,7 @@ def describe_groups(size: int, alike: Sequence[int]) -> str:
     if largest == 1 and sum(counts) > 1:
         return f"sequential: {sum(alike)} clients{apart}"
     if sum(counts) == 1:
-        return f"vectorised: {count_of(largest, 'client')} at once"
+        return f"vectorised: {format_count(largest, 'client')} at once"
     most = f"up to {largest}" if several else largest
     return f"chunked: {sum(counts)} groups of {most} clients{apart}"
 
@@ -111,26 +111,28 @@ def peak_bytes(graph: GraphModule) -> int:
     last: dict[Node, Node] = {}
     for node in nodes:
         for used in (node, *node.all_input_nodes):
-            last[_owner(used)] = node
+            last[_find_memory_owner(used)] = node
     alive = peak = 0
     ends: dict[Node, int] = {}
-    for owner in {_owner(node) for node in nodes if _owner(node).op == "call_function"}:
+    for owner in {
+        _find_memory_owner(node) for node in nodes if _find_memory_owner(node).op == "call_function"
+    }:
         ends[last[owner]] = ends.get(last[owner], 0) + _nbytes(owner)
     for node in nodes:
-        alive += _nbytes(node) if _owner(node) is node else 0
+        alive += _nbytes(node) if _find_memory_owner(node) is node else 0
         peak = max(peak, alive)
         alive -= ends.get(node, 0)
     return peak
 
 
-def _owner(node: Node) -> Node:
+def _find_memory_owner(node: Node) -> Node:
     """Return the node whose memory holds this node's tensor."""
-    while node.target in VIEWS or _is_part(node):
+    while node.target in VIEWS or _is_split_view(node):
         node = node.all_input_nodes[0]
     return node
 
 
-def _is_part(node: Node) -> bool:
+def _is_split_view(node: Node) -> bool:
     """Return whether the node is a part of a split tensor; parts of other tuples own memory."""
     return node.target in SPLITS or (
         node.target is getitem and node.all_input_nodes[0].target in SPLITS

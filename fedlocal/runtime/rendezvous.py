@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from fedlocal.rounds.ranks.group import Ranks, gather_values
-from fedlocal.utils.device import MEMORY_SHARE, gpu_count
+from fedlocal.utils.device import MEMORY_SHARE, count_gpus
 from fedlocal.utils.launchers import ADDRESS, LOOPBACK, PORT, TASKS, count_ranks, get_rank
 
 TIMEOUT_SECONDS = 1800.0
@@ -38,7 +38,7 @@ def connect(timeout_seconds: float = TIMEOUT_SECONDS) -> None:
     has_tasks = TASKS in os.environ
     if has_tasks and count_ranks() == 1:
         return
-    store = _meet_tasks(timeout) if has_tasks else _after_restart(timeout)
+    store = _create_slurm_store(timeout) if has_tasks else _create_restart_store(timeout)
     # NCCL would start at once, also for ranks that share a GPU or use none.
     dist.init_process_group("gloo", timeout=timeout, **store)
     _OURS.clear()
@@ -50,8 +50,8 @@ def find_ranks(device: torch.device) -> Ranks:
 
     All processes must call this together.
     """
-    cards = gather_values(_name_card(device))
-    os.environ[MEMORY_SHARE] = str(1 / cards.count(_name_card(device)))
+    cards = gather_values(_identify_device(device))
+    os.environ[MEMORY_SHARE] = str(1 / cards.count(_identify_device(device)))
     ranks = Ranks(dist.get_rank(), len(cards), torch.device("cpu"))
     can_join = gather_values(device.type == "cuda" and dist.is_nccl_available())
     # NCCL refuses two processes on one GPU.
@@ -65,16 +65,16 @@ def find_ranks(device: torch.device) -> Ranks:
     return replace(ranks, via=device, group=[*_OURS][1])
 
 
-def _name_card(device: torch.device) -> str:
+def _identify_device(device: torch.device) -> str:
     """Return a name of a device that is the same in all processes that use it.
 
     An index is not: a scheduler may show each process another GPU as number 0.
     """
-    known = gpu_count(device) and torch.get_device_module(device).get_device_properties(device)
+    known = count_gpus(device) and torch.get_device_module(device).get_device_properties(device)
     return f"{socket.gethostname()} {getattr(known, 'uuid', device)}"
 
 
-def _meet_tasks(timeout: timedelta) -> dict[str, Any]:
+def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     """Return the rendezvous store of the tasks of srun or submitit, which rank 0 serves."""
     host, port, rank, size = os.environ[ADDRESS], int(os.environ[PORT]), get_rank(), count_ranks()
     waits = f"fedlocal: task {rank} of {size} waits for the other tasks at {host}:{port}"
@@ -98,7 +98,7 @@ def _meet_tasks(timeout: timedelta) -> dict[str, Any]:
     return {"store": own, "rank": rank, "world_size": size}
 
 
-def _after_restart(timeout: timedelta) -> dict[str, Any]:
+def _create_restart_store(timeout: timedelta) -> dict[str, Any]:
     """Return a rendezvous store without the addresses of processes that torchrun has ended.
 
     On one machine only: several need not count the same number of restarts.

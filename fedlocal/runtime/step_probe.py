@@ -10,13 +10,18 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule
 
-from fedlocal.objective.network.variables import read_numbers
-from fedlocal.objective.steps.trimming import TrimmedGradient, with_length
+from fedlocal.objective.network.variables import read_numeric_variables
+from fedlocal.objective.steps.trimming import TrimmedGradient, encode_length
 from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts, CohortWork
 from fedlocal.runtime.padded import pad_work
-from fedlocal.runtime.round_parts import begin_of_many, by_step, compute_start_models, step_of_many
+from fedlocal.runtime.round_parts import (
+    compute_start_models,
+    get_step_inputs,
+    vectorize_begin,
+    vectorize_step,
+)
 from fedlocal.runtime.tracing import trace
 from fedlocal.runtime.tracing.flop_count import count_flops
 from fedlocal.vectors.trees import Tree, take, tree_map
@@ -47,9 +52,9 @@ class StepProbe:
 
     def try_eagerly(self, foreign: list[Any]) -> None:
         """Compute the step's gradient; raise NotTraceable if these layers or losses count calls."""
-        before = read_numbers(foreign)
+        before = read_numeric_variables(foreign)
         self._compute_gradient()
-        for name, value in read_numbers(foreign).items():
+        for name, value in read_numeric_variables(foreign).items():
             if value != before.get(name, value):
                 raise trace.NotTraceable(
                     f"the model or the loss changes the variable {name}. All clients share it,"
@@ -81,10 +86,10 @@ class StepProbe:
         _, broadcast, work = self._round
         at_start, local = self._begun
         if isinstance(gradient := self.client.gradients.step, TrimmedGradient):
-            work = work._replace(batches=with_length(work.batches, gradient.longest))
+            work = work._replace(batches=encode_length(work.batches, gradient.longest))
         shared = at_start, work.mask, broadcast.correction
-        arguments = tree_map(Tensor.contiguous, local), take(by_step(work), 0), shared
-        recording = _recording(step_of_many(self.client), arguments)
+        arguments = tree_map(Tensor.contiguous, local), take(get_step_inputs(work), 0), shared
+        recording = _try_tracing(vectorize_step(self.client), arguments)
         if recording is None:
             return None
         self.recordings[trace.shapes(arguments)] = recording
@@ -98,7 +103,7 @@ class StepProbe:
         _, broadcast, work = self._round
         at_start, local = self._begun
         arguments = local, at_start, batch(work, 0), broadcast.correction, work.rates[0]
-        recording = _recording(torch.vmap(self.client.step), arguments)
+        recording = _try_tracing(torch.vmap(self.client.step), arguments)
         return None if recording is None else recording[0]
 
     @cached_property
@@ -111,10 +116,10 @@ class StepProbe:
     @cached_property
     def _begun(self) -> Tree:
         """The result of `Client.begin` for the probed client."""
-        return begin_of_many(self.client)(*self._round)
+        return vectorize_begin(self.client)(*self._round)
 
 
-def _recording(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:
+def _try_tracing(step: Callable[..., Tree], arguments: Tree) -> tuple[GraphModule, Tree] | None:
     try:
         return trace.record(step, arguments)
     except trace.NotTraceable:

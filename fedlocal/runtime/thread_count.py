@@ -19,7 +19,7 @@ def choose_threads(sim: AnySimulation) -> None:
 
     It follows from the configuration, since the rounding of some products depends on it.
     """
-    torch.set_num_threads(1 if _is_small(sim) else _threads_of_process())
+    torch.set_num_threads(1 if _has_small_steps(sim) else _threads_of_process())
 
 
 def share_cores(processes: int) -> None:
@@ -34,7 +34,7 @@ def _threads_of_process() -> int:
     return torch.get_num_threads()
 
 
-def _is_small(sim: AnySimulation) -> bool:
+def _has_small_steps(sim: AnySimulation) -> bool:
     if isinstance(sim, MethodSimulation):
         x = sim.clients.x
         is_flat = x.dim() == 2 and x.is_floating_point()

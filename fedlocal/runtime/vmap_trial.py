@@ -10,13 +10,13 @@ from fedlocal.rounds.client import batch
 from fedlocal.rounds.run_state import Broadcast, ClientState, PaddedWork
 from fedlocal.rounds.runtime_interface import ClientParts
 from fedlocal.runtime.round_parts import (
-    begin_of_many,
-    by_step,
     compute_start_models,
-    end_of_many,
-    step_of_many,
+    get_step_inputs,
+    vectorize_begin,
+    vectorize_end,
+    vectorize_step,
 )
-from fedlocal.runtime.tracing.trace import in_a_line
+from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.utils.run_warnings import suppress_warnings
 from fedlocal.vectors.trees import Tree, expand, leaves, like, take
 
@@ -47,7 +47,7 @@ def why_not_batched(
         with suppress_warnings():
             models = compute_start_models(client, states, broadcast, work)
     except UNBATCHED as error:
-        return in_a_line(error)
+        return shorten_error(error)
     points = models, client.parts(states, broadcast), batch(work, 0)
     reason = why_not_vmapped(client.gradients.step, points, client.gradients.precision)
     if reason:
@@ -66,17 +66,17 @@ def why_not_batched(
                 # A group of one would bypass vmap.
                 torch.vmap(run_round)(*leaves(expand(given, 1)))
     except UNBATCHED as error:
-        return in_a_line(error)
+        return shorten_error(error)
     return ""
 
 
 def _run_short_round(
     client: ClientParts, states: ClientState, broadcast: Broadcast, work: PaddedWork
 ) -> None:
-    at_start, local = begin_of_many(client)(states, broadcast, work)
+    at_start, local = vectorize_begin(client)(states, broadcast, work)
     shared = at_start, work.mask, broadcast.correction
-    local = step_of_many(client)(local, take(by_step(work), 0), shared)
-    end_of_many(client)(states, at_start, local, broadcast.correction, work)
+    local = vectorize_step(client)(local, take(get_step_inputs(work), 0), shared)
+    vectorize_end(client)(states, at_start, local, broadcast.correction, work)
 
 
 @comparable()
@@ -93,17 +93,17 @@ def why_not_vmapped(gradient: Callable[..., Tree], points: Tree, precision: str)
         with suppress_warnings():
             together = torch.vmap(gradient)(*points)
     except UNBATCHED as error:
-        return in_a_line(error)
+        return shorten_error(error)
     for row, expected in enumerate(alone):
         ours = take(together, row)
         pairs = zip(leaves(tuple(ours)), leaves(tuple(expected)), strict=True)
         # A coarser dtype inside the model widens no tolerance here: a failure costs only time.
-        if not all(_near(one, other, precision) for one, other in pairs):
+        if not all(_is_close(one, other, precision) for one, other in pairs):
             return "torch.vmap gives a different gradient than the model without vmap"
     return ""
 
 
-def _near(a: Tensor, b: Tensor, precision: str) -> bool:
+def _is_close(a: Tensor, b: Tensor, precision: str) -> bool:
     """Return whether two gradients differ by rounding only, relative to the largest entry."""
     rounded = {"bf16": torch.bfloat16, "tf32": torch.float16}.get(precision, a.dtype)
     if not a.numel() or not bool(torch.isfinite(b).all()):

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from fedlocal._compat.import_hooks import adopt_overrides
-from fedlocal._compat.member_clashes import free_names, replaceable
+from fedlocal._compat.member_clashes import allow_clashing_fields, replaceable
 from fedlocal.slots.guarantees import Guarantee, Switches
 from fedlocal.vectors.trees import ParamSpec
 
@@ -28,7 +28,7 @@ class Component(ABC):  # noqa: B024 - nothing is abstract that all slots share
     def __init_subclass__(cls) -> None:
         """Map overrides of legacy names, and let subclass fields shadow members added later."""
         adopt_overrides(cls)
-        free_names(cls)
+        allow_clashing_fields(cls)
 
     @property
     def requires(self) -> frozenset[Guarantee]:

@@ -1,7 +1,7 @@
 """Word the messages about a guarantee that one part of a run requires and another breaks."""
 
 from fedlocal.slots.component import Component
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.guarantees import Guarantee
 
 # Wordings that replace the values of the enum, which checkpoints store.
@@ -36,7 +36,7 @@ def advise_on_defaults(broken: Guarantee, needing: Component, breaking: Componen
         f". {type(part).__name__} inherits `{member}` from {base.__name__}; if it {condition}"
         f" ({broken}), set `{member} = frozenset()` in its class"
         for component, member, condition in sides
-        for part in (find_custom(component) if component is not None else ())
+        for part in (find_custom_components(component) if component is not None else ())
         if broken in getattr(part, member) and (base := _find_default_owner(type(part), member))
     )
 

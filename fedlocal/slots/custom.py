@@ -37,7 +37,7 @@ def walk_fields(value: Any) -> Iterator[Any]:
             yield from walk_fields(getattr(value, field.name, None))
 
 
-def find_custom(component: Component) -> list[Component]:
+def find_custom_components(component: Component) -> list[Component]:
     """Return the user's components among a component and those that it wraps."""
     parts = walk_fields(component)
     return [part for part in parts if isinstance(part, Component) and not is_builtin(type(part))]

@@ -8,7 +8,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from fedlocal.slots.component import Component
-from fedlocal.slots.custom import find_custom, is_builtin
+from fedlocal.slots.custom import find_custom_components, is_builtin
 from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.mixing.private import PrivateMean
 from fedlocal.utils.run_warnings import warn
@@ -61,7 +61,7 @@ def warn_of_lost_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
 
 def warn_of_unused_methods(slot: str, component: Component) -> None:
     """Warn of each user's component in a slot that overrides no hook or has a misnamed one."""
-    for part in find_custom(component):
+    for part in find_custom_components(component):
         if problem := _describe_unused(type(part)):
             warn(f"{slot}={type(part).__name__} {problem}", stacklevel=5)
 
@@ -75,7 +75,7 @@ def _describe_unused(kind: type) -> str:
     hooks = sorted(
         n for n in inherited if n[0] != "_" and isfunction(getattr_static(base, n, None))
     )
-    called = {name for value in own.values() for name in _list_names(value)}
+    called = {name for value in own.values() for name in _list_referenced_names(value)}
     methods = [n for n, value in own.items() if isfunction(value) and n[0] != "_"]
     unused = [name for name in methods if name not in inherited and name not in called]
     overrides = own.keys() & inherited - _DECLARATIONS - {"_abc_impl"}
@@ -94,7 +94,7 @@ def _describe_unused(kind: type) -> str:
 def find_misnamed_hook(kind: type, hooks: list[str]) -> str:
     """Return a warning about a member of a user's class that nearly has a hook's name, or ""."""
     own = _collect_members(kind)
-    called = {name for value in own.values() for name in _list_names(value)}
+    called = {name for value in own.values() for name in _list_referenced_names(value)}
     unused = [name for name in own if name[0] != "_" and name not in {*hooks, *called}]
     aliases = (name for name in unused if _ALIASES.get(name, name) not in own)
     if name := next(aliases, None):
@@ -107,7 +107,7 @@ def _describe_misnamed(
 ) -> str:
     for name in unused:
         nearest = _rank_hooks(name, hooks)[0]
-        if nearest not in own and _compare_names(name, nearest) >= least:
+        if nearest not in own and _score_name_similarity(name, nearest) >= least:
             return f"has the method {name}, which is not a hook; did you mean {nearest}?"
     return ""
 
@@ -118,22 +118,22 @@ def _collect_members(kind: type) -> dict[str, Any]:
     return {name: value for base in own for name, value in vars(base).items()}
 
 
-def _list_names(member: Any) -> Iterator[str]:
+def _list_referenced_names(member: Any) -> Iterator[str]:
     """Yield the attribute names that a method or a property reads, also in nested functions."""
     function = getattr(member, "fget", None) or getattr(member, "func", member)
     code = getattr(getattr(function, "__wrapped__", function), "__code__", function)
     if isinstance(code, CodeType):
         yield from code.co_names
         for constant in code.co_consts:
-            yield from _list_names(constant)
+            yield from _list_referenced_names(constant)
 
 
 def _rank_hooks(name: str, hooks: list[str]) -> list[str]:
     """Return the hooks by decreasing similarity to a name."""
-    return sorted(hooks, key=lambda hook: -_compare_names(name, hook))
+    return sorted(hooks, key=lambda hook: -_score_name_similarity(name, hook))
 
 
-def _compare_names(name: str, hook: str) -> float:
+def _score_name_similarity(name: str, hook: str) -> float:
     """Return a similarity in [0, 1]; a hook's name with further words counts as misspelled."""
     ratio = SequenceMatcher(None, name, hook).ratio()
     return max(ratio, _MISSPELLED) if name.startswith(f"{hook}_") else ratio

@@ -6,7 +6,7 @@ from dataclasses import KW_ONLY, dataclass, fields, replace
 import torch
 from torch import Tensor
 
-from fedlocal._compat.member_clashes import doubts_on_names, ours
+from fedlocal._compat.member_clashes import list_name_clash_warnings, ours
 from fedlocal.slots.adapters.base import Adapters
 from fedlocal.slots.companion.base import Companion
 from fedlocal.slots.component import Component
@@ -172,11 +172,11 @@ class Strategy:
                 the given component.
         """
         if mixing is not None and type(self.mixing) is not WeightedMean:
-            raise ValueError(_is_part("mixing", mixing, self.mixing))
+            raise ValueError(_describe_occupied_slot("mixing", mixing, self.mixing))
         if sampling is not None and self.sampling != UniformSampling():
-            raise ValueError(_is_part("sampling", sampling, self.sampling))
+            raise ValueError(_describe_occupied_slot("sampling", sampling, self.sampling))
         if companion is not None and self.companion is not None:
-            raise ValueError(_is_part("companion", companion, self.companion))
+            raise ValueError(_describe_occupied_slot("companion", companion, self.companion))
         return replace(
             self,
             mixing=mixing or self.mixing,
@@ -192,14 +192,15 @@ class Strategy:
         """
         for slot, component in self.components():
             warn_of_unused_methods(slot, component)
-            for line in doubts_on_names(component):
+            for line in list_name_clash_warnings(component):
                 log.warning("%s=%s", slot, line)
             for other_slot, other in self.components():
                 if doubts := component.requires & ours(other).unstated:
                     needed = "; ".join(sorted(map(describe_guarantee, doubts)))
                     warn(
                         f"{slot}={component} needs: {needed};"
-                        f" {other_slot}={other} does not say whether that holds: {_mend(doubts)}",
+                        f" {other_slot}={other} does not say whether"
+                        f" that holds: {_advise_on_undeclared(doubts)}",
                         stacklevel=4,
                     )
         return replace(
@@ -213,7 +214,7 @@ class Strategy:
         return component.breaks | {LOSSY[slot]} if lossy else component.breaks
 
 
-def _mend(doubts: frozenset[Guarantee]) -> str:
+def _advise_on_undeclared(doubts: frozenset[Guarantee]) -> str:
     if Guarantee.SCREENED_UPDATES in doubts:
         return (
             "if it is a robust rule, one Byzantine client still decides the result; inherit from"
@@ -222,7 +223,7 @@ def _mend(doubts: frozenset[Guarantee]) -> str:
     return "define its `breaks`, as frozenset() if it breaks no guarantee"
 
 
-def _is_part(slot: str, given: Component, own: Component) -> str:
+def _describe_occupied_slot(slot: str, given: Component, own: Component) -> str:
     return (
         f"{slot}={given} would replace {own}, which is part of this method; take a method that"
         " averages models, for example local_sgd, fedavg, scaffold or slowmo"
@@ -252,7 +253,7 @@ def check_links(strategy: Strategy, x: Tensor) -> None:
             _check(f"{slot}={compressor}", tensor, field, x.dtype)
 
 
-def check_density(strategy: Strategy, x: Tensor) -> None:
+def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
     """Raise ValueError if the aggregation rule ranks coordinates of which most are not sent.
 
     The check sends a random normal vector over the uplink, and counts the nonzero decoded values.

@@ -17,12 +17,12 @@ HEADER, BLOCK, HEAD = 7, 1 << 15, 7
 ENDS = (1, 4)
 
 
-def earlier_rows(folder: Path, resumed: int) -> list[dict[str, Any]]:
+def read_earlier_rows(folder: Path, resumed: int) -> list[dict[str, Any]]:
     """Return the rows of metrics.csv for the rounds before a run was resumed."""
     return read_rows(folder)[:resumed] if resumed and (folder / METRICS_CSV).exists() else []
 
 
-def last_step(folder: Path) -> int:
+def read_last_step(folder: Path) -> int:
     """Return the step of the last event in TensorBoard's files; 0 if there is none."""
     from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
 
@@ -37,7 +37,7 @@ def last_step(folder: Path) -> int:
     return Event.FromString(last).step
 
 
-def offline_rounds(folder: Path, run_id: str) -> set[int]:
+def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
     """Return the rounds in the logs that W&B has written offline for this run."""
     from wandb.proto.wandb_internal_pb2 import Record  # pyright: ignore[reportAttributeAccessIssue]
 

@@ -10,7 +10,7 @@ from tempfile import gettempdir
 from typing import Any, ClassVar
 from urllib.parse import urlsplit
 
-from fedlocal.tracking.earlier_rounds import earlier_rows
+from fedlocal.tracking.earlier_rounds import read_earlier_rows
 from fedlocal.tracking.tracker import load_run_id, save_run_id
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION, SUMMARY
@@ -85,7 +85,7 @@ class MlflowTracker:
             self._id = known
             self._client.update_run(known, status="RUNNING")
             self._sent = int(self._client.get_run(known).data.metrics.get("round", 0))
-        for row in earlier_rows(folder, resumed):
+        for row in read_earlier_rows(folder, resumed):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -118,10 +118,10 @@ class MlflowTracker:
         """Create the run, and the experiment if there is none; returns the run's id."""
         from mlflow.entities import Param
 
-        place = _experiment(self._client, self.experiment)
+        place = _get_or_create_experiment(self._client, self.experiment)
         tags = {} if group is None else {"group": group}
         run_id = self._client.create_run(place, tags=tags, run_name=name).info.run_id
-        for some in _portions(flatten(config), LONGEST_PARAM):
+        for some in _batch_values(flatten(config), LONGEST_PARAM):
             self._client.log_batch(run_id, params=[Param(key, text) for key, text in some])
         return run_id
 
@@ -131,14 +131,14 @@ class MlflowTracker:
 
         metrics = self._client.get_run(self._id).data.metrics
         rest = {key: x for key, x in summary.items() if key not in {*metrics, "config"}}
-        for some in _portions(rest, LONGEST_TAG):
+        for some in _batch_values(rest, LONGEST_TAG):
             self._client.log_batch(self._id, tags=[RunTag(key, text) for key, text in some])
         for name in FILES if self.artifacts else ():
             if (self._folder / name).exists():
                 self._client.log_artifact(self._id, str(self._folder / name))
 
 
-def _experiment(client: Any, name: str) -> str:
+def _get_or_create_experiment(client: Any, name: str) -> str:
     """Return the id of the experiment, which is created if there is none."""
     from mlflow.exceptions import MlflowException
 
@@ -155,7 +155,7 @@ def _experiment(client: Any, name: str) -> str:
         return found.experiment_id
 
 
-def _portions(values: dict[str, Any], longest: int) -> Iterator[list[tuple[str, str]]]:
+def _batch_values(values: dict[str, Any], longest: int) -> Iterator[list[tuple[str, str]]]:
     """Yield batches of (key, truncated text) pairs within MLflow's limits."""
     texts = [(key, str(value)[:longest]) for key, value in values.items()]
     for at in range(0, len(texts), AT_ONCE):

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.metrics import is_due
+from fedlocal.rounds.metrics import is_evaluation_due
 from fedlocal.runs.callbacks.progress_bar import rate, status
 from fedlocal.tracking.tracker import Service
 
@@ -26,7 +26,7 @@ class Echo(Service):
 
     def log(self, row: dict[str, Any]) -> None:
         """Print a line if the round was evaluated."""
-        if is_due(self.evaluate, row["round"], self.rounds):
+        if is_evaluation_due(self.evaluate, row["round"], self.rounds):
             line = f"{_local(row)}{status(row)}  {rate(row)}"
             print(f"{ROUND}{row['round']}/{self.rounds}  {line}", flush=True)
 

@@ -6,7 +6,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, ClassVar
 
-from fedlocal.tracking.earlier_rounds import earlier_rows, last_step
+from fedlocal.tracking.earlier_rounds import read_earlier_rows, read_last_step
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.run_layout import TENSORBOARD
 
@@ -35,12 +35,12 @@ class TensorBoardTracker:
         except ImportError as error:
             raise RuntimeError("not installed; uv pip install 'fedlocal[tensorboard]'") from error
         # A crash may have truncated the last round in the earlier event files.
-        first = min(last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
+        first = min(read_last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
         self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=first)
         if first == 0:
-            self._writer.add_text("config", _as_code(config))
-            self._writer.file_writer.add_summary(hparams_pb(_plain(config)))
-        for row in earlier_rows(folder, resumed)[max(first - 1, 0) :]:
+            self._writer.add_text("config", _format_as_code_block(config))
+            self._writer.file_writer.add_summary(hparams_pb(_to_hparams(config)))
+        for row in read_earlier_rows(folder, resumed)[max(first - 1, 0) :]:
             self._write(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -59,13 +59,13 @@ class TensorBoardTracker:
         self._writer.close()
 
 
-def _as_code(config: dict[str, Any]) -> str:
+def _format_as_code_block(config: dict[str, Any]) -> str:
     """Return the configuration indented, which Markdown shows verbatim."""
     lines = json.dumps(config, indent=2).splitlines()
     return "\n".join(f"    {line}" for line in lines)
 
 
-def _plain(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
+def _to_hparams(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
     """Flatten the configuration to the types that TensorBoard's hyperparameter table accepts."""
     return {
         key: value if isinstance(value, bool | int | float | str) else str(value)
@@ -73,7 +73,7 @@ def _plain(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
     }
 
 
-def last_logged_round(folder: Path) -> int:
+def read_last_logged_round(folder: Path) -> int:
     """Return the last round in a run's event files, of which each command adds one."""
     files = [*(folder / TENSORBOARD).glob("events.out.tfevents.*")]
     if not files or find_spec("tensorboard") is None:

@@ -55,7 +55,7 @@ class TrackerGroup(Tracker):
                 action(service)
             except Exception as error:
                 self._services.remove(service)
-                reason = _reason(error)
+                reason = _summarize_error(error)
                 warn(f"{service.title} is off for this run: {reason}", stacklevel=4)
 
 
@@ -65,7 +65,7 @@ def _is_shared(service: Service) -> TypeGuard[WandbTracker]:
     return isinstance(service, WandbTracker) and type(service).finish is WandbTracker.finish
 
 
-def _reason(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     """Return the first line of an error; for pydantic, whose first is a count, the next two."""
     first, *others = str(error).strip().split("\n")
     if "validation error" in first and others:

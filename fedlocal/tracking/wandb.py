@@ -7,7 +7,7 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from fedlocal.tracking.earlier_rounds import earlier_rows, offline_rounds
+from fedlocal.tracking.earlier_rounds import read_earlier_rows, read_offline_rounds
 from fedlocal.tracking.tracker import load_run_id, save_run_id
 from fedlocal.tracking.wandb_history import LOGGED_ROUND, SharedHistory, has_open_runs
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PARTITION
@@ -76,7 +76,7 @@ class WandbTracker:
 
         wandb.setup(wandb.Settings(silent=True))
         mode: Any = os.environ.get("WANDB_MODE", "online") if self.mode == "online" else self.mode
-        if mode == "online" and not _has_key(wandb):
+        if mode == "online" and not _has_api_key(wandb):
             raise RuntimeError("no API key; run `wandb login`, or set tracking.mode=offline")
         known = _choose_run_id(folder, group, resumed)
         if os.environ.get("WANDB_RUN_ID"):
@@ -96,7 +96,7 @@ class WandbTracker:
             mode=mode,
             name=self.name or name,
             group=os.environ.get("WANDB_RUN_GROUP") or group,
-            tags=_accepted(tags),
+            tags=_filter_valid_tags(tags),
             config=config,
             dir=str(folder),
             id=known,
@@ -112,7 +112,7 @@ class WandbTracker:
         sent = _find_sent_rounds(self._run, folder, has_steps) if resumed else set[int]()
         self._history = SharedHistory(self._run, sent, has_steps)
         self._history.attach(is_alone)
-        for row in earlier_rows(folder, resumed):
+        for row in read_earlier_rows(folder, resumed):
             self.log(row)
 
     def log(self, row: dict[str, Any]) -> None:
@@ -170,10 +170,10 @@ def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
     if last is None:
         # Up to version 0.7, the step was the round, unless the user's calls had advanced it.
         last = min(run.step - 1, run.summary.get("round", 0)) if has_steps else 0
-    return offline_rounds(folder, run.id).union(range(1, int(last) + 1))
+    return read_offline_rounds(folder, run.id).union(range(1, int(last) + 1))
 
 
-def _accepted(tags: list[str]) -> list[str]:
+def _filter_valid_tags(tags: list[str]) -> list[str]:
     """Return the valid tags and warn of the others, for which W&B would refuse the whole run."""
     refused = [tag for tag in tags if not 0 < len(str(tag)) <= LONGEST_TAG]
     for tag in refused:
@@ -185,7 +185,7 @@ def _accepted(tags: list[str]) -> list[str]:
     return [tag for tag in tags if tag not in refused]
 
 
-def _has_key(wandb: Any) -> bool:
+def _has_api_key(wandb: Any) -> bool:
     """Return whether W&B has an API key, without prompting for one."""
     if wandb.run is not None:
         # Left open by a job whose tracker failed. `login` returns False while a run is open.

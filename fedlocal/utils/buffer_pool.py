@@ -102,7 +102,7 @@ class BufferPool:
 
     def _new(self, nbytes: int) -> mmap.mmap:
         self._mapped += nbytes
-        return _pages(nbytes)
+        return _map_zero_pages(nbytes)
 
 
 def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
@@ -111,15 +111,15 @@ def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     return pool.allocate(shape, dtype) if pool else torch.empty(shape, dtype=dtype, device="cpu")
 
 
-def without_zero_pages(tensor: Tensor) -> Tensor:
+def release_zero_pages(tensor: Tensor) -> Tensor:
     """Return an equal tensor; a large one of zeros takes no memory unless it is written to."""
     if not tensor.is_cpu or tensor.nbytes < SMALLEST or tensor.any():
         return tensor
-    array = np.frombuffer(_pages(tensor.nbytes), np.uint8)
+    array = np.frombuffer(_map_zero_pages(tensor.nbytes), np.uint8)
     return torch.from_numpy(array).view(tensor.dtype).view(tensor.shape)
 
 
-def _pages(nbytes: int) -> mmap.mmap:
+def _map_zero_pages(nbytes: int) -> mmap.mmap:
     """Map anonymous zero-filled memory, which a forked process does not share."""
     return mmap.mmap(-1, nbytes, access=mmap.ACCESS_COPY)
 

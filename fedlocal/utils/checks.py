@@ -8,10 +8,10 @@ from numbers import Integral
 from typing import Any
 
 
-def check_whole(key: str, value: Any, least: int | None = None, advice: str = "") -> None:
+def check_integer(key: str, value: Any, least: int | None = None, advice: str = "") -> None:
     """Raise ValueError unless `value` is a whole number, and at least `least` if given.
 
-    >>> check_whole("rounds", 1.5, 1)
+    >>> check_integer("rounds", 1.5, 1)
     Traceback (most recent call last):
     ValueError: rounds must be a whole number >= 1, got 1.5
     """
@@ -23,7 +23,7 @@ def check_whole(key: str, value: Any, least: int | None = None, advice: str = ""
 
 def check_seed(seed: Any) -> None:
     """Raise ValueError unless the seed is a whole number that PyTorch accepts."""
-    check_whole("seed", seed)
+    check_integer("seed", seed)
     if not -(2**63) <= seed < 2**63:
         raise ValueError(f"seed must be below 2**63, got {seed}")
 
@@ -76,12 +76,12 @@ def check_types(**given: tuple[Any, type]) -> None:
     for key, (value, kind) in given.items():
         if value is not None and not isinstance(value, kind):
             article = "an" if kind.__name__[0] in "AEIOU" else "a"
-            meant = _class_of(value, kind)
+            meant = _guess_intended_class(value, kind)
             advice = "" if isabstract(meant) else f"; write {meant.__name__}(...)"
             raise ValueError(f"{key} must be {article} {kind.__name__}, got {value!r}{advice}")
 
 
-def _class_of(given: Any, kind: type) -> type:
+def _guess_intended_class(given: Any, kind: type) -> type:
     """Return the class of this kind that was passed uninstantiated, or by its name."""
     name = getattr(given, "__name__", str(given)).replace("_", "").lower()
     found = [kind]
@@ -96,9 +96,9 @@ def did_you_mean(name: str, names: Iterable[str]) -> str:
     >>> did_you_mean("rign", ["ring", "star"])
     ' (did you mean ring?)'
     """
-    return suggest(get_close_matches(name, list(names), n=1))
+    return format_suggestions(get_close_matches(name, list(names), n=1))
 
 
-def suggest(names: Sequence[str]) -> str:
+def format_suggestions(names: Sequence[str]) -> str:
     """Format names as " (did you mean a or b?)"; return "" if there are none."""
     return f" (did you mean {' or '.join(names)}?)" if names else ""

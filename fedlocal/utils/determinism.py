@@ -7,7 +7,7 @@ from torch.backends import cudnn
 
 
 @contextmanager
-def cudnn_mode(deterministic: bool | None) -> Iterator[None]:
+def use_cudnn_mode(deterministic: bool | None) -> Iterator[None]:
     """Set cuDNN's flags, which belong to the process; restore them afterwards.
 
     A CUDA graph keeps the kernels of its capture, so a run has one mode from beginning to end.

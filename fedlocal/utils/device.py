@@ -39,11 +39,11 @@ def pick_device(device: str) -> torch.device:
         raise ValueError(f"device must be a name such as 'cpu' or 'cuda:0', got {device!r}")
     name = _automatic() if device == "auto" else str(device)
     try:
-        chosen = _take_own_gpu(torch.device(name))
+        chosen = _select_assigned_gpu(torch.device(name))
         if name != "cpu":
             torch.zeros(1, device=chosen).item()
     except (RuntimeError, AssertionError) as error:
-        raise ValueError(_no_device(name, error)) from error
+        raise ValueError(_explain_device_error(name, error)) from error
     if chosen.type != "cpu" and chosen.index is not None:
         torch.accelerator.set_device_index(chosen)
     return chosen
@@ -58,12 +58,12 @@ def _automatic() -> str:
         warnings.filterwarnings("ignore", "CUDA initialization|.*NVML")
         if torch.cuda.is_available():
             return "cuda"
-        if torch.version.cuda and (reason := _why_gpu_is_unused()):
+        if torch.version.cuda and (reason := _explain_unused_gpu()):
             log_once(log, f"device=auto uses the CPU although this machine has a GPU: {reason}")
     return "mps" if torch.backends.mps.is_available() else "cpu"
 
 
-def _why_gpu_is_unused() -> str:
+def _explain_unused_gpu() -> str:
     """Return why CUDA does not start on a machine with an NVIDIA GPU; "" on other machines."""
     try:
         torch.zeros(1, device="cuda")
@@ -74,18 +74,18 @@ def _why_gpu_is_unused() -> str:
     return ""
 
 
-def _take_own_gpu(device: torch.device) -> torch.device:
+def _select_assigned_gpu(device: torch.device) -> torch.device:
     """Resolve an unindexed device to this process's GPU, and export its job's memory share."""
     rank, assigned = os.environ.get("LOCAL_RANK"), read_assigned_gpu()
-    if (rank, assigned) == (None, None) or device.index is not None or not gpu_count(device):
+    if (rank, assigned) == (None, None) or device.index is not None or not count_gpus(device):
         return device
     if assigned is None:
-        return torch.device(device.type, int(rank or 0) % gpu_count(device))
+        return torch.device(device.type, int(rank or 0) % count_gpus(device))
     os.environ[MEMORY_SHARE] = str(assigned.memory)
     return torch.device(device.type, assigned.gpu)
 
 
-def gpu_count(device: torch.device) -> int:
+def count_gpus(device: torch.device) -> int:
     """Return the number of visible GPUs of a device's type; 0 for the CPU and MPS.
 
     Processes are assigned to these GPUs by index. On a Mac all processes share the one GPU without
@@ -94,7 +94,7 @@ def gpu_count(device: torch.device) -> int:
     return 0 if device.type in ("cpu", "mps") else torch.get_device_module(device).device_count()
 
 
-def product_name(device: torch.device) -> str:
+def get_gpu_name(device: torch.device) -> str:
     """Return the name of a GPU, such as "NVIDIA A100"; "" where torch knows none."""
     module = torch.get_device_module(device)
     return module.get_device_name(device) if hasattr(module, "get_device_name") else ""
@@ -106,11 +106,11 @@ def describe_device(device: torch.device) -> str:
     >>> describe_device(torch.device("cpu"))
     'cpu'
     """
-    name = product_name(device)
+    name = get_gpu_name(device)
     return f"{device} ({name})" if name else str(device)
 
 
-def device_memory(device: torch.device) -> int:
+def get_gpu_memory_budget(device: torch.device) -> int:
     """Return this process's share of a GPU's total memory, in bytes."""
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
@@ -129,12 +129,12 @@ def has_float64(device: torch.device) -> bool:
     return True
 
 
-def in_float64(t: Tensor) -> Tensor:
+def to_float64(t: Tensor) -> Tensor:
     """Convert a small tensor to float64, moving it to the CPU if its device lacks that dtype."""
     return (t if has_float64(t.device) else t.cpu()).double()
 
 
-def seconds_when_done(device: torch.device) -> float:
+def read_synchronized_time(device: torch.device) -> float:
     """Wait for the device's pending work, and return `perf_counter()` in seconds."""
     if device.type != "cpu":
         torch.accelerator.synchronize(device)
@@ -155,7 +155,7 @@ def _explain_cuda_error(error: Exception) -> str:
     return str(error).partition("\n")[0].removesuffix(".")
 
 
-def _no_device(device: str, error: Exception) -> str:
+def _explain_device_error(device: str, error: Exception) -> str:
     kind, _, index = device.partition(":")
     if kind == "cuda":
         count = torch.cuda.device_count()

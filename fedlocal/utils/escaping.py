@@ -44,10 +44,10 @@ LATEX = str.maketrans(
 FORMULA = ("=", "+", "-", "@", "\t", "\r")
 
 
-def encodable(text: str) -> str:
+def escape_surrogates(text: str) -> str:
     r"""Return the text with lone surrogates escaped, since UTF-8 cannot encode them.
 
-    >>> print(encodable("caf\udce9"))
+    >>> print(escape_surrogates("caf\udce9"))
     caf\udce9
     """
     return text.encode(errors="backslashreplace").decode()
@@ -122,7 +122,7 @@ def csv_cell(text: str) -> str:
     >>> csv_cell("=1+1"), csv_cell("-0.5")
     ("'=1+1", '-0.5')
     """
-    text = encodable(text)
+    text = escape_surrogates(text)
     return f"'{text}" if text.startswith(FORMULA) and not is_number(text) else text
 
 

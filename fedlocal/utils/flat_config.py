@@ -19,10 +19,10 @@ def flatten(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     return flat
 
 
-def chooses_gpu(key: str, value: Any) -> bool:
+def is_gpu_selection(key: str, value: Any) -> bool:
     """Return whether a setting only selects a GPU, which does not change a run's identity.
 
-    >>> [chooses_gpu("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
+    >>> [is_gpu_selection("device", name) for name in ("auto", "cuda", "cuda:1", "cpu")]
     [True, True, True, False]
     """
     return key == "device" and "cpu" not in str(value)

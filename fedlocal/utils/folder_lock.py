@@ -34,14 +34,14 @@ def lock_folder(folder: Path) -> Iterator[None]:
     []
     """
     path = folder / LOCK
-    file = _locked(path)
+    file = _open_and_lock(path)
     if file is None:
         log.warning("%s cannot be locked on this system: start no other run in it", folder)
         yield
         return
     try:
         os.truncate(file, 0)
-        owner = f"process {os.getpid()} on {socket.gethostname()}{_describe_code()}"
+        owner = f"process {os.getpid()} on {socket.gethostname()}{_format_version_suffix()}"
         os.write(file, owner.encode())
         yield
     finally:
@@ -55,7 +55,7 @@ def has_lock_of_other_version(folder: Path) -> bool:
         owner = (folder / LOCK).read_bytes()
     except FileNotFoundError:
         return False
-    return owner != b"" and not owner.endswith(_describe_code().encode())
+    return owner != b"" and not owner.endswith(_format_version_suffix().encode())
 
 
 def read_lock_version(folder: Path) -> str:
@@ -67,7 +67,7 @@ def read_lock_version(folder: Path) -> str:
     return owner.partition(" (fedlocal ")[2].removesuffix(")")
 
 
-def _describe_code() -> str:
+def _format_version_suffix() -> str:
     """Return the end of the text in the lock file; versions before 0.5 did not write it."""
     return f" (fedlocal {identify_code()})"
 
@@ -92,7 +92,7 @@ def is_in_use(folder: Path) -> bool:
     return False
 
 
-def _locked(path: Path) -> int | None:
+def _open_and_lock(path: Path) -> int | None:
     """Return the open file after locking it; None where the system has no locks."""
     while fcntl is not None:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)

@@ -6,12 +6,12 @@ import os
 _VARIABLE, _SETTING = "GLIBC_TUNABLES", "glibc.malloc.hugetlb"
 
 
-def request_huge_pages() -> dict[str, str]:
+def build_huge_pages_env() -> dict[str, str]:
     """Return the environment variable for a new process; the user's own setting is kept."""
     given = os.environ.get(_VARIABLE, "")
     return {_VARIABLE: given if _SETTING in given else f"{given}:{_SETTING}=1".lstrip(":")}
 
 
 def are_huge_pages_requested() -> bool:
-    """Return whether this process was started with the setting of `request_huge_pages`."""
+    """Return whether this process was started with the setting of `build_huge_pages_env`."""
     return f"{_SETTING}=1" in os.environ.get(_VARIABLE, "")

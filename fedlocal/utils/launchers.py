@@ -64,7 +64,7 @@ def find_tasks() -> Tasks | None:
     )
 
 
-def join_tasks() -> None:
+def export_torchrun_variables() -> None:
     """Give a task of srun or submitit the variables of torchrun; leave other processes alone."""
     if (tasks := find_tasks()) is None:
         return

@@ -34,20 +34,22 @@ def probabilities(logits: FloatArray) -> FloatArray:
     return np.exp(-np.logaddexp(0, -logits))
 
 
-def residuals(logits: FloatArray, y: NDArray[np.integer]) -> FloatArray:
+def compute_residuals(logits: FloatArray, y: NDArray[np.integer]) -> FloatArray:
     """Return y - probability, without cancellation."""
     return np.where(y == 1, probabilities(-logits), -probabilities(logits))
 
 
-def sums_of(x: FloatArray, y: NDArray[np.integer], coefficients: FloatArray) -> Sums:
+def compute_likelihood_sums(
+    x: FloatArray, y: NDArray[np.integer], coefficients: FloatArray
+) -> Sums:
     """Return log-likelihood, gradient and information for inputs [n, d] and 0/1 labels [n]."""
     logits = x @ coefficients
     weights = probabilities(logits) * probabilities(-logits)
     likelihood = -float(np.logaddexp(0, np.where(y == 1, -logits, logits)).sum())
-    return Sums(likelihood, x.T @ residuals(logits, y), (x.T * weights) @ x)
+    return Sums(likelihood, x.T @ compute_residuals(logits, y), (x.T * weights) @ x)
 
 
-def newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
+def fit_by_newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
     """Return the maximum-likelihood coefficients, for inputs of about unit size.
 
     Args:
@@ -56,7 +58,8 @@ def newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
         size: Number d of coefficients.
 
     >>> x, y = np.ones((4, 1)), np.array([0, 1, 1, 1])
-    >>> float(np.exp(newton(lambda at: sums_of(x, y, at), 1).coefficients[0]).round(9))
+    >>> fit = fit_by_newton(lambda at: compute_likelihood_sums(x, y, at), 1)
+    >>> float(np.exp(fit.coefficients[0]).round(9))
     3.0
     """
     at = step = np.zeros(size)

@@ -87,16 +87,16 @@ def _load_glibc() -> ctypes.CDLL | None:
 
 def free_memory() -> int:
     """Return the bytes available to this process under its machine, container and `ulimit`."""
-    free = [psutil.virtual_memory().available, *_within_ulimit(), *_within_groups()]
+    free = [psutil.virtual_memory().available, *_read_ulimit_headroom(), *_read_cgroup_headroom()]
     return max(min(free), 0)
 
 
 def free_memory_with_swap() -> int:
     """Return `free_memory` plus the unused swap space, which does not lift a `ulimit`."""
-    return max(min([free_memory() + psutil.swap_memory().free, *_within_ulimit()]), 0)
+    return max(min([free_memory() + psutil.swap_memory().free, *_read_ulimit_headroom()]), 0)
 
 
-def _within_ulimit() -> Iterator[int]:
+def _read_ulimit_headroom() -> Iterator[int]:
     try:
         import resource
     except ImportError:  # Windows
@@ -108,7 +108,7 @@ def _within_ulimit() -> Iterator[int]:
             yield most - taken
 
 
-def _within_groups() -> Iterator[int]:
+def _read_cgroup_headroom() -> Iterator[int]:
     if not _OWN_GROUPS.exists():
         return
     for line in _OWN_GROUPS.read_text(encoding="utf-8").splitlines():

@@ -62,7 +62,7 @@ class Notices:
 NOTICES = Notices()
 
 
-def keep_outputs() -> None:
+def ignore_stdio_errors() -> None:
     """Let the process continue if its standard output or error stream is closed."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)

@@ -1,10 +1,10 @@
 """Format a count with its singular or plural noun, for messages."""
 
 
-def count_of(count: int, noun: str, spec: str = "") -> str:
+def format_count(count: int, noun: str, spec: str = "") -> str:
     """Return a count in the format `spec`, with a regular noun in the singular or the plural.
 
-    >>> count_of(1, "round"), count_of(0, "round"), count_of(60000, "example", ",")
+    >>> format_count(1, "round"), format_count(0, "round"), format_count(60000, "example", ",")
     ('1 round', '0 rounds', '60,000 examples')
     """
     return f"{count:{spec}} {noun}{'' if count == 1 else 's'}"

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 
 # Key in a recipe and in a summary.
 PUBLISHED = "published"
@@ -52,6 +52,6 @@ class PublishedResult:
         if self.std is not None:
             check_number("a standard deviation", self.std, least=0)
         if self.round is not None:
-            check_whole("round", self.round, 1)
+            check_integer("round", self.round, 1)
         if self.statistic == "rounds_to_target":
             check_number("target", self.target)

@@ -39,10 +39,10 @@ _LFS_ENTRIES = 2000
 
 
 class FileRefused(ValueError):
-    """A one-line error about a file, which `parsing` passes on unchanged."""
+    """A one-line error about a file, which `explain_parse_errors` passes on unchanged."""
 
 
-def regular_file(path: Path) -> Path:
+def require_regular_file(path: Path) -> Path:
     """Return the path of an existing regular file, or of a link to one.
 
     Raises:
@@ -60,10 +60,10 @@ def regular_file(path: Path) -> Path:
 def check_lfs_pointer(path: Path) -> None:
     """Raise FileRefused for the placeholder that a clone without Git LFS has for a large file."""
     if _is_lfs_pointer(path):
-        raise FileRefused(lfs_advice(path))
+        raise FileRefused(explain_lfs_pointer(path))
 
 
-def lfs_advice(path: Path) -> str:
+def explain_lfs_pointer(path: Path) -> str:
     """Return the advice for a Git LFS pointer at `path` or in that folder; "" if there is none.
 
     A folder may hold pointers to files that nobody needs, so ask only after a failure to read it.
@@ -92,7 +92,7 @@ def is_macos_metadata(path: Path) -> bool:
 
 
 @contextmanager
-def in_memory(path: Path, advice: str = "") -> Iterator[None]:
+def explain_memory_errors(path: Path, advice: str = "") -> Iterator[None]:
     """Convert an out-of-memory error while loading a file to a one-line `FileRefused`.
 
     Args:
@@ -108,16 +108,16 @@ def in_memory(path: Path, advice: str = "") -> Iterator[None]:
         # A ValueError already carries the reader's more specific message.
         if isinstance(error, ValueError) or not is_out_of_memory(error):
             raise
-        raise FileRefused(_too_large(path, advice)) from error
+        raise FileRefused(_describe_oversized_file(path, advice)) from error
 
 
-def _too_large(path: Path, advice: str = "") -> str:
+def _describe_oversized_file(path: Path, advice: str = "") -> str:
     size = path.stat().st_size / 1e9
     return f"{path} has {size:.3g} GB, more than fits into memory" + f"; {advice}" * bool(advice)
 
 
 @contextmanager
-def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
+def explain_parse_errors(path: Path, content: str, advice: str = "") -> Iterator[None]:
     """Convert any exception raised while parsing a file to a one-line `FileRefused`.
 
     Libraries document few of the exceptions that damaged files cause in them.
@@ -130,7 +130,7 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
     Raises:
         FileRefused: Any exception was raised.
 
-    >>> with parsing(Path("a.json"), "JSON"):
+    >>> with explain_parse_errors(Path("a.json"), "JSON"):
     ...     json.loads("{")
     Traceback (most recent call last):
     fedlocal.utils.reading.FileRefused: cannot read a.json as JSON (Expecting property name ...
@@ -141,7 +141,7 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
         raise
     except Exception as error:
         check_lfs_pointer(path)
-        advice = lfs_advice(path) or advice
+        advice = explain_lfs_pointer(path) or advice
         reason = " ".join(str(error).split())[:300] or type(error).__name__
         if isinstance(error, RecursionError):
             reason = "it is nested too deeply; check its brackets"
@@ -149,7 +149,7 @@ def parsing(path: Path, content: str, advice: str = "") -> Iterator[None]:
         raise FileRefused(f"cannot read {path} as {content} ({reason}){fix}") from error
 
 
-def check_size(
+def check_unpacked_size(
     path: Path, size: int, advice: str, always: int = SMALL_ARRAY, times: int = MAX_TIMES
 ) -> None:
     """Reject a file whose content takes far more memory than its size on disk.
@@ -187,19 +187,21 @@ def read_bytes(path: Path) -> bytes:
     """
     from psutil import virtual_memory
 
-    size = regular_file(path).stat().st_size
+    size = require_regular_file(path).stat().st_size
     # A system may grant more memory than it has, and end the process later.
     if size > SMALL_ARRAY and size > virtual_memory().available:
-        raise FileRefused(_too_large(path))
-    with in_memory(path):
+        raise FileRefused(_describe_oversized_file(path))
+    with explain_memory_errors(path):
         data = path.read_bytes()
     if data[:2] != b"\x1f\x8b":
         return data
     packed, unpacked = gzip.GzipFile(fileobj=io.BytesIO(data)), io.BytesIO()
-    with parsing(path, "a gzip file", "download it again"):
+    with explain_parse_errors(path, "a gzip file", "download it again"):
         while chunk := packed.read(1 << 20):
             unpacked.write(chunk)
-            check_size(path, unpacked.tell(), "if that is right, unpack it: gunzip", SMALL_TEXT)
+            check_unpacked_size(
+                path, unpacked.tell(), "if that is right, unpack it: gunzip", SMALL_TEXT
+            )
     return unpacked.getvalue()
 
 
@@ -274,7 +276,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         ValueError: As `read_text`, or no TOML.
     """
     text = read_text(path)
-    with parsing(path, "TOML"):
+    with explain_parse_errors(path, "TOML"):
         return tomllib.loads(text)
 
 
@@ -286,7 +288,7 @@ def read_json(path: Path) -> Any:
         ValueError: As `read_text`, or no JSON.
     """
     text = read_text(path)
-    with parsing(path, "JSON"):
+    with explain_parse_errors(path, "JSON"):
         return json.loads(text)
 
 
@@ -300,8 +302,11 @@ def read_npy(path: Path) -> "NDArray[Any]":
     import numpy as np
 
     advice = "write it with numpy.save"
-    with regular_file(path).open("rb") as file, parsing(path, "a .npy of numbers", advice):
-        array = _array(np.lib.format.read_array(file, allow_pickle=False))
+    with (
+        require_regular_file(path).open("rb") as file,
+        explain_parse_errors(path, "a .npy of numbers", advice),
+    ):
+        array = _validate_array(np.lib.format.read_array(file, allow_pickle=False))
         if array.dtype.kind not in "fiub":
             raise ValueError(f"an array of {array.dtype}")
     return array
@@ -319,12 +324,17 @@ def read_npz(path: Path, *names: str) -> "dict[str, NDArray[Any]]":
 
     arrays = f"with the plain arrays {' and '.join(names)}" if names else "of plain arrays"
     check_npz(path)
-    with parsing(path, f"a .npz {arrays}", _SAVEZ), np.load(path, allow_pickle=False) as archive:
+    with (
+        explain_parse_errors(path, f"a .npz {arrays}", _SAVEZ),
+        np.load(path, allow_pickle=False) as archive,
+    ):
         # An archive may contain duplicate names.
-        return {name: _array(archive[name]) for name in names or dict.fromkeys(archive.files)}
+        return {
+            name: _validate_array(archive[name]) for name in names or dict.fromkeys(archive.files)
+        }
 
 
-def _array(member: Any) -> "NDArray[Any]":
+def _validate_array(member: Any) -> "NDArray[Any]":
     import numpy as np
 
     # A member that is no array comes as bytes.
@@ -341,6 +351,9 @@ def check_npz(path: Path) -> None:
         FileNotFoundError: Nothing at `path`.
         ValueError: The file is refused.
     """
-    with parsing(path, "a .npz", _SAVEZ), zipfile.ZipFile(regular_file(path)) as archive:
+    with (
+        explain_parse_errors(path, "a .npz", _SAVEZ),
+        zipfile.ZipFile(require_regular_file(path)) as archive,
+    ):
         size = sum(member.file_size for member in archive.infolist())
-    check_size(path, size, f"if that is right, {_SAVEZ}, which does not compress")
+    check_unpacked_size(path, size, f"if that is right, {_SAVEZ}, which does not compress")

@@ -21,18 +21,18 @@ def blocks(count: int) -> Iterator[slice]:
     return (slice(first, min(first + BLOCK, count)) for first in range(0, count, BLOCK))
 
 
-def _index_type(count: int) -> type[np.signedinteger[Any]]:
+def _choose_index_dtype(count: int) -> type[np.signedinteger[Any]]:
     return np.int32 if count < 2**31 else np.int64
 
 
-def all_rows(count: int) -> Rows:
+def make_row_indices(count: int) -> Rows:
     """Return 0..count-1."""
-    return np.arange(count, dtype=_index_type(count))
+    return np.arange(count, dtype=_choose_index_dtype(count))
 
 
 def rows_where(mask: NDArray[np.bool_]) -> Rows:
     """Return the indices at which a mask [n] is true, in increasing order."""
-    rows, filled = np.empty(np.count_nonzero(mask), _index_type(len(mask))), 0
+    rows, filled = np.empty(np.count_nonzero(mask), _choose_index_dtype(len(mask))), 0
     for part in blocks(len(mask)):
         found = part.start + np.flatnonzero(mask[part])
         rows[filled : filled + len(found)] = found

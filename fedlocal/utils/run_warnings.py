@@ -139,7 +139,9 @@ class _Collector(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         _record_logged(record)
         # Python prints a record by itself only if it finds no handler, and it has found this one.
-        if logging.lastResort is not None and not has_output(logging.getLogger(record.name)):
+        if logging.lastResort is not None and not has_output_handler(
+            logging.getLogger(record.name)
+        ):
             logging.lastResort.handle(record)
 
 
@@ -179,11 +181,11 @@ def take_pending_warnings() -> WarningLog:
     return WarningLog(taken)
 
 
-def has_output(logger: logging.Logger) -> bool:
+def has_output_handler(logger: logging.Logger) -> bool:
     """Return whether a logger's records reach a handler other than that of this module."""
     if any(handler is not _COLLECTOR for handler in logger.handlers):
         return True
-    return logger.propagate and logger.parent is not None and has_output(logger.parent)
+    return logger.propagate and logger.parent is not None and has_output_handler(logger.parent)
 
 
 @contextmanager

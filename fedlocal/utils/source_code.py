@@ -58,12 +58,14 @@ def list_edited_files() -> set[str]:
     The set is empty if fedlocal does not run from a clone, or if git cannot be run.
     """
     options = "--porcelain", "-z", "--no-renames", "--untracked-files=all"
-    status = run_git(HOME, "status", *options, "--", *OWN_PACKAGES) if is_project(HOME) else ""
+    status = (
+        run_git(HOME, "status", *options, "--", *OWN_PACKAGES) if is_fedlocal_project(HOME) else ""
+    )
     # An entry is two letters, a space and a path.
     return {entry[3:] for entry in status.split("\0") if entry.endswith(".py")}
 
 
-def is_project(home: Path) -> bool:
+def is_fedlocal_project(home: Path) -> bool:
     """Return whether the folder is fedlocal's project, and not one that it was installed into."""
     try:
         settings = tomllib.loads((home / "pyproject.toml").read_text(encoding="utf-8"))

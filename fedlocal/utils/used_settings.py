@@ -7,14 +7,14 @@ from typing import Any
 OWN_LR = ("strategies.diloco", "strategies.sign_sgd")
 
 
-def used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
+def read_used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values that a run used instead of settings that it ignored; None for no value.
 
     Args:
         about: Metadata from the run's folder: the summary, or the origin.
 
     >>> strategy = {"_target_": "strategies.diloco", "lr": 0.001}
-    >>> used_settings({"config": {"lr": 0.3, "strategy": strategy}})
+    >>> read_used_settings({"config": {"lr": 0.3, "strategy": strategy}})
     {'lr': 0.001}
     """
     if "used" in about:
@@ -25,10 +25,10 @@ def used_settings(about: Mapping[str, Any]) -> dict[str, Any]:
     return {"lr": strategy["lr"]}
 
 
-def with_used(overrides: Sequence[str], used: Mapping[str, Any]) -> list[str]:
+def apply_used_settings(overrides: Sequence[str], used: Mapping[str, Any]) -> list[str]:
     """Return overrides with the values that were used, and without overrides that had no effect.
 
-    >>> with_used(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
+    >>> apply_used_settings(["strategy=diloco", "lr=0.3"], {"lr": 0.001})
     ['strategy=diloco', 'lr=0.001']
     """
     pairs = [(one, one.lstrip("+").partition("=")[0]) for one in overrides]

@@ -19,7 +19,7 @@ _LIBRARIES = {"fedlocal", "numpy", "torch", "torchvision", "transformers"}
 _method_packages = set[str]()
 
 
-def register_method(module: str) -> None:
+def register_method_package(module: str) -> None:
     """Count the package of a module that defines a method as the user's."""
     _method_packages.add(get_package(module))
 
@@ -59,7 +59,7 @@ def is_core_library(module: str) -> bool:
     return get_package(module) in _LIBRARIES
 
 
-def is_our_module(name: str) -> bool:
+def is_fedlocal_module(name: str) -> bool:
     """Return whether a loaded module comes with fedlocal."""
     return (get_module_file(name) or "").startswith(OUR_FOLDERS)
 

@@ -32,7 +32,7 @@ def pack_bits(values: NDArray[np.int64], bits: int) -> NDArray[np.uint8]:
         if len(part) % layout.integers:
             part = np.pad(part, (0, -len(part) % layout.integers))
         joined = _join(part.view("<u8"), layout.lane, bits)
-        _fill(packed[first:last], joined.reshape(last - first, -1), layout)
+        _write_words(packed[first:last], joined.reshape(last - first, -1), layout)
     return packed.reshape(-1).view(np.uint8)[: -(-len(values) * bits // 8)]
 
 
@@ -86,17 +86,19 @@ def _blocks(groups: int, layout: _Layout) -> Iterator[tuple[int, int]]:
 
 
 @cache
-def _lane_mask(bits: int, lane: int) -> np.uint64:
+def _make_lane_mask(bits: int, lane: int) -> np.uint64:
     """Return a mask of the lowest bits of every lane of a word."""
     return np.uint64(sum(((1 << bits) - 1) << start for start in range(0, 64, lane)))
 
 
 def _join(words: Words, lane: int, bits: int) -> Words:
     """Pack the integers of each word, joining two lanes, then four, then eight."""
-    words = words & _lane_mask(bits, lane)
+    words = words & _make_lane_mask(bits, lane)
     while lane < 64:
-        upper = (words >> np.uint64(lane - bits)) & (_lane_mask(bits, 2 * lane) << np.uint64(bits))
-        words = (words & _lane_mask(bits, 2 * lane)) | upper
+        upper = (words >> np.uint64(lane - bits)) & (
+            _make_lane_mask(bits, 2 * lane) << np.uint64(bits)
+        )
+        words = (words & _make_lane_mask(bits, 2 * lane)) | upper
         lane, bits = 2 * lane, 2 * bits
     return words
 
@@ -106,11 +108,11 @@ def _split(words: Words, lane: int, bits: int) -> Words:
     if lane == 64:
         return words
     words = _split(words, 2 * lane, 2 * bits)
-    upper = words & (_lane_mask(bits, 2 * lane) << np.uint64(bits))
-    return (words & _lane_mask(bits, 2 * lane)) | (upper << np.uint64(lane - bits))
+    upper = words & (_make_lane_mask(bits, 2 * lane) << np.uint64(bits))
+    return (words & _make_lane_mask(bits, 2 * lane)) | (upper << np.uint64(lane - bits))
 
 
-def _fill(packed: Words, joined: Words, layout: _Layout) -> None:
+def _write_words(packed: Words, joined: Words, layout: _Layout) -> None:
     """Write numbers of `width` bits [g, n] into words [g, words] of zeros."""
     for place in range(joined.shape[1]):
         word, shift = divmod(place * layout.width, 64)
@@ -127,5 +129,5 @@ def _read(packed: Words, layout: _Layout) -> Words:
         number = packed[:, word] >> np.uint64(shift)
         if shift + layout.width > 64:
             number |= packed[:, word + 1] << np.uint64(64 - shift)
-        np.bitwise_and(number, _lane_mask(layout.width, 64), out=joined[:, place])
+        np.bitwise_and(number, _make_lane_mask(layout.width, 64), out=joined[:, place])
     return joined.reshape(-1)

@@ -29,7 +29,7 @@ class Adapter(NamedTuple):
         return self.scale * (a.T @ b.T if self.transposed else b @ a)
 
 
-def adapters_of(model: nn.Module) -> tuple[Adapter, ...]:
+def find_adapters(model: nn.Module) -> tuple[Adapter, ...]:
     """Return the adapters of which A or B is trained.
 
     Raises:
@@ -37,7 +37,7 @@ def adapters_of(model: nn.Module) -> tuple[Adapter, ...]:
             matrices.
     """
     found = [
-        _adapter(name, module)
+        _read_adapter(name, module)
         for name, module in model.named_modules()
         if isinstance(getattr(module, "lora_A", None), nn.ModuleDict)
         and any(p.requires_grad for own, p in module.named_parameters() if own.startswith("lora_"))
@@ -50,15 +50,15 @@ def adapters_of(model: nn.Module) -> tuple[Adapter, ...]:
     return tuple(found)
 
 
-def tied_names(model: nn.Module) -> set[str]:
+def find_tied_names(model: nn.Module) -> set[str]:
     """Return all names of the parameters that several modules hold."""
     held = [p for module in model.modules() for p in module.parameters(recurse=False)]
     holders = Counter(map(id, held))
     return {n for n, p in model.named_parameters(remove_duplicate=False) if holders[id(p)] > 1}
 
 
-def _adapter(name: str, module: Any) -> Adapter:
-    if other := _beyond_a_product(module):
+def _read_adapter(name: str, module: Any) -> Adapter:
+    if other := _explain_unsupported_lora(module):
         raise ValueError(
             f"this method combines one product B A for each linear layer, and {name} {other};"
             " use plain LoRA on linear layers, or strategy=fedavg"
@@ -69,7 +69,7 @@ def _adapter(name: str, module: Any) -> Adapter:
     return Adapter(name, a, b, base, float(module.scaling[key]), bool(module.fan_in_fan_out))
 
 
-def _beyond_a_product(module: Any) -> str:
+def _explain_unsupported_lora(module: Any) -> str:
     """Return why a layer's adapter is not a single plain product B A; "" if it is."""
     if len(module.lora_A) > 1:
         return "has several adapters"

@@ -73,7 +73,7 @@ def generators(
         yield rng
 
 
-def client_keys(
+def derive_client_keys(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int
 ) -> NDArray[np.uint64]:
     """Return one pseudo-random 64-bit key per client id, [len(clients)].
@@ -89,17 +89,17 @@ def client_keys(
     return state
 
 
-def unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
+def map_to_unit_interval(keys: NDArray[np.uint64]) -> NDArray[np.float64]:
     """Map 64-bit keys to floats in [0, 1), preserving their order."""
     return (keys >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
-def step_keys(
+def derive_step_keys(
     seed: int, purpose: Purpose, clients: NDArray[np.int64], round_index: int, steps: int
 ) -> NDArray[np.int64]:
     """Return one pseudo-random key per client and step, [S, steps]."""
     with np.errstate(over="ignore"):
-        own = client_keys(seed, purpose, clients, round_index)[:, None]
+        own = derive_client_keys(seed, purpose, clients, round_index)[:, None]
         return _splitmix64(own + np.arange(steps, dtype=np.uint64)).view(np.int64)
 
 

@@ -20,18 +20,18 @@ def is_large(count: int, size: int) -> bool:
     return count * size > LARGEST_STACK
 
 
-def rows_per_block(size: int) -> int:
+def count_rows_per_block(size: int) -> int:
     """Return how many rows of `size` numbers are added at once."""
     return max(1, BLOCK // max(size, 1))
 
 
-def consecutive_blocks(count: int, size: int) -> list[NDArray[np.int64]]:
+def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
     """Split the indices of `count` rows of `size` numbers into blocks; one unless `is_large`.
 
-    >>> [block.tolist() for block in consecutive_blocks(3, LARGEST_STACK // 2)]
+    >>> [block.tolist() for block in split_row_indices(3, LARGEST_STACK // 2)]
     [[0], [1], [2]]
     """
-    places, width = np.arange(count), rows_per_block(size)
+    places, width = np.arange(count), count_rows_per_block(size)
     return np.split(places, places[width::width]) if is_large(count, size) else [places]
 
 
@@ -43,7 +43,7 @@ def distinct(weights: Sequence[Tensor]) -> list[Tensor]:
     """
     kept: list[Tensor] = []
     for one in weights:
-        if not any(_proportional(one, other) for other in kept):
+        if not any(_are_proportional(one, other) for other in kept):
             kept.append(one)
     return kept
 
@@ -67,7 +67,7 @@ class RunningSums:
 
     def __init__(self, weights: Sequence[Tensor]) -> None:
         """Keep one sum for each vector of weights [S]."""
-        self._shares = [_scaled(one) for one in weights]
+        self._shares = [_normalize_by_max(one) for one in weights]
         self.lengths = torch.zeros_like(weights[0])
         self._added = torch.zeros_like(weights[0], dtype=torch.bool)
         self._totals: list[Tensor] = []
@@ -126,7 +126,7 @@ class RunningSums:
             ValueError: The weights of the rows that were already added have changed by more than a
                 common factor.
         """
-        before, self._shares = self._shares, [_scaled(one) for one in weights]
+        before, self._shares = self._shares, [_normalize_by_max(one) for one in weights]
         for total, old, new in zip(self._totals, before, self._shares, strict=True):
             old, new = old[self._added], new[self._added]
             if torch.equal(old, new):
@@ -147,7 +147,7 @@ class RunningSums:
             ValueError: The weights are not a multiple of the weights of any kept sum.
         """
         for index, (total, shares) in enumerate(zip(self._totals, self._shares, strict=True)):
-            if _proportional(weights, shares):
+            if _are_proportional(weights, shares):
                 if (add_up := self._pending.pop(index, None)) is not None:
                     total = self._totals[index] = add_up(total)
                 return (total * _largest(weights).to(total.dtype)).to(self._dtype)
@@ -172,10 +172,12 @@ def _largest(weights: Tensor) -> Tensor:
     return torch.where(largest == 0, 1.0, largest)
 
 
-def _scaled(weights: Tensor) -> Tensor:
+def _normalize_by_max(weights: Tensor) -> Tensor:
     return weights / _largest(weights)
 
 
-def _proportional(a: Tensor, b: Tensor) -> bool:
+def _are_proportional(a: Tensor, b: Tensor) -> bool:
     allowed = ROUNDING * torch.finfo(a.dtype).eps
-    return torch.allclose(_scaled(a), _scaled(b).to(a.dtype), allowed, 0, equal_nan=True)
+    return torch.allclose(
+        _normalize_by_max(a), _normalize_by_max(b).to(a.dtype), allowed, 0, equal_nan=True
+    )

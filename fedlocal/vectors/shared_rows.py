@@ -34,7 +34,7 @@ class SharedRows:
         return self.distinct[self.index[rows]]
 
 
-def distinct_rows(tree: Tree) -> Tree:
+def get_distinct_rows(tree: Tree) -> Tree:
     """Return a tree with the stored rows [G, ...] in place of each `SharedRows`."""
     return tree_map(lambda leaf: leaf.distinct if isinstance(leaf, SharedRows) else leaf, tree)
 

@@ -10,7 +10,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.data.clients import Clients
 from fedlocal.models import logistic
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runs.checkpoints.identity import identify_run
 from partitions.statistics import credit
@@ -34,7 +34,7 @@ def calls(scheme: str, num_clients: int, folder) -> int:
             Observation(),
         )
         identify_run(sim)
-        advance(sim, initial_state(sim))
+        advance(sim, init_run_state(sim))
 
     profile = Profile()
     profile.runcall(first_round)

@@ -419,9 +419,9 @@ def check_wandb_globals() -> None:
 def lazy_help():
     from hydra._internal.utils import get_args_parser
 
-    from fedlocal.cli.lazy_help import lazy_help_allowed
+    from fedlocal.cli.lazy_help import allow_lazy_help
 
-    with lazy_help_allowed():
+    with allow_lazy_help():
         assert get_args_parser().parse_args(["-sc"]).shell_completion
 
 

@@ -5,7 +5,7 @@ import ast
 import pytest
 
 from fedlocal.cli.stacked_sweep import MAY_DIFFER, SAME
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.known_keys import read_top_level_names
 from tests.support.paths import ROOT
 
 DATA = ROOT / "fedlocal/data"
@@ -21,7 +21,7 @@ COPYING = [
 
 
 def test_every_top_level_key_is_classified_for_stacked_sweeps():
-    keys, groups = top_level()
+    keys, groups = read_top_level_names()
     unclassified = {*keys, *groups} - {*SAME, *MAY_DIFFER}
     assert not unclassified, f"add {unclassified} to SAME or MAY_DIFFER in stacked_sweep.py"
     assert sorted([*SAME, *MAY_DIFFER]) == sorted({*keys, *groups})

@@ -13,9 +13,9 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.jobs.run import run_job
 from fedlocal.report import command as report
-from fedlocal.report.analysis.retimed import retime
+from fedlocal.report.analysis.retimed import retime_runs
 from fedlocal.report.runs import read_rows, read_runs
-from fedlocal.runs.results.result_files import as_csv
+from fedlocal.runs.results.result_files import format_csv
 from tests.support.report.folders import amended
 
 COMMON = "K=2 partition=iid model=logistic runtime=loop device=cpu rounds=10 evaluate.every=6"
@@ -41,7 +41,7 @@ def write_seconds(folder, seconds, **columns):
     """Give ordinary rounds this duration, and those with checks or an evaluation twice as much."""
     ends = seconds * np.cumsum([2, 2, 1, 2, 1, 2, 1, 2, 1, 2])
     rows = zip(read_rows(folder), ends.tolist(), strict=True)
-    text = as_csv([row | {"wall_seconds": end} | columns for row, end in rows])
+    text = format_csv([row | {"wall_seconds": end} | columns for row, end in rows])
     (folder / "metrics.csv").write_text(text, newline="")
 
 
@@ -149,7 +149,7 @@ def test_a_sweep_takes_the_file_and_a_report_changes_its_bandwidth(cli):
     assert cli(*line.split()).code == 0
     swept = read_runs([Path("sweep")])
     assert [run.summary["sim_seconds"] for run in swept] == pytest.approx([1.5, 1.3])
-    slower = retime(swept, {"bandwidth_bytes": 13e3}).runs
+    slower = retime_runs(swept, {"bandwidth_bytes": 13e3}).runs
     assert [run.summary["sim_seconds"] for run in slower] == pytest.approx([4.5, 4.3])
 
 

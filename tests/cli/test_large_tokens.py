@@ -20,7 +20,7 @@ from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.objective.steps import accumulation
 from fedlocal.objective.steps.batch_loss import BatchLoss
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.cohort import work_of
+from fedlocal.rounds.cohort import build_cohort_work
 from fedlocal.rounds.evaluations import batching, client_scores, scoring
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.runs.checkpoints.identity import identify_run
@@ -263,7 +263,7 @@ def test_metrics_and_class_weights_are_summed_over_parts(cli, here, monkeypatch,
 def test_full_batches_share_the_indices_of_their_clients():
     sim, members = simulation("strategy=scaffold strategy.option=I batch_size=0"), np.arange(3)
     plan = RoundPlan(0, 0, members, members, steps=np.full(3, 5), current=members < 0)
-    work = work_of(sim, plan)
+    work = build_cohort_work(sim, plan)
     for (held,), batches, whole in zip(
         sim.clients.chunks, work.indices, work.full_batch, strict=True
     ):

@@ -5,7 +5,7 @@ from argparse import ArgumentParser
 
 import pytest
 
-from fedlocal.cli.lazy_help import lazy_help_allowed
+from fedlocal.cli.lazy_help import allow_lazy_help
 
 
 @pytest.fixture(autouse=True)
@@ -37,6 +37,6 @@ def test_the_command_starts(cli, flag, shown):
 
 def test_other_help_texts_are_still_checked():
     check = ArgumentParser._check_help
-    with lazy_help_allowed(), pytest.raises(ValueError, match="badly formed"):
+    with allow_lazy_help(), pytest.raises(ValueError, match="badly formed"):
         ArgumentParser().add_argument("--share", help="100%")
     assert ArgumentParser._check_help is check

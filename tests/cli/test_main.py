@@ -14,14 +14,14 @@ from hydra import compose, initialize_config_module
 from safetensors.torch import load_file
 
 from fedlocal.config.build import build
-from fedlocal.config.model import model_maker
+from fedlocal.config.model import build_model_factory
 from fedlocal.jobs import run_files
 from fedlocal.models import mlp
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
-from fedlocal.report.tabular.tables import tabulate
+from fedlocal.report.tabular.tables import tabulate_runs
 from fedlocal.rounds.attacks import NoAttack
-from fedlocal.rounds.extensions.attack import attack_of
+from fedlocal.rounds.extensions.attack import get_attack
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from partitions.storage import digest, load_npz
 from tests.support.choices import sample
@@ -256,7 +256,7 @@ def test_none_takes_the_settings_of_the_other_options():
     given = ("attack.share=0.2", "attack.from_round=1", "mixing.f=1", "mixing.before=[bucketing]")
     job = build(composed("attack=none", "mixing=none", *given))
     alone = build(composed())
-    assert isinstance(attack_of(job.simulation), NoAttack)
+    assert isinstance(get_attack(job.simulation), NoAttack)
     assert job.simulation.strategy == alone.simulation.strategy
 
 
@@ -274,7 +274,7 @@ def test_every_partition_builds(option):
 def test_every_model_instantiates(option):
     if option == "model=causal_lm":
         pytest.skip("it loads a model: test_adapters.py")
-    make = model_maker(composed(option, *GIVEN.get(option, [])))
+    make = build_model_factory(composed(option, *GIVEN.get(option, [])))
     if "num_tokens" in signature(make).parameters:
         shape = (2, 9, 10) if option == "model=gpt" else (2, 10)
         assert make((9,), 10, 30)(torch.zeros(2, 9, dtype=torch.int64)).shape == shape
@@ -303,7 +303,7 @@ def test_a_diverged_run_leaves_strict_json(cli, here):
     assert summary["diverged"] and summary["train_loss"] is None
     assert "a smaller lr" in summary["divergence"] and summary["round"] < 8
     assert (here / "run/curves.png").exists()
-    (row,) = tabulate(read_runs([here / "run"])).to_dict("records")
+    (row,) = tabulate_runs(read_runs([here / "run"])).to_dict("records")
     assert isnan(row["train_loss"]) and row["test_accuracy"] is None
 
 

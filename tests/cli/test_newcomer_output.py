@@ -7,7 +7,7 @@ import pytest
 from fedlocal.cli.tracebacks import FULL, print_traceback
 from fedlocal.runtime.explanation import explain_execution
 from fedlocal.runtime.group_size import describe_groups
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 
 QUICK = ("dataset=quadratic", "K=2", "H=2", "rounds=2", "runtime=loop")
 MINE = """
@@ -126,7 +126,7 @@ def test_a_bug_of_fedlocal_keeps_all_frames(cli, monkeypatch):
 def test_the_cause_of_an_exception_is_shortened_too(capsys):
     try:
         try:
-            check_whole("n", -1, 0)
+            check_integer("n", -1, 0)
         except ValueError as error:
             raise RuntimeError("no n") from error
     except RuntimeError as error:

@@ -8,7 +8,7 @@ from importlib.metadata import Distribution
 import bibtexparser
 import pytest
 
-from fedlocal.cli.own_citation import own_entry
+from fedlocal.cli.own_citation import build_fedlocal_citation
 from tests.support.paths import ROOT
 
 
@@ -22,7 +22,9 @@ def info(tmp_path, monkeypatch):
 
 
 def fields(home, info):
-    (entry,) = bibtexparser.parse_string(own_entry(home, Distribution.at(info))).entries
+    (entry,) = bibtexparser.parse_string(
+        build_fedlocal_citation(home, Distribution.at(info))
+    ).entries
     return entry["note"], entry["url"] if "url" in entry else None
 
 

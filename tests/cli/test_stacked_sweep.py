@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from fedlocal.config.data import dataset_of, shared_datasets
+from fedlocal.config.data import build_dataset, share_datasets
 from fedlocal.rounds import single_round
 from tests.support.run_folders import (
     left,
@@ -67,9 +67,9 @@ def test_a_stack_that_is_interrupted_goes_on(cli, here, monkeypatch, signals):
 
 def test_jobs_with_equal_data_load_them_once():
     def loaded(*overrides):
-        return dataset_of(composed("dataset=digits", *overrides))
+        return build_dataset(composed("dataset=digits", *overrides))
 
-    with shared_datasets():
+    with share_datasets():
         one = loaded("seed=0")
         assert loaded("seed=1") is one
         assert loaded("dataset.flat=false") is not one

@@ -9,7 +9,7 @@ import statsmodels.formula.api as smf
 
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.config.data import dataset_of
+from fedlocal.config.data import build_dataset
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.lines import save_picture
@@ -45,7 +45,7 @@ def with_patients(table, here):
 
 def rows_of(*overrides):
     """Rows of the table that are trained on, and those that are tested on."""
-    data = dataset_of(compose(" ".join([*TABLE, *overrides])).cfg)
+    data = build_dataset(compose(" ".join([*TABLE, *overrides])).cfg)
     return data.part("train")[1], data.part("test")[1]
 
 
@@ -75,7 +75,7 @@ def test_a_fold_has_whole_groups_and_no_say_in_the_inputs(table, here):
 @pytest.mark.skipif(not HEART.exists(), reason="needs the files of UCI")
 def test_the_hospitals_fit_their_inputs_without_the_fold():
     cfg = compose(f"dataset=heart_disease dataset.path={HEART} dataset.folds=5 dataset.fold=2").cfg
-    data = dataset_of(cfg)
+    data = build_dataset(cfg)
     assert (len(data.y_train), len(data.y_test)) == (736, 184)
     assert abs(data.x_train[:, 0].mean()) < 1e-6 < 1e-3 < abs(data.x_test[:, 0].mean())
 
@@ -110,7 +110,7 @@ def test_refusals(table, cli, given, words):
 
 def test_a_limit_of_training_examples_leaves_the_other_sets():
     whole, part = (
-        dataset_of(compose(f"dataset.validation_fraction=0.1 {more}").cfg)
+        build_dataset(compose(f"dataset.validation_fraction=0.1 {more}").cfg)
         for more in ("", "dataset.train_limit=100")
     )
     assert len(part.y_train) == 100 and len(part.y_train.unique()) == 10

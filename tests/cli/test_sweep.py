@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 from omegaconf import OmegaConf
 
-from fedlocal.config.arguments import targets_of_own
+from fedlocal.config.arguments import route_custom_targets
 from fedlocal.report import write
 from fedlocal.report.command import main as report
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
-from fedlocal.report.tabular.tables import tabulate
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.report.tabular.tables import tabulate_runs
 from fedlocal.rounds import single_round
 from tests.support.paths import ROOT
 
@@ -157,13 +157,13 @@ def test_a_target_is_that_of_the_option_own(group):
     one, other = f"{group}.{inside}=mine.a", f"{group}.{inside}=mine.b"
     plain, own = f"{group}=plain", f"{group}=own"
     jobs = [[option, target] for option in (plain, own) for target in (one, other)]
-    assert targets_of_own(jobs) == [[plain], [own, one], [own, other]]
+    assert route_custom_targets(jobs) == [[plain], [own, one], [own, other]]
     # Without a choice between options it may stand beside any.
-    assert targets_of_own(jobs[:2]) == jobs[:2]
+    assert route_custom_targets(jobs[:2]) == jobs[:2]
     with pytest.raises(
         ValueError, match=f"replace each of {group}=a,b; give it to {group}=a,b,own"
     ):
-        targets_of_own([[f"{group}=a", one], [f"{group}=b", one]])
+        route_custom_targets([[f"{group}=a", one], [f"{group}=b", one]])
 
 
 def settings(option: Path) -> set[str]:
@@ -213,7 +213,7 @@ def test_runs_are_in_the_order_of_their_numbers(tmp_path):
 def test_a_key_that_only_some_runs_were_told_has_its_default_in_the_others(tmp_path):
     finished_run(tmp_path / "a", "strategy=vrl_sgd", "model.hidden=[128]")
     finished_run(tmp_path / "b", "partition.alpha=5")
-    first, second = tabulate(read_runs([tmp_path])).to_dict("records")
+    first, second = tabulate_runs(read_runs([tmp_path])).to_dict("records")
     assert (first["strategy"], second["strategy"]) == ("vrl_sgd", "local_sgd")
     assert (first["partition.alpha"], second["partition.alpha"]) == ("0.1", "5")
     assert first["model.hidden"] == second["model.hidden"] == "[128]"
@@ -222,9 +222,9 @@ def test_a_key_that_only_some_runs_were_told_has_its_default_in_the_others(tmp_p
 def test_labels_name_what_differs(tmp_path):
     for number, alpha in enumerate((1, 2)):
         finished_run(tmp_path / str(number), "K=4", f"partition.alpha={alpha}")
-    assert [one.label for one in groups_of(read_runs([tmp_path]))] == ["alpha=1", "alpha=2"]
+    assert [one.label for one in group_runs(read_runs([tmp_path]))] == ["alpha=1", "alpha=2"]
     finished_run(tmp_path / "2", "K=4", "partition.alpha=1")
-    labels = [one.label for one in groups_of(read_runs([tmp_path]))]
+    labels = [one.label for one in group_runs(read_runs([tmp_path]))]
     assert labels == ["alpha=1  repeat=1", "alpha=2  repeat=1", "alpha=1  repeat=2"]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from fedlocal.cli import sweep_ranges
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of, select
+from fedlocal.report.selection.groups import group_runs, select
 from hydra_plugins.fedlocal_sweeps import LocalLauncher
 
 QUICK = ("-m", "rounds=1", "H=1", "K=2", "model=logistic", "hydra.sweep.dir=s")
@@ -159,7 +159,7 @@ def test_a_stored_job_keeps_its_value_and_matches_the_rounded_one(cli, here, mon
     assert cli(*QUICK, *again.split(), "seed=0,1").code == 0
     assert path.read_text() == stored
     for wanted in ("lr=0.3", f"lr={0.1 + 0.2}"):
-        (group,) = groups_of(select(read_runs([here / "s"]), [wanted]))
+        (group,) = group_runs(select(read_runs([here / "s"]), [wanted]))
         assert (group.settings["lr"], group.size) == ("0.3", 2)
 
 
@@ -173,7 +173,7 @@ def test_a_stored_residue_matches_zero(cli, here, monkeypatch, again):
     runs = select(read_runs([here / "s"]), [f"{key}=0"])
     stored, new = (run.summary["config"]["strategy"]["weight_decay"] for run in runs)
     assert new == 0 < stored < 1e-16
-    assert [group.size for group in groups_of(runs)] == [2]
+    assert [group.size for group in group_runs(runs)] == [2]
 
 
 def test_a_key_that_all_jobs_drop_gets_one_plain_line(cli, here):

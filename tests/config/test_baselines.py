@@ -16,10 +16,10 @@ from torch.nn.utils import parameters_to_vector
 
 import fedlocal
 from fedlocal.cli.baseline_jobs import add_baselines
-from fedlocal.config.client_optimizer import unwrapped
+from fedlocal.config.client_optimizer import unwrap_optimizer
 from fedlocal.config.components import strategy_of
 from fedlocal.config.compose import compose
-from fedlocal.config.per_strategy import without_other_methods
+from fedlocal.config.per_strategy import route_strategy_settings
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.slots.inner import SGD, Adam, AdamW, Momentum
 from fedlocal.slots.inner.adamw import LayeredAdamW
@@ -43,7 +43,7 @@ def baselines(here):
     def add(line):
         job = line.split()
         jobs, lines = add_baselines([job], composed(["hydra.sweep.dir=none"]), composed)
-        return [composed(one) for one in without_other_methods(jobs)[0][1:]], lines
+        return [composed(one) for one in route_strategy_settings(jobs)[0][1:]], lines
 
     return add
 
@@ -76,7 +76,10 @@ def baselines(here):
 )
 def test_baselines_have_the_clients_optimizer(line, right, baselines):
     found, lines = baselines(f"strategy={line}")
-    assert [unwrapped(strategy_of(cfg).inner) for cfg in found] == [right, right] and not lines
+    assert [unwrap_optimizer(strategy_of(cfg).inner) for cfg in found] == [
+        right,
+        right,
+    ] and not lines
 
 
 def with_lars(lr, **_):

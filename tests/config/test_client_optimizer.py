@@ -10,8 +10,8 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import fedlocal
-from fedlocal.config.client_optimizer import DEFINED_BY_SGD, unwrapped
-from fedlocal.config.components import companion_of
+from fedlocal.config.client_optimizer import DEFINED_BY_SGD, unwrap_optimizer
+from fedlocal.config.components import build_companion
 from fedlocal.config.compose import compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.slots.inner import SGD, Adam, AdamW
@@ -106,8 +106,8 @@ def test_a_method_takes_adam_or_says_why_not(name):
         with pytest.raises(ValueError, match=f"inner=adam does not work with .*{REFUSED[name]}"):
             strategy_of(name, "inner=adam")
         return
-    own: Any = unwrapped(strategy_of(name).inner)
-    chosen = unwrapped(strategy_of(name, "inner=adam").inner)
+    own: Any = unwrap_optimizer(strategy_of(name).inner)
+    chosen = unwrap_optimizer(strategy_of(name, "inner=adam").inner)
     assert type(chosen) is Adam and chosen.lr == 0.001
     # The clients of PowerSGD have no optimizer state: its momentum is the server's.
     assert chosen.buffers == ("reset" if name == "power_sgd" else own.buffers)
@@ -137,12 +137,12 @@ def test_personalized_models_get_the_optimizer_and_their_weight_decay_once(name,
     own: Any = strategy_of(name, "inner=adam", DECAYED).companion
     cfg = composed("inner=adam", f"companion={name}")
     assert own.inner == Adam(1.0, "reset", weight_decay=decay)
-    assert companion_of(cfg, strategy_of("fedavg", "inner=adam", DECAYED)) == own
+    assert build_companion(cfg, strategy_of("fedavg", "inner=adam", DECAYED)) == own
 
 
 def test_a_companion_keeps_the_weight_decay_that_it_is_given():
     cfg = composed("inner=adamw", "companion=ditto", "companion.weight_decay=0.3")
-    found: Any = companion_of(cfg, strategy_of("fedavg", "inner=adamw", DECAYED))
+    found: Any = build_companion(cfg, strategy_of("fedavg", "inner=adamw", DECAYED))
     assert found.inner == AdamW(1.0, "reset", weight_decay=0.3)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import fedlocal
 from fedlocal.config.compose import compose
-from fedlocal.config.data import dataset_of
+from fedlocal.config.data import build_dataset
 from fedlocal.data.loaders.nodes.site_function import load_from_function
 from tests.support.data.splits import (
     DRAW,
@@ -74,7 +74,7 @@ def load(here, monkeypatch):
         job = cfg.copy()
         job.seed = seed
         job.dataset = {"_target_": "mine.load", "validation_fraction": 0} | (given or {})
-        return dataset_of(job)
+        return build_dataset(job)
 
     return call
 

@@ -7,7 +7,7 @@ import pytest
 from PIL import Image
 
 from fedlocal.data import huggingface, imagefolder, leaf, libsvm, npz
-from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
+from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
 
 TOKENS = (
     *("dataset=tokens", "dataset.context=8", "model.layers=1", "model.width=16", "K=1"),
@@ -51,23 +51,23 @@ def test_validation_files_are_evaluated_unless_a_fraction_is_given(cli, here, su
 
 def test_loaders_know_their_classes_and_characters(here):
     np.savez(here / "a.npz", x_train=np.eye(4), y_train=[1, 2, 1, 2])
-    assert vocabulary_of(npz(here / "a.npz")).classes == ["1", "2"]
+    assert get_vocabulary(npz(here / "a.npz")).classes == ["1", "2"]
     (here / "a.svm").write_text("-1 1:1\n+1 2:1\n")
-    assert vocabulary_of(libsvm(here / "a.svm", 0)).classes == ["-1", "1"]
+    assert get_vocabulary(libsvm(here / "a.svm", 0)).classes == ["-1", "1"]
     for name in ("dog", "cat"):
         (here / "images" / name).mkdir(parents=True)
         Image.new("RGB", (8, 8)).save(here / "images" / name / "a.png")
-    assert vocabulary_of(imagefolder(here / "images", test_fraction=0)).classes == ["cat", "dog"]
+    assert get_vocabulary(imagefolder(here / "images", test_fraction=0)).classes == ["cat", "dog"]
     (here / "train").mkdir()
     users = {"users": ["u"], "num_samples": [1], "user_data": {"u": {"x": ["ab"], "y": ["c"]}}}
     (here / "train/a.json").write_text(json.dumps(users))
     data = leaf(here)
-    assert [vocabulary_of(data).characters[at] for at in data.x_train[0]] == ["a", "b"]
+    assert [get_vocabulary(data).characters[at] for at in data.x_train[0]] == ["a", "b"]
 
 
 def test_a_hugging_face_dataset_knows_its_words_and_classes(here):
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"text": ["so good", "so bad"] * 2, "label": ["+", "-"] * 2})
     rows.class_encode_column("label").save_to_disk(here / "reviews")
-    found = vocabulary_of(huggingface(here / "reviews", test_fraction=0))
+    found = get_vocabulary(huggingface(here / "reviews", test_fraction=0))
     assert (found.words, found.classes) == (["so", "bad", "good"], ["+", "-"])

@@ -8,7 +8,7 @@ import pytest
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.utils.reading import read_json
 
@@ -62,7 +62,7 @@ def test_reports_compare_methods_with_their_own_schedules_and_periods(cli, here)
     grid = "strategy=fedavg,fedprox", "participation=1,0.67"
     outcome = cli("-m", *SMALL, *grid, *own, "hydra.sweep.dir=s")
     assert outcome.code == 0 and "are not compared" not in outcome.err
-    groups = report_on(read_runs([here / "s"]), ReportOptions()).groups
+    groups = build_report(read_runs([here / "s"]), ReportOptions()).groups
     contest = split_comparison_keys([group.settings for group in groups])
     assert {*contest.contenders} == {"strategy", "rate", "rate.factor", "H"}
     assert contest.conditions == ["participation"]
@@ -89,7 +89,7 @@ def test_the_settings_of_a_recipe_belong_to_their_method(cli, here, recipe):
     outcome = cli("-m", *recipe.split(), *SMALL, "strategy=fedavg,fedprox", "hydra.sweep.dir=s")
     assert outcome.code == 0 and "are not compared" not in outcome.err
     assert [run["config"]["lr"] for run in summaries(here / "s")] == [0.2, 0.05]
-    groups = report_on(read_runs([here / "s"]), ReportOptions()).groups
+    groups = build_report(read_runs([here / "s"]), ReportOptions()).groups
     assert split_comparison_keys([group.settings for group in groups]) == (["strategy"], [])
     assert "(finished before)" in cli("resume=s/1").out
 

@@ -6,7 +6,7 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 
 from fedlocal.config.components import strategy_of
-from fedlocal.config.rates import build_rate
+from fedlocal.config.rates import build_lr_schedule
 from fedlocal.config.type_checks import check_settings
 from fedlocal.report.runs import read_rows
 from tests.support.strategies_in_conf import composed
@@ -36,7 +36,7 @@ def configure(settings):
 
 
 def list_rates(settings):
-    rate = build_rate(configure(settings))
+    rate = build_lr_schedule(configure(settings))
     return np.concatenate([rate.at(index, 4 * index, 4) for index in range(5)])
 
 
@@ -97,7 +97,7 @@ def test_a_run_warms_up_and_drops(cli, here, method):
     ],
 )  # fmt: skip
 def test_the_keys_build_the_released_schedules(new, old):
-    assert build_rate(configure(new)) == build_rate(configure(old))
+    assert build_lr_schedule(configure(new)) == build_lr_schedule(configure(old))
 
 
 def test_an_own_schedule_gets_the_warm_up_unless_it_takes_the_key(tmp_path, monkeypatch):
@@ -105,7 +105,7 @@ def test_an_own_schedule_gets_the_warm_up_unless_it_takes_the_key(tmp_path, monk
     monkeypatch.syspath_prepend(tmp_path)
     given = "rate=constant rate.warmup_steps=2 rate._target_=own_rates."
     assert [*list_rates(given + "plain")[:5]] == [0.1, 0.2, 0.2, 0.2, 0.1]
-    assert build_rate(configure(given + "warm")) == 0.1
+    assert build_lr_schedule(configure(given + "warm")) == 0.1
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_an_own_schedule_gets_the_warm_up_unless_it_takes_the_key(tmp_path, monk
 )
 def test_an_invalid_warm_up_is_refused(settings, message):
     with pytest.raises(ValueError, match=message):
-        build_rate(configure(settings))
+        build_lr_schedule(configure(settings))
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.data import Dataset
 from fedlocal.flower.deploy.allow.literals import parse_settings
 from fedlocal.flower.deploy.allow.overrides import check_overrides
-from fedlocal.flower.deploy.allow.reply import _overrides
+from fedlocal.flower.deploy.allow.reply import _read_overrides
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.report.command import main as report
 from fedlocal.slots.compress import QSGD, ChunkedTopK
@@ -181,7 +181,7 @@ def test_a_wrong_call_is_still_reported_in_one_line(cli, here):
 def test_sites_receive_the_stored_keys(tmp_path):
     lab = Lab(tmp_path)
     lab.run("strategy=fedopt strategy.optimizer=yogi rounds=1")
-    (line,) = {*filter(None, map(_overrides, lab.messages))}
+    (line,) = {*filter(None, map(_read_overrides, lab.messages))}
     assert "strategy.optimiser=yogi" in shlex.split(line) and "optimizer" not in line
 
 

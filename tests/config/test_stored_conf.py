@@ -10,7 +10,7 @@ import pytest
 from fedlocal.config.compose import compose
 from fedlocal.config.stored_conf import USE_STORED, save_conf
 from fedlocal.flower.runtime import FlowerEngine
-from fedlocal.jobs.job_names import line_name
+from fedlocal.jobs.job_names import format_log_name
 from fedlocal.utils.formats import FORMAT
 from fedlocal.utils.version import __version__
 
@@ -107,7 +107,7 @@ def test_flower_gets_overrides_that_compose_the_same_job(earlier, cli, monkeypat
 
     def record(self, job, folder, about, sweep):
         configs.append(compose(shlex.join(about["overrides"])).cfg)
-        names.append(line_name(folder, about, sweep))
+        names.append(format_log_name(folder, about, sweep))
         raise KeyboardInterrupt
 
     monkeypatch.setattr(FlowerEngine, "run_job", record)

@@ -7,11 +7,11 @@ from omegaconf import OmegaConf
 
 from fedlocal.config.build import build
 from fedlocal.config.components import strategy_of
-from fedlocal.config.compose import compose, describe_run, name_choices
-from fedlocal.config.unused_settings import ONLY_WITH, TOP, unread, with_lengths
+from fedlocal.config.compose import add_option_names, compose, describe_run
+from fedlocal.config.unused_settings import ONLY_WITH, TOP, fill_step_counts, unread
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
-from fedlocal.report.tabular.tables import tabulate
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.report.tabular.tables import tabulate_runs
 from fedlocal.vectors.trees import leaves
 from tests.support.choices import sample
 from tests.support.runs import final, held
@@ -132,14 +132,14 @@ def test_names_and_trackers_have_what_was_used():
     told = describe_run(run)
     assert told["name"] == "strategy=sign_sgd,lr=0.01,steps=20"
     assert (told["config"]["lr"], told["overrides"][1]) == (0.3, "lr=0.3")
-    told["used"] = with_lengths(told["used"], build(run.cfg).simulation)
-    assert [name_choices(told)[key] for key in ("lr", "H", "steps")] == [0.01, 1, 20]
+    told["used"] = fill_step_counts(told["used"], build(run.cfg).simulation)
+    assert [add_option_names(told)[key] for key in ("lr", "H", "steps")] == [0.01, 1, 20]
 
 
 def test_tables_have_the_step_size_that_was_used(cli, here):
     for number, given in enumerate(["lr=0.3", "strategy=diloco lr=0.1", "strategy=diloco lr=0.3"]):
         assert cli(*QUICK, *given.split(), f"hydra.run.dir=runs/{number}").code == 0
     runs = read_runs([here / "runs"])
-    assert [*tabulate(runs)["lr"]] == ["0.3", "0.001", "0.001"]
+    assert [*tabulate_runs(runs)["lr"]] == ["0.3", "0.001", "0.001"]
     # The last two are one run.
-    assert [group.settings["lr"] for group in groups_of(runs)] == ["0.3", "0.001"]
+    assert [group.settings["lr"] for group in group_runs(runs)] == ["0.3", "0.001"]

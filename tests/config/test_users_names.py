@@ -7,7 +7,7 @@ from textwrap import dedent
 import pytest
 
 from fedlocal.config import users_names
-from fedlocal.config.arguments import users_folders
+from fedlocal.config.arguments import build_searchpath_override
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
@@ -154,4 +154,4 @@ def test_where_the_users_options_are(own, here):
         {"schema": "pkg", "provider": "hydra.searchpath in command-line", "path": "mine.conf"},
     ]
     given = f"hydra.searchpath=['file://{here}/conf','pkg://mine.conf']"
-    assert users_folders(sources) == [given]
+    assert build_searchpath_override(sources) == [given]

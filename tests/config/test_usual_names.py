@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.usual_names import TERMS
 from tests.support.paths import ROOT
 from tests.support.strategies_in_conf import composed
@@ -53,7 +53,7 @@ def test_each_example_composes(term):
 
 def test_each_name_has_one_meaning_and_is_no_key():
     assert len({*NAMES}) == len(NAMES)
-    assert not {*NAMES} & {key for keys in top_level() for key in keys}
+    assert not {*NAMES} & {key for keys in read_top_level_names() for key in keys}
 
 
 def test_the_manual_has_the_same_table():

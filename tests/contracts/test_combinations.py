@@ -13,7 +13,7 @@ from omegaconf import DictConfig, OmegaConf, open_dict
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.config.components import strategy_of
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from tests.support.problems.ragged import model_for, ragged_clients
 from tests.support.strategies_in_conf import CONF, NAMES, composed
@@ -56,7 +56,7 @@ def run(cfg: DictConfig, participation: float = 1.0) -> list[dict]:
         ),
         Observation(diagnostics=True),
     )  # fmt: skip
-    state, rows = initial_state(sim), []
+    state, rows = init_run_state(sim), []
     while state.round_index < sim.rounds:
         state, row, _ = advance(sim, state)
         rows.append(row)

@@ -10,7 +10,7 @@ from torch import nn
 import fedlocal
 import strategies
 from fedlocal.data.clients import Clients
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.compress import Identity
@@ -44,7 +44,7 @@ def name(request) -> str:
 def reference(name):
     """The simulation and its states before and after each round, all clients at once."""
     sim = simulation(name)
-    states = [initial_state(sim)]
+    states = [init_run_state(sim)]
     for _ in range(sim.rounds):
         states.append(advanced(sim, states[-1], 1))
     return sim, states
@@ -101,7 +101,7 @@ def test_loop_and_vmapped_agree_on_sampled_clients(name):
 
 def check_rounds(sim):
     """Run to the end, and compare what goes into each round with what it was, and comes out."""
-    state, data = initial_state(sim), sim.objective.x.clone()
+    state, data = init_run_state(sim), sim.objective.x.clone()
     for _ in range(sim.rounds):
         before = tree_map(torch.clone, held(state))
         after, _, _ = advance(sim, state)

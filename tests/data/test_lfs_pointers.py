@@ -10,7 +10,7 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from tests.support.data.user_files import KINDS
 
 POINTER = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 123456\n"
@@ -95,7 +95,10 @@ def test_a_folder_of_timm(tmp_path):
 
 def test_a_failure_in_a_folder_keeps_its_own_reason(tmp_path):
     write_pointer(tmp_path / "unused.bin")
-    with pytest.raises(ValueError, match=rf"\(no config\); .*{ADVICE}"), parsing(tmp_path, "it"):
+    with (
+        pytest.raises(ValueError, match=rf"\(no config\); .*{ADVICE}"),
+        explain_parse_errors(tmp_path, "it"),
+    ):
         raise OSError("no config")
 
 

@@ -13,7 +13,7 @@ from flwr.common.config import get_fused_config_from_dir, validate_config
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedlocal.flower.app_bundle import MARK, announce_end, plain_config, write_app
+from fedlocal.flower.app_bundle import MARK, announce_end, to_plain_config, write_app
 from tests.support.paths import ROOT
 
 NASTY = [
@@ -43,14 +43,14 @@ def config_of(folder):
 
 @given(st.dictionaries(st.one_of(st.text(), st.sampled_from(NASTY)), VALUES))
 def test_every_flat_value_survives(values):
-    back = tomllib.loads(tomli_w.dumps(plain_config(values)))
+    back = tomllib.loads(tomli_w.dumps(to_plain_config(values)))
     assert back == values
     assert [type(value) for value in back.values()] == [type(value) for value in values.values()]
 
 
 def test_not_a_number_and_subclasses_of_plain_types():
     values = {"nan": math.nan, "flag": True, "half": np.float64(0.5), "word": np.str_("x")}
-    back = tomllib.loads(tomli_w.dumps(plain_config(values)))
+    back = tomllib.loads(tomli_w.dumps(to_plain_config(values)))
     assert math.isnan(back.pop("nan"))
     assert back == {"flag": True, "half": 0.5, "word": "x"}
 
@@ -67,7 +67,7 @@ def test_not_a_number_and_subclasses_of_plain_types():
 )
 def test_what_flower_cannot_carry_is_refused(value, hint):
     with pytest.raises(ValueError, match=hint):
-        plain_config({"key": value})
+        to_plain_config({"key": value})
 
 
 def test_flower_reads_the_app_as_it_was_meant(tmp_path):

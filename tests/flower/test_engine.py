@@ -10,7 +10,7 @@ import pytest
 from fedlocal.flower import engine as module
 from fedlocal.flower.app_bundle import MARK, write_app
 from fedlocal.flower.engine import Engine, EngineError, TooBusy, run_app
-from fedlocal.flower.isolation import free_port, new_home, private_environment
+from fedlocal.flower.isolation import build_isolated_env, free_port, new_home
 
 # Found only because the app's processes get this process' sys.path.
 APP = r"""
@@ -317,7 +317,7 @@ def test_the_environment_of_a_run_is_its_own(monkeypatch):
     monkeypatch.delenv("NO_PROXY", raising=False)
     monkeypatch.setenv("OTHER", "kept")
     monkeypatch.syspath_prepend("/a/place")
-    one = private_environment(Path("/tmp/one"))
+    one = build_isolated_env(Path("/tmp/one"))
     assert (one["FLWR_HOME"], one["RAY_TMPDIR"], one["OTHER"]) == ("/tmp/one", "/tmp/one", "kept")
     assert one["PATH"].endswith(":/some/where")
     assert one["NO_PROXY"] == one["no_proxy"] == "example.org,127.0.0.1,::1"

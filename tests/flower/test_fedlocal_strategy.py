@@ -23,7 +23,7 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.evaluations.evaluated_model import consensus
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import save_checkpoint
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run
 from tests.support.runs import MEASURED
 
@@ -69,7 +69,7 @@ def test_its_arrays_have_the_averaged_buffers():
     overrides = f"{OWN_COMMON} partition=iid strategy=local_sgd"
     _, result = driven(overrides)
     sim = build(compose(overrides).cfg).simulation
-    model = result_of(sim, run(sim, initial_progress(sim))).model
+    model = build_run_result(sim, run(sim, initial_progress(sim))).model
     assert list(result.arrays) and sorted(result.arrays) == sorted(model.state_dict())
     for key, value in model.state_dict().items():
         assert torch.equal(torch.from_numpy(result.arrays[key].numpy()), value), key

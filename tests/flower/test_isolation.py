@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from fedlocal.flower.isolation import private_environment
+from fedlocal.flower.isolation import build_isolated_env
 
 # What Ray's dashboard process does first; prints the number of its requests.
 ASKS = """
@@ -31,7 +31,7 @@ def printed(program, home, name="program.py"):
     path = home / "programs" / name
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(program)
-    command, env = [sys.executable, "-u", path], private_environment(home)
+    command, env = [sys.executable, "-u", path], build_isolated_env(home)
     return subprocess.check_output(command, env=env, stderr=subprocess.STDOUT, text=True).strip()
 
 
@@ -55,5 +55,5 @@ def test_another_sitecustomize_runs_once(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("print('run'); OWN = 1")
     monkeypatch.syspath_prepend(tmp_path)
     # As in a run that a run's process starts.
-    monkeypatch.syspath_prepend(private_environment(tmp_path)["PYTHONPATH"].split(os.pathsep)[0])
+    monkeypatch.syspath_prepend(build_isolated_env(tmp_path)["PYTHONPATH"].split(os.pathsep)[0])
     assert printed("import sitecustomize; print(sitecustomize.OWN)", tmp_path) == "run\n1"

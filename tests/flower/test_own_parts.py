@@ -8,7 +8,7 @@ import torch
 
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.flower.node import Node, clients_of
+from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import read_state
 from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.objective.losses import CrossEntropy
@@ -18,13 +18,13 @@ from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.diagnostics import OF_GRADIENTS, Diagnostics
 from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.messages.formats import MessageFormats
-from fedlocal.rounds.messages.payload import check_messages
+from fedlocal.rounds.messages.payload import check_flower_messages
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.trees import concatenate, leaves, take
@@ -94,7 +94,7 @@ def kept(rig: Rig, remote) -> ClientState:
     """Return every client's state on its node after the last round that was counted."""
     found = []
     for partition, node in enumerate(rig.grid._nodes.values()):
-        clients = clients_of(len(SIZES), partition, rig.num_nodes)
+        clients = list_partition_clients(len(SIZES), partition, rig.num_nodes)
         fresh = Node(rig.sim, clients).init()
         state = read_state(node.context.state, remote.run, fresh)
         newer = state.rounds[1] == remote.counted[clients]
@@ -241,7 +241,7 @@ def test_surveys_of_gradients(kind):
 def test_surveys_have_no_averaged_buffers():
     line = "asks for gradients before the round, in messages without the model's buffers"
     with pytest.raises(ValueError, match=line):
-        check_messages(simulation("averaged", mime(0.1, 3)))
+        check_flower_messages(simulation("averaged", mime(0.1, 3)))
 
 
 @in_turn(local_sgd(0.1, 3), double_compression(0.1, 3))
@@ -365,5 +365,5 @@ def test_a_finished_run_has_the_digest_that_it_had():
     # The model that it leaves shares its tensors with the objective.
     sim = simulation("all", local_sgd(0.1, 3), rounds=1)
     before = digest_shared_run(sim)
-    result_of(sim, run(sim, initial_progress(sim)))
+    build_run_result(sim, run(sim, initial_progress(sim)))
     assert digest_shared_run(sim) == before

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from fedlocal.flower.records import write_answer
-from fedlocal.rounds.messages.packing import Header, dense_layout, pack
+from fedlocal.rounds.messages.packing import Header, build_dense_layout, pack
 from strategies import mime, scaffold
 from tests.support.flower.node_runs import NODES, Silent, assert_same, lost_reply
 from tests.support.flower.rig import Rig, in_process
@@ -72,7 +72,7 @@ def test_a_gradient_that_cannot_be_used_is_refused(caplog):
             return content
         once.append(content)
         vector = torch.zeros_like(sim.start)
-        data = pack(Header(2, 0), vector, dense_layout(vector), vector.dtype)[:-1]
+        data = pack(Header(2, 0), vector, build_dense_layout(vector), vector.dtype)[:-1]
         return write_answer([data])
 
     over = Rig(sim, NODES, tamper=tamper).run()

@@ -10,7 +10,7 @@ from flwr.common import constant
 from fedlocal.flower import server_app
 from fedlocal.flower.flower_internals import server_identity
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import BROKEN, DIFFERENT, with_sender, write_refusal
+from fedlocal.flower.refusals import BROKEN, DIFFERENT, add_sender, write_refusal
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.transport import NodesMissing, exchange
@@ -61,13 +61,12 @@ def met(monkeypatch, replies, expected):
 
 def greeting(partition, count):
     about = {"partition-id": partition, "num-partitions": count, "examples": 0}
-    return with_sender(RecordDict({"machine": ConfigRecord(about)}), str(partition))
+    return add_sender(RecordDict({"machine": ConfigRecord(about)}), str(partition))
 
 
 def test_refusals_end_the_wait_once_enough_nodes_have_answered(monkeypatch):
     replies = {
-        node: with_sender(write_refusal(DIFFERENT, why), str(node))
-        for node, why in enumerate("aba")
+        node: add_sender(write_refusal(DIFFERENT, why), str(node)) for node, why in enumerate("aba")
     }
     for expected in (3, None):
         with pytest.raises(NodesMissing, match=r"^the run .* 0, site 2: a; and by site 1: b$"):

@@ -19,10 +19,10 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import gpt
 from fedlocal.objective.losses import CrossEntropy
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.fixed_widths import cover
+from fedlocal.runtime.fixed_widths import split_into_fixed_widths
 from fedlocal.runtime.tracing import layer_updates
 from fedlocal.runtime.tracing.backends import BackendSelector
 from fedlocal.runtime.tracing.cuda_graphs import CapturedScan, _is_near
@@ -130,7 +130,7 @@ def test_a_changed_python_value_is_noticed(gpu):
     line = WithLine(lambda h: h * factors[0])
     factors, strategy = [1.0], strategies.fedavg(0.1, 2)
     sim = ragged.simulation(strategy, RECORDED, model=line, device="gpu")
-    state = advance(sim, initial_state(sim))[0]
+    state = advance(sim, init_run_state(sim))[0]
     factors[0] = 2.0
     advance(sim, state)
     assert "differ in round 2; round 1 may be affected" in sim.cohort.about
@@ -251,7 +251,7 @@ class Centered(nn.BatchNorm1d):
 
 @given(st.integers(1, 300), st.integers(1, 300))
 def test_batches_cover_each_client_once_with_little_waste(clients, widest):
-    batches = [*cover(clients, widest)]
+    batches = [*split_into_fixed_widths(clients, widest)]
     assert [k for rows, _ in batches for k in range(clients)[rows]] == [*range(clients)]
     assert all(rows.stop - rows.start <= width for rows, width in batches)
     assert sum(width for _, width in batches) <= 1.125 * clients
@@ -277,7 +277,7 @@ def test_unequal_clients_need_three_graphs_and_few_further_steps(gpu, monkeypatc
         return on_host(operation, name, *given)
 
     monkeypatch.setattr(fake_cuda, "_on_host", counting)
-    state = initial_state(sim)
+    state = init_run_state(sim)
     for _ in range(30):
         state, _, record = advance(sim, state)
         counted += record.steps.sum()

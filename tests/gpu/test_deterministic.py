@@ -117,7 +117,7 @@ def test_stacked_jobs_of_different_lengths(cli, values):
 
 def test_a_report_joins_runs_that_lack_the_key(cli, here):
     from fedlocal.report.runs import read_runs
-    from fedlocal.report.selection.groups import groups_of
+    from fedlocal.report.selection.groups import group_runs
     from fedlocal.utils.run_layout import CHECKSUMS
 
     for seed in "01":
@@ -126,7 +126,7 @@ def test_a_report_joins_runs_that_lack_the_key(cli, here):
     del summary["config"]["deterministic"]
     (here / "0/summary.json").write_text(json.dumps(summary))
     (here / "0" / CHECKSUMS).unlink()
-    assert len(groups_of(read_runs([here / "0", here / "1"]))) == 1
+    assert len(group_runs(read_runs([here / "0", here / "1"]))) == 1
 
 
 @pytest.mark.parametrize("deterministic", [True, False])

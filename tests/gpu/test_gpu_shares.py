@@ -26,7 +26,7 @@ from fedlocal.runs.trainer import ActiveRun
 from fedlocal.runtime import rendezvous
 from fedlocal.runtime.group_size import GPU_SHARE, budget
 from fedlocal.runtime.rendezvous import find_ranks
-from fedlocal.utils.device import AUTO_IS_CPU, MEMORY_SHARE, device_memory, pick_device
+from fedlocal.utils.device import AUTO_IS_CPU, MEMORY_SHARE, get_gpu_memory_budget, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU
 from fedlocal.vectors.trees import leaves
 from tests.support import fake_cuda
@@ -144,7 +144,7 @@ def test_groups_follow_the_share(gpu, monkeypatch):
     device = torch.device("gpu:0")
     whole = budget(device)
     monkeypatch.setenv(MEMORY_SHARE, "0.25")
-    assert (device_memory(device), budget(device)) == (gpu.total_memory // 4, whole // 4)
+    assert (get_gpu_memory_budget(device), budget(device)) == (gpu.total_memory // 4, whole // 4)
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,11 @@ from torch import nn
 import strategies
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.cli.check.cases import AUTOCAST, all_cases
+from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Vmapped
 from fedlocal.slots.compress import QSGD
@@ -33,7 +33,7 @@ WIDTHS = pytest.mark.parametrize("float64", [True, False], ids=["float64", "no_f
 # The methods have a test of their own, and nodes keep no files of states.
 OPTIONS = {
     case.name: case
-    for case in all_cases()
+    for case in list_all_cases()
     if case.name.removeprefix("strategy=") not in NAMES
     and not case.name.startswith(("spill=", AUTOCAST))
 }
@@ -126,7 +126,7 @@ def models_of_a_round(gpu, strategy, clients):
     rig = Rig(replace(sim, train=None), 2)
     with rig.grid.running():
         sim = rig.over_nodes()
-        state = initial_state(sim)
+        state = init_run_state(sim)
         for _ in range(3):
             gpu.reset()
             before = gpu.used

@@ -14,7 +14,7 @@ from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.objective import construction
 from fedlocal.objective.checks import batch_checks, trial_examples
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime.tracing import backends, cuda_graphs
 from fedlocal.runtime.tracing.traced_function import Traced
@@ -45,7 +45,7 @@ def first_round(model):
     method = Algorithm(strategies.fedavg(0.01, STEPS), 1000, BATCH, 1.0, 0)
     observation = Observation(Evaluate(every=1000))
     sim = prepare(Problem(model, clients), method, Environment(device="gpu"), observation)
-    return sim, advance(sim, initial_state(sim))[0]
+    return sim, advance(sim, init_run_state(sim))[0]
 
 
 def plain_round(gpu, model, x, y):

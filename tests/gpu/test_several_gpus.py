@@ -15,8 +15,8 @@ import strategies
 from fedlocal.cli import joblib_gpus, processes
 from fedlocal.cli.processes import run_in_processes
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
-from fedlocal.utils.device import MEMORY_SHARE, device_memory, pick_device
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.utils.device import MEMORY_SHARE, get_gpu_memory_budget, pick_device
 from fedlocal.utils.gpu_assignment import ASSIGNED_GPU, GpuPool
 from tests.support import fake_cuda
 from tests.support.problems import ragged
@@ -38,7 +38,7 @@ def gpus(monkeypatch):
 def find_place(name="gpu"):
     """Return the index of this process's GPU, and the fraction that it plans with."""
     device = pick_device(name)
-    return device.index, round(device_memory(device) / fake_cuda.gpu.total_memory, 2)
+    return device.index, round(get_gpu_memory_budget(device) / fake_cuda.gpu.total_memory, 2)
 
 
 def places_of(count, at_once, name="gpu"):
@@ -180,12 +180,12 @@ def test_a_sweep_resumes_on_another_gpu_and_stays_one_group(cli, here):
     assert "1 of 2 runs are in" in cli("resume=sweep", "device=gpu:2").out
     runs = read_runs([here / "sweep"])
     assert [run.summary["device"] for run in runs] == ["gpu:1", "gpu:2"]
-    assert [group.size for group in groups_of(runs)] == [2]
+    assert [group.size for group in group_runs(runs)] == [2]
 
 
 def test_a_sweep_over_gpus_keeps_them_apart(cli, here):
     cli("-m", *QUICK, "device=gpu:0,gpu:1", "hydra.sweep.dir=sweep")
-    groups = groups_of(read_runs([here / "sweep"]))
+    groups = group_runs(read_runs([here / "sweep"]))
     assert [group.label for group in groups] == ["device=gpu:0", "device=gpu:1"]
     assert "it has device=gpu:0,gpu:1" in cli("resume=sweep", "device=gpu:2").refused
 

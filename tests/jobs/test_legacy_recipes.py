@@ -8,7 +8,7 @@ import pytest
 
 from fedlocal.config.compose import compose
 from fedlocal.report.runs import read_run
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from tests.support.versions import as_written_by
 
 SMALL = "dataset=npz dataset.path=images.npz model=logistic K=4 participation=1".split()
@@ -138,4 +138,4 @@ def test_runs_from_before_a_key_was_added_group_with_later_runs(here, summary):
     del earlier["config"]["partition"]["self_balancing"]
     (here / "0/summary.json").write_text(json.dumps(earlier))
     (here / "0/SHA256SUMS").unlink()
-    assert len(groups_of([read_run(here / name, name) for name in "01"])) == 1
+    assert len(group_runs([read_run(here / name, name) for name in "01"])) == 1

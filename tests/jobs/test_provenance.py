@@ -16,7 +16,7 @@ import torch
 import fedlocal
 from fedlocal.config.errors import ConfigError
 from fedlocal.jobs import provenance
-from fedlocal.report.runs import read_rows, with_present_settings
+from fedlocal.report.runs import read_rows, upgrade_summary_settings
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint, save_checkpoint
 from fedlocal.utils import source_code
@@ -175,9 +175,9 @@ def test_reports_give_a_run_of_this_format_the_settings_that_it_lacks(cli):
     assert cli(*RUN).code == 0
     summary = read_summary("run")
     del summary["config"]["partition"]["self_balancing"]
-    assert with_present_settings(summary)["config"]["partition"]["self_balancing"] is False
+    assert upgrade_summary_settings(summary)["config"]["partition"]["self_balancing"] is False
     summary["overrides"].append("~partition.self_balancing")
-    assert "self_balancing" not in with_present_settings(summary)["config"]["partition"]
+    assert "self_balancing" not in upgrade_summary_settings(summary)["config"]["partition"]
 
 
 @pytest.mark.parametrize(("killed", "is_pulled"), [(2, True), (6, True), (2, False), (6, False)])

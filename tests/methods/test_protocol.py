@@ -11,7 +11,7 @@ import fedlocal
 import strategies
 from fedlocal import Method
 from fedlocal.config.compose import compose
-from fedlocal.config.own_method import build_own_method
+from fedlocal.config.own_method import build_user_method
 from fedlocal.rounds.attacks import LabelFlip, SignFlip
 from fedlocal.slots.compress import ErrorFeedback, TopK
 from fedlocal.slots.inner import SGD, Adam, InverseTimeRate, Momentum
@@ -215,7 +215,7 @@ def test_a_class_keeps_its_own_momentum():
         assert run(WithField(period=H)).params.equal(run(Method(period=H)).params)
     for name in ("WithField", "Popping"):
         line = f"strategy={__name__}.{name} strategy.momentum=0.9 strategy.weight_decay=0.2"
-        method, protocol = build_own_method(compose(line).cfg)
+        method, protocol = build_user_method(compose(line).cfg)
         assert 0.9 in vars(method).values() and protocol.inner == SGD(1.0, "reset", 0.2)
 
 

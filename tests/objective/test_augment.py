@@ -14,7 +14,7 @@ from fedlocal.objective.augment import CropFlip, NoAugment, ResizedCrop
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.evaluations.scoring import Examples, score
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.record.description import digest_settings
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.vectors.rng import Purpose, generator
@@ -124,7 +124,7 @@ def test_a_run_sees_crops_of_its_own_pictures():
         clients=[(torch.from_numpy(picture), torch.zeros(1, 1))], augment=CropFlip(2),
     )  # fmt: skip
     states = accumulate(
-        range(8), lambda state, _: advanced(sim, state, 1), initial=initial_state(sim)
+        range(8), lambda state, _: advanced(sim, state, 1), initial=init_run_state(sim)
     )
     path = [state.server.anchor[0].numpy() for state in states]
     moves = [(after - before).reshape(SHAPE) for before, after in pairwise(path)]
@@ -157,7 +157,7 @@ def test_groups_and_resuming_change_nothing(augment):
         grouped = final(simulation(strategy, Vmapped(size), augment=augment))
         assert largest_difference(grouped, loop) < 1e-12
     sim = simulation(strategy, augment=augment)
-    halfway = pickle.loads(pickle.dumps(advanced(sim, initial_state(sim), 1)))
+    halfway = pickle.loads(pickle.dumps(advanced(sim, init_run_state(sim), 1)))
     assert largest_difference(advanced(sim, halfway, sim.rounds - 1), loop) == 0
 
 
@@ -181,7 +181,7 @@ def test_full_gradients_and_evaluations_see_them_as_they_are():
     plain, changed = (simulation(scaffold(0.1, 2), augment=a) for a in (None, CropFlip(2)))
     clients = np.arange(len(SIZES))
     order = RoundPlan(0, 0, clients, clients, np.full(3, 2), clients > 5)
-    gradients = [s.population.gradients(s, initial_state(s), order)[1] for s in (plain, changed)]
+    gradients = [s.population.gradients(s, init_run_state(s), order)[1] for s in (plain, changed)]
     assert torch.equal(*gradients)
     examples = Examples(plain.objective.x, plain.objective.y)
     losses = [score(s.objective, s.start, LocalParts(), examples, 4) for s in (plain, changed)]

@@ -11,7 +11,7 @@ from fedlocal import simulate
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.rounds.privacy.checks import check_examples
+from fedlocal.rounds.privacy.checks import check_per_example_gradients
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runtime import Vmapped
 from strategies import fedavg, fedprox, local_sgd, mime, scaffold
@@ -128,7 +128,7 @@ def test_what_cannot_work_is_refused():
     ):
         run(strategy=mime(0.1, 3))
     with pytest.raises(ValueError, match="loss=drawn_back reads more of its client than one ex"):
-        check_examples(simulation(local_sgd(0.1, 3), loss=drawn_back))
+        check_per_example_gradients(simulation(local_sgd(0.1, 3), loss=drawn_back))
 
 
 def data() -> Any:

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import fedlocal
-from fedlocal.cli.check.peak_memory import peak_memory
+from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.flower.deploy.command import main as deploy
 from fedlocal.runs import loop
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
@@ -86,7 +86,7 @@ def train(rounds, method=None, **given):
 def test_memory_is_managed_without_glibc(windows):
     for call in (memory.return_freed, memory.keep_one_heap, memory.keep_large_blocks.__wrapped__):
         call()
-    with peak_memory(torch.device("cpu")) as peak:
+    with track_peak_memory(torch.device("cpu")) as peak:
         assert peak() >= 0 and not windows
 
 

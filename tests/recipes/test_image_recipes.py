@@ -12,7 +12,7 @@ import yaml
 from hydra.utils import instantiate
 
 from fedlocal.config.compose import compose, describe_run
-from fedlocal.config.model import model_maker
+from fedlocal.config.model import build_model_factory
 from tests.support.paths import ROOT
 
 FOLDER = ROOT / "conf/experiment"
@@ -129,7 +129,7 @@ def test_the_padding_is_black(recipe):
 )
 def test_the_network_has_the_sources_parameters_and_no_batch_norm(recipe, shape, classes, count):
     with torch.device("meta"):
-        model = model_maker(composed(recipe).cfg)(shape, classes)
+        model = build_model_factory(composed(recipe).cfg)(shape, classes)
     assert sum(tensor.numel() for tensor in model.parameters()) == count
     assert not any("running_mean" in name for name, _ in model.named_buffers())
 

@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from fedlocal import models
 from fedlocal.config.compose import compose
 from fedlocal.report.runs import read_run
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from tests.released.stored import ENDS, end_of
 from tests.released.stored_extended_recipes import DATA, KEYS, RUNS, SWEEP, write_inputs
 
@@ -59,7 +59,7 @@ def test_finished_and_new_jobs_of_a_sweep_form_one_group(ends, cli):
     runs = [
         read_run(path.parent, path.parent.name) for path in Path("sweep").glob("*/summary.json")
     ]
-    assert (len(runs), len(groups_of(runs))) == (4, 2)
+    assert (len(runs), len(group_runs(runs))) == (4, 2)
 
 
 @pytest.mark.parametrize("name", RUNS)

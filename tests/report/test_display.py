@@ -10,11 +10,11 @@ from fedlocal.report import write
 from fedlocal.report.command import main
 from fedlocal.report.figures.heat_maps import heat_maps
 from fedlocal.report.printing import Names
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.report.tabular.for_paper import build_paper_tables
-from fedlocal.report.webpage.page_charts import partition_charts
-from fedlocal.report.webpage.page_curves import lines_of
+from fedlocal.report.webpage.page_charts import build_partition_charts
+from fedlocal.report.webpage.page_curves import build_line_styles
 from partitions import Partition
 from tests.support.paths import ROOT
 from tests.support.report.folders import cells, method_folder, run_folder
@@ -35,7 +35,7 @@ def add_run(sweep, method, *overrides, **options):
 
 
 def report(folder, percent=False, **options):
-    return report_on(read_runs([folder]), ReportOptions(**options), percent)
+    return build_report(read_runs([folder]), ReportOptions(**options), percent)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_users_method_has_the_name_of_its_class_or_function(tmp_path, methods,
     found = report(tmp_path, labels=labels.split())
     table = build_paper_tables(found, ["test_accuracy"]).results.texts
     assert [*table] == ["method", "test accuracy"] and [*table["method"]] == shown.split()
-    assert [line.name for line in lines_of(found.shown, found.design)] == shown.split()
+    assert [line.name for line in build_line_styles(found.shown, found.design)] == shown.split()
     assert found.heat is None
 
 
@@ -167,10 +167,10 @@ def test_the_page_opens_with_the_results_and_has_one_name_for_each_method(sweep,
 def test_partitions_have_the_names_of_the_classes(tmp_path, classes, shown):
     run = run_folder(tmp_path / "0", partition=Partition([[0, 1], [2, 3]]), labels=[0, 1, 0, 1])
     (run / "vocabulary.json").write_text(Vocabulary(classes=classes).to_json())
-    (chart,) = partition_charts(read_runs([tmp_path]))
+    (chart,) = build_partition_charts(read_runs([tmp_path]))
     assert chart.data[0].get("x") == shown
 
 
 def test_partitions_of_a_table_have_the_values_of_its_target():
     table = ROOT / "tests/released/409c62e/folders/table/finished"
-    assert partition_charts(read_runs([table]))[0].data[0]["x"] == ["ill", "well"]
+    assert build_partition_charts(read_runs([table]))[0].data[0]["x"] == ["ill", "well"]

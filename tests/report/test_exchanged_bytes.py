@@ -4,20 +4,20 @@ import json
 
 from fedlocal.report.analysis.final_metrics import Finals, direction
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
-from fedlocal.report.tabular.tables import tabulate
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.report.tabular.tables import tabulate_runs
 from tests.support.report.folders import run_folder
 
 
 def test_counts_change_no_table_and_have_no_direction(tmp_path):
     for seed in range(2):
         run_folder(tmp_path / str(seed), f"seed={seed}")
-    before = tabulate(read_runs([tmp_path]))
+    before = tabulate_runs(read_runs([tmp_path]))
     file = tmp_path / "1/summary.json"
     entries = {"exchanged_bytes": 900, "exchanged_from_round": 2}
     file.write_text(json.dumps(json.loads(file.read_text()) | entries))
     runs = read_runs([tmp_path])
-    groups = groups_of(runs)
-    assert tabulate(runs).equals(before) and len(groups) == 1
+    groups = group_runs(runs)
+    assert tabulate_runs(runs).equals(before) and len(groups) == 1
     for key in entries:
         assert key not in Finals(groups).metrics and direction(key, groups) == 0

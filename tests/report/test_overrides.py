@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedlocal.report.overrides import labels, unless_named, varied_keys
+from fedlocal.report.overrides import describe_usual_values, labels, list_varied_keys
 
 KEYS = ("name", "strategy", "dataset", "dataset._target_", "H", "K", "partition.alpha")
 
@@ -32,7 +32,7 @@ def test_names_stand_for_what_they_determine():
         {"name": "FedBN", "model.buffers": "personal", "H": "5", "lr": "0.1"},
     ]
     assert labels(rows) == ["FedAvg", "FedBN  H=1", "FedBN  H=5"]
-    assert varied_keys(rows) == ["name", "H"]
+    assert list_varied_keys(rows) == ["name", "H"]
     unnamed = [*rows, rows[0] | {"name": "", "lr": "0.2"}]
     assert labels(unnamed)[3] == "buffers=average  H=1  lr=0.2"
 
@@ -45,4 +45,7 @@ def test_a_step_size_is_said_once():
 def test_what_nearly_all_share_is_said_once():
     rows = [{"K": "8", "H": str(steps)} for steps in range(7)] + [{"K": "4", "H": "9"}]
     assert labels(rows)[0] == "H=0" and labels(rows)[-1] == "K=4  H=9"
-    assert unless_named(rows) == "unless named: K=8" and unless_named(rows[:-1]) == ""
+    assert (
+        describe_usual_values(rows) == "unless named: K=8"
+        and describe_usual_values(rows[:-1]) == ""
+    )

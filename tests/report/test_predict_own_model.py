@@ -6,7 +6,7 @@ import pandas as pd
 import pytest
 
 import fedlocal
-from fedlocal.config.target_lookup import locate
+from fedlocal.config.target_lookup import locate_target
 
 MODEL = """
 import torch
@@ -40,4 +40,4 @@ def test_a_script_in_another_folder_uses_the_working_directory(summary, here, mo
     assert {*fedlocal.predict(here / "run", table)["probability of y"]} == {0.5}
     assert sys.path == paths
     with pytest.raises(ValueError, match="add this folder to PYTHONPATH"):
-        locate("model", "own_net.Net")
+        locate_target("model", "own_net.Net")

@@ -16,7 +16,7 @@ from fedlocal.api import prepare, simulate
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.progress import Progress
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.slots.compress import TopK
@@ -178,7 +178,7 @@ def sampled(strategy, spill=None, participation=0.4, rounds=9):
 def test_a_spilled_run_has_the_same_bits(name, tmp_path):
     strategy = STRATEGIES[name]
     sims = sampled(strategy), sampled(strategy, str(tmp_path / "new" / "folder"))
-    here, spilled = (advanced(sim, initial_state(sim), 9) for sim in sims)
+    here, spilled = (advanced(sim, init_run_state(sim), 9) for sim in sims)
     assert largest_difference(here, spilled) == 0
     assert (here.uplink_bytes, here.sim_seconds) == (spilled.uplink_bytes, spilled.sim_seconds)
     assert all(block.spilled for block in spilled.clients.blocks)
@@ -203,14 +203,16 @@ def test_a_spilled_run_of_everyone_has_the_same_bits(strategy, tmp_path):
 def test_it_goes_on_from_a_checkpoint(name, first, then, tmp_path):
     strategy, spill, place = STRATEGIES[name], str(tmp_path), tmp_path / "checkpoint"
     straight = sampled(strategy)
-    expected = advanced(straight, initial_state(straight), 9)
+    expected = advanced(straight, init_run_state(straight), 9)
     before = sampled(strategy, spill if first else None)
-    halfway = advanced(before, initial_state(before), 4)
+    halfway = advanced(before, init_run_state(before), 4)
     save_checkpoint(place, Checkpoint(Identity("", "", 1), Progress(halfway, [], [])))
     loaded = load_checkpoint(place, CPU)
     assert loaded is not None
     # The file may be replaced while states are read from it.
-    save_checkpoint(place, Checkpoint(Identity("", "", 1), Progress(initial_state(before), [], [])))
+    save_checkpoint(
+        place, Checkpoint(Identity("", "", 1), Progress(init_run_state(before), [], []))
+    )
     state = loaded.progress.state
     assert largest_difference(state, halfway) == 0
     assert all(block.spilled == first for block in state.clients.blocks)
@@ -221,7 +223,7 @@ def test_it_goes_on_from_a_checkpoint(name, first, then, tmp_path):
 
 def test_stars_show_models_without_looking_at_states():
     sim = sampled(STRATEGIES["momentum"])
-    state = advanced(sim, initial_state(sim), 2)
+    state = advanced(sim, init_run_state(sim), 2)
     models = sim.population.models(sim, state)
     # One row, seen K times: 10,000 models take no memory.
     assert models.stride(0) == 0 and torch.equal(models[3], state.server.anchor[0])

@@ -6,10 +6,10 @@ import torch
 import fedlocal
 import strategies
 from fedlocal import Evaluate, Goal
-from fedlocal.config.search import choose_search_metric, optimization_direction
+from fedlocal.config.search import choose_search_direction, choose_search_metric
 from fedlocal.report.analysis.final_metrics import Finals
 from fedlocal.report.analysis.series import AXES, series
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, Group, read_rows
 from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.goal import KeepBest
@@ -101,7 +101,7 @@ def test_a_search_does_not_optimize_the_budget():
     assert choose_search_metric(goal, best) == best
     for column, direction in (("null", "maximize"), ("test_loss", "minimize")):
         cfg = composed("goal.metric=sim_seconds", "goal.target=1", f"checkpoint.best={column}")
-        assert optimization_direction(cfg, "sim_seconds", "auto") == direction
+        assert choose_search_direction(cfg, "sim_seconds", "auto") == direction
 
 
 def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
@@ -112,13 +112,15 @@ def test_a_report_ranks_only_the_runs_near_their_budget(cli, here):
     assert outcome.err.count("of its budget of sim_seconds=1; give more rounds") == 1
     runs = [read_run(here / "sweep" / name) for name in "012"]
     assert [len(run.history) for run in runs] == [6, 5, 2]
-    report = report_on(runs, ReportOptions())
+    report = build_report(runs, ReportOptions())
     assert [one.contends for one in Finals(report.groups).of("train_loss")] == [False, True, False]
     assert "spent 69 to 181 % of it" in " ".join(report.below)
     assert "goal" not in report.target_reason
-    assert report_on(runs, ReportOptions(best=["H"], by="train_loss")).tuned.chosen == [{"H": "10"}]
+    assert build_report(runs, ReportOptions(best=["H"], by="train_loss")).tuned.chosen == [
+        {"H": "10"}
+    ]
     with pytest.raises(ValueError, match="a budget of simulated seconds limited"):
-        report_on(runs, ReportOptions(clock={"latency_seconds": 1.0}))
+        build_report(runs, ReportOptions(clock={"latency_seconds": 1.0}))
 
 
 def test_stacked_runs_end_in_their_own_rounds_and_resume(cli, here, summary):

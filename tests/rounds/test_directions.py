@@ -10,7 +10,7 @@ from fedlocal.objective.metrics import TopK
 from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.command import main as report
 from fedlocal.rounds.directions import infer_direction
-from fedlocal.rounds.goal import larger_is_better
+from fedlocal.rounds.goal import is_larger_better
 from tests.support.problems import ragged
 from tests.support.report.folders import run_folder
 
@@ -55,7 +55,7 @@ def test_a_metric_of_the_user_declares_its_direction(tmp_path, higher):
     ],
 )
 def test_goals_and_reports_read_a_name_alike(column, sign):
-    assert direction(column) == sign and larger_is_better(column) == (sign > 0)
+    assert direction(column) == sign and is_larger_better(column) == (sign > 0)
 
 
 NAMES = {

@@ -13,7 +13,7 @@ import torch
 import fedlocal.rounds.synchronous
 from fedlocal import DropOut
 from fedlocal.rounds.ledger import Ledger, RoundRecord
-from fedlocal.rounds.messages.packing import Header, dense_layout, pack, unpack
+from fedlocal.rounds.messages.packing import Header, build_dense_layout, pack, unpack
 from fedlocal.rounds.server import server_round
 from fedlocal.runtime import Loop
 from fedlocal.slots.compress import (
@@ -94,7 +94,7 @@ def packed_uploads(wire, t, size, dtype):
         mine = take(uploads, row)
         reports = (mine.inner, mine.correction)
         header = Header(int(client), t, 9, int(plan.steps[row]), float(mine.loss))
-        layout = (wire.strategy.uplink.layout(size), dense_layout(reports))
+        layout = (wire.strategy.uplink.layout(size), build_dense_layout(reports))
         yield int(client), pack(header, (mine.message, reports), layout, dtype)
 
 
@@ -102,11 +102,11 @@ def packed_broadcast(wire, t, current, dtype):
     """What a client is sent at the beginning of round t, and how it reads it."""
     state, size = wire.before[t], wire.before[t].anchor.shape[1]
     controls = (state.inner, state.correction)
-    dense = (dense_layout(state.anchor[0]), dense_layout(controls))
+    dense = (build_dense_layout(state.anchor[0]), build_dense_layout(controls))
     whole = pack(Header(0, t), (state.anchor[0], controls), dense, dtype)
     if not current:
         return whole, dense, False
-    layout = (wire.strategy.downlink.layout(size), dense_layout(controls))
+    layout = (wire.strategy.downlink.layout(size), build_dense_layout(controls))
     message = (take(wire.messages[t - 1], 0), controls)
     change = pack(Header(0, t), message, layout, dtype)
     return (change, layout, True) if len(change) < len(whole) else (whole, dense, False)

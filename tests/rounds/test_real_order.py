@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 
 import fedlocal
 import strategies
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
 from fedlocal.runtime import Distributed
 from fedlocal.slots.inner.lr_schedules import CosineRate
@@ -220,5 +220,5 @@ def test_ranks_follow_a_stored_order(tmp_path):
 def test_a_result_from_python_has_measured_seconds(tmp_path):
     clock = write_events(tmp_path, draw_events(0))
     simulate(strategies.fedasync(0.1, H), clock, 1).save(tmp_path / "run")
-    report = report_on([read_run(tmp_path / "run", "run")], ReportOptions())
+    report = build_report([read_run(tmp_path / "run", "run")], ReportOptions())
     assert report.design.names.metric("sim_seconds") == "measured seconds"

@@ -8,13 +8,13 @@ import torch
 
 import fedlocal
 import strategies
-from fedlocal.flower.client.slot_responder import _stored_state
+from fedlocal.flower.client.slot_responder import _read_stored_state
 from fedlocal.flower.node import Node
 from fedlocal.flower.records import write_state
 from fedlocal.rounds.attacks import ALIE
 from fedlocal.rounds.client_init import init_client
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
 from fedlocal.slots.inner import AdamW, Momentum
 from fedlocal.vectors.trees import leaves, repeat, tree_map
@@ -110,7 +110,7 @@ def test_a_large_result_has_zeros_in_their_place(caplog):
 def test_a_state_that_lacks_them_gives_the_same_bits():
     sim = ragged.simulation(strategies.scaffold(0.1, 2, momentum=0.9))
     table = ClientTable.of(sim.fresh_client(), len(sim.clients))
-    end = advanced(sim, initial_state(sim)._replace(clients=table), sim.rounds)
+    end = advanced(sim, init_run_state(sim)._replace(clients=table), sim.rounds)
     assert end.clients.everyone().inner == ()
     assert torch.equal(end.server.anchor, final(sim).server.anchor)
 
@@ -119,6 +119,6 @@ def test_a_node_reads_a_state_that_has_them():
     sim = ragged.simulation(strategies.scaffold(0.1, 2, momentum=0.9))
     node = Node(sim, sim.honest)
     states = tree_map(torch.randn_like, repeat(init_client(sim.strategy, sim.start), 10))
-    read = _stored_state(node, write_state("run", node.init()._replace(states=states)), "run")
+    read = _read_stored_state(node, write_state("run", node.init()._replace(states=states)), "run")
     assert read.states.inner == ()
     assert torch.equal(read.states.correction.own, states.correction.own)

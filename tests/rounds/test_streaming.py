@@ -17,7 +17,7 @@ from fedlocal.rounds.extensions.faults import DropOut
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.extensions.order import attach_extensions
 from fedlocal.rounds.memory_needs import single_update_readers
-from fedlocal.rounds.reset_buffers import are_reset, without_buffers
+from fedlocal.rounds.reset_buffers import drop_optimizer_state, is_optimizer_state_reset
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots import Correction, ReadsSums
 from fedlocal.slots.inner import SGD
@@ -70,7 +70,10 @@ def check_paths(make, block):
     assert_same_bits(held(streamed), held(stacked))
     server, clients = held(small)
     # Only a small run stores the buffers that every round resets.
-    expected = server, without_buffers(clients) if are_reset(sim.strategy) else clients
+    expected = (
+        server,
+        drop_optimizer_state(clients) if is_optimizer_state_reset(sim.strategy) else clients,
+    )
     pairs = zip(leaves(held(streamed)), leaves(expected), strict=True)
     assert max(float((x - y).abs().max()) for x, y in pairs if x.numel()) < 1e-12
     assert (streamed.uplink_bytes, streamed.sim_seconds) == (small.uplink_bytes, small.sim_seconds)

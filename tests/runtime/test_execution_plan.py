@@ -10,8 +10,8 @@ from fedlocal import simulate
 from fedlocal.runtime import Vmapped, execution_plan, group_size
 from fedlocal.runtime.step_probe import StepProbe
 from fedlocal.runtime.tracing import trace
-from fedlocal.runtime.tracing.flop_count import count_flops, graph_flops
-from fedlocal.utils.torch_private import in_transform, is_without_values
+from fedlocal.runtime.tracing.flop_count import count_flops, count_graph_flops
+from fedlocal.utils.torch_private import in_transform, is_fake_tensor
 from strategies import diloco, fedavg, scaffold
 
 
@@ -33,7 +33,7 @@ def planned(counts, model, runtime, shape, batch_size=4, strategy=None, clients=
     """Train for two rounds, count the traces of the model, and return the description."""
 
     def note(module, given):
-        if is_without_values(torch.func.debug_unwrap(given[0])):
+        if is_fake_tensor(torch.func.debug_unwrap(given[0])):
             counts["vmapped trace" if in_transform() else "single trace"] += 1
 
     model.register_forward_pre_hook(note)
@@ -113,4 +113,4 @@ def test_a_graph_has_the_operation_count_of_its_execution(mapped):
     tensors = torch.randn(2, 4, 3, 3, 3), torch.randn(2, 5, 16), torch.randn(2, 6, 3, 4, 4)
     tensors = tensors if mapped else tuple(tensor[0] for tensor in tensors)
     graph, _ = trace.record(torch.vmap(gradient) if mapped else gradient, tensors)
-    assert graph_flops(graph) == count_flops(lambda: graph(*tensors)) > 0
+    assert count_graph_flops(graph) == count_flops(lambda: graph(*tensors)) > 0

@@ -18,7 +18,7 @@ from fedlocal.rounds.attacks import SignFlip
 from fedlocal.rounds.clock.workload import count_load, read_workload
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.ranks import group
-from fedlocal.rounds.ranks.tables import list_stored
+from fedlocal.rounds.ranks.tables import list_stored_clients
 from fedlocal.rounds.streaming import train_groups
 from fedlocal.runs import rank_start
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
@@ -97,7 +97,7 @@ def run_cases(names):
         )
         with watch as conclude:
             result = run_case(name)
-        found[name] = result, list_stored(conclude.call_args.args[1].state.clients)
+        found[name] = result, list_stored_clients(conclude.call_args.args[1].state.clients)
     return found
 
 

@@ -24,7 +24,7 @@ from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.state_file import StateFile
-from fedlocal.rounds.ranks.tables import PartialTable, list_stored
+from fedlocal.rounds.ranks.tables import PartialTable, list_stored_clients
 from fedlocal.runs import rank_start
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing, load_checkpoint
 from fedlocal.runs.rank_trainer import RankTrainer
@@ -231,7 +231,7 @@ def count_sent(strategy):
         return lambda *given: sent.append(given[place].nbytes) or exchange(*given)
 
     def noted(trainer, progress):
-        stored.extend(list_stored(progress.state.clients).tolist())
+        stored.extend(list_stored_clients(progress.state.clients).tolist())
         return conclude(trainer, progress)
 
     clients = [(torch.ones(2 + k % 3, 5), torch.zeros(2 + k % 3).long()) for k in range(100)]

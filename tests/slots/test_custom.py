@@ -13,7 +13,11 @@ import torch
 from torch import nn
 
 import fedlocal
-from fedlocal.flower.user_app.optimiser import check_method, check_states, sends_models
+from fedlocal.flower.user_app.optimiser import (
+    can_send_state_dict,
+    check_loop_strategy,
+    check_states,
+)
 from fedlocal.rounds.extensions.deadline import Deadline
 from fedlocal.rounds.extensions.guard import Guard
 from fedlocal.rounds.messages.packing import OVERHEAD
@@ -435,7 +439,7 @@ def test_a_wrapped_optimizer_is_given_the_real_vector():
 def test_a_flower_app_checks_a_correction_with_the_real_vector():
     kind, lengths = sized(ExchangesOwn, "control")
     method = replace(local_sgd(0.1, H), correction=kind())
-    check_method(method)
+    check_loop_strategy(method)
     with pytest.raises(ValueError, match="its own control variate"):
         check_states(method, torch.zeros(P))
     assert lengths == {("control", P)}
@@ -501,7 +505,7 @@ def test_the_server_uses_the_decode_of_a_subclass():
     method = replace(local_sgd(0.1, H), uplink=Halved())
     expected = simulate(replace(local_sgd(0.1, H), outer=OuterSGD(0.5))).params
     torch.testing.assert_close(simulate(method).params, expected, rtol=0, atol=1e-14)
-    assert not sends_models(method, expected) and sends_models(local_sgd(), expected)
+    assert not can_send_state_dict(method, expected) and can_send_state_dict(local_sgd(), expected)
 
 
 def test_with_state_on_self_each_process_trains_all_clients(monkeypatch):

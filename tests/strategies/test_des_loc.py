@@ -3,10 +3,10 @@ import pytest
 import torch
 
 from fedlocal.config.build import build
-from fedlocal.rounds.extensions.deadline import longest_messages
+from fedlocal.rounds.extensions.deadline import compute_max_traffic
 from fedlocal.rounds.messages.packing import OVERHEAD
 from fedlocal.rounds.messages.payload import pack_broadcast
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots.inner import AdamW
@@ -50,10 +50,10 @@ def test_moments_count_in_the_rounds_in_which_they_travel():
 
 def test_packed_broadcasts_and_deadlines_have_the_lengths_of_the_ledger():
     sim = ragged.simulation(des_loc(LR, 2, 2, 3), rounds=7)
-    state = initial_state(sim)
+    state = init_run_state(sim)
     for _ in range(sim.rounds):
         packed = pack_broadcast(sim, state, 0, whole=True)
-        up, down = longest_messages(sim, plan_round(sim, state))
+        up, down = compute_max_traffic(sim, plan_round(sim, state))
         state, _, record = advance(sim, state)
         assert (record.uplink_bytes == up).all()
         assert {*record.downlink_bytes} == {*down} == {len(packed)}

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from fedlocal.flower.user_app.optimiser import check_method
+from fedlocal.flower.user_app.optimiser import check_loop_strategy
 from fedlocal.rounds.messages.payload import pack_broadcast, unpack_broadcast
 from fedlocal.slots.compress import (
     QSGD,
@@ -128,7 +128,10 @@ def test_biased_compressors_are_refused(make, biased):
         (lambda: end(replace(local_sgd(), downlink=ShiftedBroadcast(RANDOM))), "strategy=ef21_bc"),
         (lambda: end(replace(marina(), correction=NoCorrection())), "leave correction= out"),
         (lambda: end(strategy_of("marina", "correction=sharpness_aware")), "leave correction= out"),
-        (lambda: check_method(ef21()), "the same learning rates on the server and the clients"),
+        (
+            lambda: check_loop_strategy(ef21()),
+            "the same learning rates on the server and the clients",
+        ),
     ],
 )
 def test_what_cannot_be_right_is_refused(make, said):

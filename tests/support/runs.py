@@ -2,7 +2,7 @@
 
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
@@ -17,7 +17,7 @@ def advanced(sim: Simulation, state: RunState, rounds: int) -> RunState:
 
 
 def final(sim: Simulation) -> RunState:
-    return advanced(sim, initial_state(sim), sim.rounds)
+    return advanced(sim, init_run_state(sim), sim.rounds)
 
 
 def served(state: RunState) -> Tree:

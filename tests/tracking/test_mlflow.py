@@ -7,7 +7,7 @@ from typing import ClassVar
 import pytest
 
 from fedlocal.tracking import MlflowTracker
-from fedlocal.tracking.mlflow import _experiment
+from fedlocal.tracking.mlflow import _get_or_create_experiment
 from fedlocal.tracking.tracker import load_run_id
 from tests.support.report.metrics_file import write_rounds
 
@@ -137,9 +137,9 @@ def test_two_jobs_that_make_the_experiment_at_once(store):
             raise MlflowException("it is there already")
 
     raced = Raced()
-    assert _experiment(raced, "drift") == "7"
+    assert _get_or_create_experiment(raced, "drift") == "7"
     with pytest.raises(MlflowException, match="there already"):
-        _experiment(raced, "drift")
+        _get_or_create_experiment(raced, "drift")
 
 
 def test_a_server_that_is_not_there(tmp_path, store):

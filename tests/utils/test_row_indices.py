@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fedlocal.data.clients.poisson import draw_poisson
-from fedlocal.data.stratified_split import _some
+from fedlocal.data.stratified_split import _sample_stratified
 from fedlocal.utils import row_indices
 
 
@@ -35,4 +35,6 @@ def test_a_limit_takes_the_earliest_examples_of_each_shuffled_group(count):
     order = order[np.argsort(groups[order], kind="stable")]
     places = np.concatenate([np.arange(size) / size for size in (30, 20, 10)])
     expected = np.sort(order[np.lexsort((rng.random(60), places))[:count]])
-    assert np.array_equal(_some(np.arange(60), groups, count, np.random.default_rng(0)), expected)
+    assert np.array_equal(
+        _sample_stratified(np.arange(60), groups, count, np.random.default_rng(0)), expected
+    )

@@ -8,7 +8,7 @@ from torch import nn
 
 from fedlocal import simulate
 from fedlocal.runtime import Loop, Vmapped, execution_plan, group_size, vmapped
-from fedlocal.runtime.round_parts import stretches
+from fedlocal.runtime.round_parts import split_into_stretches
 from fedlocal.slots.period import Epochs
 from fedlocal.utils.threads import AHEAD, Stopped, in_order, raise_if_cancelled, side_by_side
 from strategies import fedavg, scaffold
@@ -61,7 +61,7 @@ def test_every_client_is_in_the_batch_as_long_as_it_has_steps():
     for _ in range(200):
         counts = np.sort(rng.integers(1, 12, rng.integers(1, 20)))[::-1].tolist()
         taken, end = [0] * len(counts), 0
-        for steps, group, masked in stretches(counts):
+        for steps, group, masked in split_into_stretches(counts):
             assert steps.start == end < steps.stop
             end = steps.stop
             present = range(len(counts))[group]

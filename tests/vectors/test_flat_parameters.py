@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from fedlocal.vectors.trees import BufferSpec, ParamSpec, assign, flatten
+from fedlocal.vectors.trees import BufferSpec, ParamSpec, flatten, load_flat_vector
 
 
 def mlp(dtype=torch.float64):
@@ -33,7 +33,7 @@ def test_round_trip(shapes):
     for name, parameter in model.named_parameters():
         assert torch.equal(named[name], parameter)
     other = torch.randn(spec.size, dtype=torch.float64)
-    assign(model, other)
+    load_flat_vector(model, other)
     assert torch.equal(flatten(model), other)
 
 
@@ -71,7 +71,7 @@ def test_flatten_copies():
 def test_assign_keeps_type_and_identity():
     model = mlp(torch.float32)
     parameters = list(model.parameters())
-    assign(model, torch.arange(24, dtype=torch.float64))
+    load_flat_vector(model, torch.arange(24, dtype=torch.float64))
     assert all(a is b for a, b in zip(parameters, model.parameters(), strict=True))
     assert all(p.dtype == torch.float32 for p in parameters)
     assert torch.equal(flatten(model), torch.arange(24, dtype=torch.float32))
@@ -79,14 +79,14 @@ def test_assign_keeps_type_and_identity():
 
 def test_assign_refuses_another_size():
     with pytest.raises(RuntimeError, match="split"):
-        assign(mlp(), torch.zeros(23))
+        load_flat_vector(mlp(), torch.zeros(23))
 
 
 def test_shared_parameters_stand_in_the_vector_once():
     model = nn.Sequential(nn.Linear(3, 3, bias=False), nn.Linear(3, 3, bias=False)).double()
     model[1].weight = model[0].weight
     assert ParamSpec.of(model).size == 9 == len(flatten(model))
-    assign(model, torch.arange(9, dtype=torch.float64))
+    load_flat_vector(model, torch.arange(9, dtype=torch.float64))
     assert torch.equal(model[1].weight.reshape(-1), torch.arange(9, dtype=torch.float64))
 
 

@@ -1,6 +1,6 @@
 import torch
 
-from fedlocal.slots.mixing.private import clipped_sum
+from fedlocal.slots.mixing.private import sum_clipped_rows
 from fedlocal.vectors.lengths import PIECE, length
 
 # As many parameters as a ResNet-18.
@@ -13,7 +13,7 @@ def test_no_entry_of_a_long_vector_is_lost():
     assert torch.allclose(length(x).double(), exact, rtol=1e-6)
     assert torch.equal(torch.vmap(length)(x), length(x))
     # Nobody's change moves the private sum further than is accounted for.
-    assert clipped_sum(x[:1], clip=1.0).double().square().sum().sqrt() < 1 + 1e-6
+    assert sum_clipped_rows(x[:1], clip=1.0).double().square().sum().sqrt() < 1 + 1e-6
 
 
 def test_lengths_at_the_edge_of_a_piece():

@@ -152,7 +152,7 @@ class Case(NamedTuple):
         return ""
 
 
-def all_cases() -> list[Case]:
+def list_all_cases() -> list[Case]:
     """Return a case for each option of `GROUPS`, other settings and common model idioms."""
     options = [
         f"{group}={path.stem}"
@@ -161,7 +161,7 @@ def all_cases() -> list[Case]:
         if path.stem not in _NO_OPTIONS and f"{group}={path.stem}" not in _LEFT_OUT
     ]
     return [
-        *map(_case_of, options),
+        *map(_build_case, options),
         *map(Case, _SETTINGS),
         *(Case(f"+model.idiom={name}", f"{_OWN}.WithIdiom") for name in IDIOMS),
         *starmap(Case, _GPU_PATHS.items()),
@@ -170,8 +170,8 @@ def all_cases() -> list[Case]:
 
 def quick_cases() -> list[Case]:
     """Return a few cases that need no extra."""
-    return [*map(_case_of, _QUICK)]
+    return [*map(_build_case, _QUICK)]
 
 
-def _case_of(option: str) -> Case:
+def _build_case(option: str) -> Case:
     return Case(option, "participation=0.5" if "sampling=" in option else _NEEDS.get(option, ""))

@@ -23,11 +23,11 @@ from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.local_run import run_to_result
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime.tracing import backends
-from fedlocal.runtime.tracing.trace import in_a_line
-from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.runtime.tracing.trace import shorten_error
+from fedlocal.utils.determinism import use_cudnn_mode
 from fedlocal.utils.device import has_float64
 from fedlocal.utils.reading import read_json
 from fedlocal.utils.run_layout import MODEL, SUMMARY
@@ -44,7 +44,8 @@ class Outcome(NamedTuple):
 
     Attributes:
         detail: The reason of a failure or a skip; else how the steps were executed.
-        difference: Largest difference from the reference, as a share of the case's `tolerance`.
+        difference: Largest difference from the reference, as a share of the case's
+            `compute_tolerance`.
     """
 
     case: Case
@@ -61,12 +62,12 @@ class _Final(NamedTuple):
     executor: str
 
 
-def dtype_on(device: torch.device) -> str:
+def choose_comparison_dtype(device: torch.device) -> str:
     """Return the name of the dtype in which cases are compared."""
     return "float64" if has_float64(device) else "float32"
 
 
-def tolerance(dtype: str) -> float:
+def compute_tolerance(dtype: str) -> float:
     """Return the relative difference that a case may have: half of the digits of its dtype."""
     return torch.finfo(getattr(torch, dtype)).eps ** 0.5
 
@@ -75,19 +76,19 @@ def compare(case: Case, device: torch.device) -> Outcome:
     """Run a case on the device, and with `runtime=loop` in full precision on the CPU."""
     if case.obstacle:
         return Outcome(case, "skipped", case.obstacle)
-    dtype = "float32" if "dtype=float32" in case.needs else dtype_on(device)
+    dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
     line = f"{case.overrides} dtype={dtype}"
     plain = " ".join(one for one in line.split() if not one.startswith(("runtime", "precision=")))
     plain = plain.replace(AUTOCAST, "strategy=fedavg")
     try:
-        with comparable(), _compiler_warnings() as refusals:
+        with comparable(), _collect_compiler_warnings() as refusals:
             expected = _run_here(f"{plain} runtime=loop device=cpu")
             run_case = _run_on_flower if case.name == "runtime=flower" else _run_here
             found = run_case(f"{line} device={device}")
         difference = max(starmap(_difference, _pair_numbers(found, expected, dtype)))
     except Exception as error:
         return Outcome(case, "failed", described(error))
-    allowed = _MIXED_TOLERANCES.get(case.name, tolerance(dtype))
+    allowed = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
     if difference > allowed:
         return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
     reason = found.executor.partition("run eagerly, as ")[2]
@@ -101,7 +102,7 @@ def compare(case: Case, device: torch.device) -> Outcome:
     return Outcome(case, "passed", found.executor, difference / allowed)
 
 
-def repeats(case: Case, device: torch.device) -> bool:
+def is_reproducible(case: Case, device: torch.device) -> bool:
     """Return whether two runs of a case with the default settings give the same bits."""
     line = f"{case.overrides} device={device}"
     return torch.equal(_run_here(line).models[0], _run_here(line).models[0])
@@ -112,7 +113,7 @@ def described(error: Exception) -> str:
     files = ((Path(one.filename), one.lineno) for one in traceback.extract_tb(error.__traceback__))
     ours = Path(__file__).parents[2]
     places = [f"{f.relative_to(ours).as_posix()}:{n}" for f, n in files if f.is_relative_to(ours)]
-    return f"{type(error).__name__} at {places[-1]}: {in_a_line(error)}"
+    return f"{type(error).__name__} at {places[-1]}: {shorten_error(error)}"
 
 
 def _run_here(overrides: str) -> _Final:
@@ -120,9 +121,9 @@ def _run_here(overrides: str) -> _Final:
     # Steps are recorded, and captured where the device can, as in every long run.
     recorded = "" if "runtime=loop" in overrides else "runtime.program=recorded"
     job = build(compose(f"{recorded} {overrides}").cfg)
-    with cudnn_mode(job.deterministic):
+    with use_cudnn_mode(job.deterministic):
         if isinstance(sim := job.simulation, Simulation):
-            result = result_of(sim, run(sim, initial_progress(sim)))
+            result = build_run_result(sim, run(sim, initial_progress(sim)))
         else:
             result = run_to_result(sim, [], None, None, False)
     return _Final([result.params, result.client_params], result.history[-1], result.executor)
@@ -142,7 +143,7 @@ def _run_on_flower(overrides: str) -> _Final:
 
 
 @contextmanager
-def _compiler_warnings() -> Iterator[list[logging.LogRecord]]:
+def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
     """Collect the reasons why steps run uncompiled, also while the report has disabled logging."""
     handler, before = BufferingHandler(capacity=100), logging.root.manager.disable
     handler.setLevel(logging.WARNING)

@@ -12,14 +12,21 @@ from tempfile import TemporaryDirectory
 
 import torch
 
-from fedlocal.cli.check.cases import Case, all_cases, quick_cases
-from fedlocal.cli.check.comparison import Outcome, compare, described, dtype_on, repeats, tolerance
+from fedlocal.cli.check.cases import Case, list_all_cases, quick_cases
+from fedlocal.cli.check.comparison import (
+    Outcome,
+    choose_comparison_dtype,
+    compare,
+    compute_tolerance,
+    described,
+    is_reproducible,
+)
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 from fedlocal.cli.check.speed import WORKLOADS, Size, measure
-from fedlocal.runtime.tracing.cuda_graphs import has_graphs
-from fedlocal.utils.device import describe_device, device_memory
+from fedlocal.runtime.tracing.cuda_graphs import has_cuda_graphs
+from fedlocal.utils.device import describe_device, get_gpu_memory_budget
 from fedlocal.utils.escaping import markdown, visible
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import collect_warnings, suppress_warnings
 from fedlocal.utils.version import __version__
 
@@ -32,8 +39,8 @@ _PROGRESS = 20
 
 def print_report(device: torch.device, quick: bool) -> bool:
     """Run all checks and print their results; return whether none failed."""
-    cases = quick_cases() if quick else all_cases()
-    print(f"## fedlocal-check{' --quick' * quick}\n\n{_versions(device)}", flush=True)
+    cases = quick_cases() if quick else list_all_cases()
+    print(f"## fedlocal-check{' --quick' * quick}\n\n{_describe_environment(device)}", flush=True)
     # Windows cannot delete a file that a library still maps.
     place = TemporaryDirectory(prefix="fedlocal-check-", ignore_cleanup_errors=True)
     with place as folder, chdir(folder):
@@ -44,7 +51,7 @@ def print_report(device: torch.device, quick: bool) -> bool:
         count = _print_comparisons(cases, device)
         passed = [
             not count["failed"],
-            _print_repeats([case for case in cases if case.name in REPEATED], device),
+            _print_reproducibility([case for case in cases if case.name in REPEATED], device),
             _print_speed(device, quick),
         ]
     skips = all(passed) and count["skipped"] > 0
@@ -52,21 +59,21 @@ def print_report(device: torch.device, quick: bool) -> bool:
     return all(passed)
 
 
-def _versions(device: torch.device) -> str:
+def _describe_environment(device: torch.device) -> str:
     libraries = [f"fedlocal {__version__}", f"torch {torch.__version__}"]
     system = f"Python {platform.python_version()}, {platform.system()} {platform.machine()}"
     if device.type == "cuda":
         libraries += [f"CUDA {torch.version.cuda}", f"cuDNN {torch.backends.cudnn.version()}"]
     if device.type == "cpu":
-        size = count_of(torch.get_num_threads(), "thread")
+        size = format_count(torch.get_num_threads(), "thread")
     else:
-        size = f"{device_memory(device) / 1e9:.0f} GB"
+        size = f"{get_gpu_memory_budget(device) / 1e9:.0f} GB"
     return f"Device: {markdown(describe_device(device))}, {size}. {', '.join(libraries)}, {system}."
 
 
 def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[str]:
     """Print the results of the cases; return their number by status."""
-    outcomes, dtype = [*_compared(cases, device)], dtype_on(device)
+    outcomes, dtype = [*_compare_cases(cases, device)], choose_comparison_dtype(device)
     count = Counter[str](outcome.status for outcome in outcomes)
     passed = [outcome for outcome in outcomes if outcome.status == "passed"]
     largest = max((outcome.difference for outcome in passed), default=0.0)
@@ -74,20 +81,20 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[s
         f"\n### Results\n\n`runtime=vmapped` on {device} against `runtime=loop` on the CPU, in"
         f" {dtype} without TF32: {count['passed']} passed, {count['failed']} failed,"
         f" {count['skipped']} skipped. A case passes if the relative difference between its two"
-        f" results is at most {tolerance(dtype):.1e}, or the machine epsilon of its mixed"
+        f" results is at most {compute_tolerance(dtype):.1e}, or the machine epsilon of its mixed"
         " precision. Among the passed cases, the largest ratio of the difference to the allowed"
         f" difference is {largest:.1e} (a ratio above 1 fails)."
     )
     notes = [(o.case.name, o.status, o.detail) for o in outcomes if o.status != "passed"]
-    if has_graphs(device):
+    if has_cuda_graphs(device):
         captured = sum("captured as" in outcome.detail for outcome in passed)
-        print(f"CUDA graphs were used in {count_of(captured, 'case')}.")
+        print(f"CUDA graphs were used in {format_count(captured, 'case')}.")
         notes += [(o.case.name, o.status, o.detail) for o in passed if "without a CUDA" in o.detail]
     _print_table(("case", "result", "detail"), notes)
     return count
 
 
-def _compared(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
+def _compare_cases(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
     for done, case in enumerate(cases):
         if done % _PROGRESS == 0:
             _progress(f"case {done + 1} of {len(cases)}")
@@ -96,7 +103,7 @@ def _compared(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
         yield outcome
 
 
-def _print_repeats(cases: Sequence[Case], device: torch.device) -> bool:
+def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
     """Print whether two runs are bit-identical; a difference is not a failure.
 
     torch does not promise identical results.
@@ -105,7 +112,7 @@ def _print_repeats(cases: Sequence[Case], device: torch.device) -> bool:
     for case in cases:
         try:
             with _quiet():
-                rows.append((case.name, "yes" if repeats(case, device) else "no"))
+                rows.append((case.name, "yes" if is_reproducible(case, device) else "no"))
         except Exception as error:
             rows, passed = [*rows, (case.name, f"failed: {described(error)}")], False
     print("\n### Reproducibility\n\nTwo runs in float32 with `deterministic=true`.")

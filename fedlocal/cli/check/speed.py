@@ -12,14 +12,14 @@ from torch.nn import functional as F
 from fedlocal import models
 from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
-from fedlocal.cli.check.peak_memory import peak_memory
+from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.slots import Strategy
 from fedlocal.slots.inner import SGD
 from fedlocal.slots.period import ConstantPeriod
-from fedlocal.utils.device import seconds_when_done
+from fedlocal.utils.device import read_synchronized_time
 
 _LEARNING_RATE, _TOKENS = 0.01, 65
 # Rounds that a run is configured with, so that it is planned like a long one.
@@ -65,20 +65,20 @@ class Cost(NamedTuple):
 def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost, Cost]:
     """Return the cost of fedlocal's default plan, and that of the plain loop."""
     clients = [_examples(workload, size.steps) for _ in range(size.clients)]
-    plain = _cost(_plain_rounds(workload, clients, size.steps, device), size, device)
-    return _cost(_our_rounds(workload, clients, size.steps, device), size, device), plain
+    plain = _cost(_run_pytorch_rounds(workload, clients, size.steps, device), size, device)
+    return _cost(_run_fedlocal_rounds(workload, clients, size.steps, device), size, device), plain
 
 
 def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
     """Run the rounds, and measure the median time per client step and the peak memory."""
     seconds, execution = [], ""
-    with peak_memory(device) as peak:
+    with track_peak_memory(device) as peak:
         for number in range(1, size.rounds + 1):
-            began = seconds_when_done(device)
+            began = read_synchronized_time(device)
             execution = next(rounds)
             # Rounds 1, 2, 4 and 8 record the step, or compare the recording with the model.
             if number & (number - 1):
-                seconds.append(seconds_when_done(device) - began)
+                seconds.append(read_synchronized_time(device) - began)
         return Cost(median(seconds) / (size.clients * size.steps), peak(), execution)
 
 
@@ -90,7 +90,7 @@ def _examples(workload: Workload, steps: int) -> _Examples:
     return torch.randn(shape), torch.randint(10, shape[:1])
 
 
-def _our_rounds(
+def _run_fedlocal_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
     strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
@@ -100,13 +100,13 @@ def _our_rounds(
         Environment(device=str(device)),
         Observation(Evaluate(every=_LONG)),
     )
-    state = initial_state(sim)
+    state = init_run_state(sim)
     while True:
         state = advance(sim, state)[0]
         yield sim.cohort.about
 
 
-def _plain_rounds(
+def _run_pytorch_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
     """Run FedAvg rounds in a plain PyTorch loop, with all examples on the device."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 
 # None takes full batches. A tuple has an entry for each client, and its entries are not all equal.
 BatchSize = int | tuple[int, ...] | None
@@ -28,14 +28,14 @@ def check_batch_size(given: Any) -> None:
     """Raise ValueError unless a `batch_size` is None, a count or a list of positive counts."""
     if is_per_client(given) and len(given):
         for place, size in enumerate(given):
-            check_whole(
+            check_integer(
                 f"batch_size[{place}]",
                 size,
                 1,
                 "; for a full batch, give at least the client's number of examples",
             )
     elif given is not None:
-        check_whole("batch_size", given, 0, "; 0 takes the full batch")
+        check_integer("batch_size", given, 0, "; 0 takes the full batch")
 
 
 def assign_sizes(given: Any, count: int) -> BatchSize:

@@ -25,8 +25,8 @@ def check_chunks(clients: Sequence[Chunks], num_counts: int, pool_size: int) -> 
                 f"client {client} holds no example of its own; use fewer clients, or a"
                 " partition with min_size of at least 1"
             )
-    if not all(_are_within(part, pool_size) for part in iterate_indices(clients)):
-        each = (_are_within(np.concatenate(chunks), pool_size) for chunks in clients)
+    if not all(_are_in_bounds(part, pool_size) for part in iterate_indices(clients)):
+        each = (_are_in_bounds(np.concatenate(chunks), pool_size) for chunks in clients)
         client = next(client for client, fine in enumerate(each) if not fine)
         raise ValueError(f"client {client} holds indices outside 0..{pool_size - 1}")
 
@@ -47,5 +47,5 @@ def iterate_indices(clients: Sequence[Chunks]) -> Iterator[IntArray]:
             yield np.concatenate(others)
 
 
-def _are_within(indices: IntArray, count: int) -> bool:
+def _are_in_bounds(indices: IntArray, count: int) -> bool:
     return not len(indices) or bool(indices.min() >= 0 and indices.max() < count)

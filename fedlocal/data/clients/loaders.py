@@ -90,7 +90,7 @@ class LoaderClients(Clients):
         return min(count, int(np.count_nonzero(options.weights)))
 
 
-def follow_loaders(
+def apply_loader_options(
     clients: Clients, batch_size: BatchSize, keeps_size: bool
 ) -> tuple[Clients, BatchSize]:
     """Return clients that use their `DataLoader`s' options, and the run's batch size.

@@ -18,9 +18,9 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.inspection import (
     Example,
     Survey,
-    announce_pass,
     select_sample,
     stack_labels,
+    warn_of_full_pass,
 )
 from fedlocal.data.lazy.listings import join_labels
 from fedlocal.data.lazy.prefetch import Prefetcher
@@ -119,7 +119,7 @@ class CollatedStream(Stream):
             return listed
         if listed is not None and listed[select_sample(count)].tolist() == found.tolist():
             return listed.to(found.dtype)
-        announce_pass(self.name, count)
+        warn_of_full_pass(self.name, count)
         blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
         labels, firsts = list[float | None](), dict[int, Example]()
         for rows, read in zip(blocks, self.prefetcher.iterate([*map(Survey, blocks)]), strict=True):

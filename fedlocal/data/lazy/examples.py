@@ -17,7 +17,7 @@ from fedlocal.data.lazy.structures import digest_values, is_array, map_arrays
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.reading import FileRefused
 from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
-from fedlocal.vectors.rng import Purpose, client_keys, generator
+from fedlocal.vectors.rng import Purpose, derive_client_keys, generator
 
 # Beginnings of the notes on errors of the user's code.
 _READING, _COLLATING = "while reading", "while collating"
@@ -159,7 +159,7 @@ class LazyExamples:
         """Yield the set, the row and the seed of each example; then restore all generators."""
         rows, seeds = request
         if seeds is None:
-            seeds = _as_seeds(client_keys(0, Purpose.EVALUATION, rows, 0))
+            seeds = _as_seeds(derive_client_keys(0, Purpose.EVALUATION, rows, 0))
         owners = self.find_sets(rows)
         sets = [self.sets[owner] for owner in owners.tolist()]
         with seed_globals(0), ExitStack() as restored:

@@ -163,7 +163,7 @@ class StreamedInputs(TensorWithoutMemory):
         kwargs = kwargs or {}
         if (result := in_simpler_operations(func, args, kwargs)) is not NotImplemented:
             return result
-        if (result := _without_reading(func, args, kwargs)) is not NotImplemented:
+        if (result := _dispatch_lazily(func, args, kwargs)) is not NotImplemented:
             return result
         if writes(func) and isinstance(args[0], cls):
             raise ValueError("streamed inputs cannot be changed in place; change a .clone()")
@@ -185,7 +185,7 @@ def load_inputs(value: Any) -> Any:
     return value.read() if isinstance(value, StreamedInputs) else value
 
 
-def _without_reading(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _dispatch_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """Return the result of an operation that needs no values; NotImplemented for any other."""
     first, *others = args
     if func is aten.cat.default and not any(others):

@@ -97,7 +97,7 @@ def stack_labels(labels: Sequence[float | None]) -> Tensor | None:
     return torch.from_numpy(array if array.dtype.kind == "f" else array.astype(np.int64))
 
 
-def announce_pass(name: str, count: int) -> None:
+def warn_of_full_pass(name: str, count: int) -> None:
     """Warn before all examples of a large set are read for their targets."""
     if count >= _LONG_PASS:
         log.warning(

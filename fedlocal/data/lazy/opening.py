@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
-from fedlocal.data.arrays import reports_missing
+from fedlocal.data.arrays import is_missing_value_error
 from fedlocal.data.examples import UnequalShapes, check_alike, examples, report_columns
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.collated import CollatedInputs, CollatedStream
@@ -124,7 +124,7 @@ class SetOpener:
             found, is_random = load_pairs(named, seed, self.cleanup, self.note_draw)
         except ValueError as error:
             is_ragged = isinstance(error, UnequalShapes) and not self.is_single
-            if is_ragged or isinstance(error, DataTooLarge) or reports_missing(error):
+            if is_ragged or isinstance(error, DataTooLarge) or is_missing_value_error(error):
                 raise
             return self._open_lazily(named, refusal=error)
         if not found:
@@ -132,7 +132,7 @@ class SetOpener:
         try:
             pairs = [self.check_pair(one, name) for name, one in zip(named, found, strict=True)]
         except ValueError as error:
-            if not may_collate or reports_missing(error, allows_nan=True):
+            if not may_collate or is_missing_value_error(error, allows_nan=True):
                 raise
             return self._open_lazily(named, refusal=error)
         try:
@@ -178,7 +178,7 @@ class SetOpener:
             try:
                 x = stream_pairs(lazy, workers, allows_nan=self.is_eager)
             except ValueError as error:
-                if reports_missing(error, allows_nan=self.is_eager) and not lazy.loaders:
+                if is_missing_value_error(error, allows_nan=self.is_eager) and not lazy.loaders:
                     raise
                 refusal = error
         if x is None:

@@ -70,13 +70,13 @@ class OwnGenerators:
 
 def find_generators(dataset: Any) -> list[Any]:
     """Search an object's attributes recursively for random generators."""
-    return _search(dataset, _list_parts)
+    return _search_generators(dataset, _list_parts)
 
 
 def find_used_generators(function: Any) -> list[Any]:
     """Return `find_generators` of a callable, and of the variables and arguments that it reads."""
     of_python = getattr(random.random, "__self__", None)
-    return [one for one in _search(function, _list_used) if one is not of_python]
+    return [one for one in _search_generators(function, _list_used) if one is not of_python]
 
 
 def read_global_states() -> list[bytes]:
@@ -85,7 +85,7 @@ def read_global_states() -> list[bytes]:
     return [*map(pickle.dumps, states)]
 
 
-def _search(root: Any, list_parts: Callable[[Any], Sequence[Any]]) -> list[Any]:
+def _search_generators(root: Any, list_parts: Callable[[Any], Sequence[Any]]) -> list[Any]:
     seen, level = {id(root): root}, [root]
     for _ in range(_DEPTH):
         new = {id(part): part for one in level for part in list_parts(one) if id(part) not in seen}

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from fedlocal.data.lazy.examples import LazyExamples, Request
 from fedlocal.data.lazy.worker import Failure, Read, Reader, keep_result, set_up_worker
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -66,7 +66,7 @@ class Prefetcher:
 
     def __init__(self, examples: LazyExamples, workers: int) -> None:
         """Raise ValueError unless `workers` is a count; at most one for each core is started."""
-        check_whole("workers", workers, 0, "; 0 reads in the main process")
+        check_integer("workers", workers, 0, "; 0 reads in the main process")
         self.examples, self.workers = examples, min(workers, _count_cores())
         if self.workers and multiprocessing.current_process().daemon:
             self.workers = 0

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from fedlocal.data.arrays import short
 from fedlocal.data.lazy.examples import LazyExamples, Request
-from fedlocal.data.lazy.inspection import announce_pass, select_sample
+from fedlocal.data.lazy.inspection import select_sample, warn_of_full_pass
 from fedlocal.data.lazy.prefetch import BatchQueue, Prefetcher
 from fedlocal.data.lazy.structures import digest_values
 from fedlocal.utils.arrays import IntArray
@@ -71,14 +71,14 @@ class Stream:
         """Queue each client's batches for prefetching, replacing the earlier queues."""
         queues = map(self.prefetcher.open_queue, clients if self.prefetcher.workers else ())
         self._expected = {
-            _identify(request): (queue, index)
+            _make_request_key(request): (queue, index)
             for queue in queues
             for index, request in enumerate(queue.requests)
         }
 
     def find_queue(self, request: Request) -> tuple[BatchQueue, int]:
         """Return the queue that expects a request, or a new one, and the index in it."""
-        expected = None if request.seeds is None else self._expected.get(_identify(request))
+        expected = None if request.seeds is None else self._expected.get(_make_request_key(request))
         return expected or (self.prefetcher.open_queue([request]), 0)
 
 
@@ -125,7 +125,7 @@ class ExampleStream(Stream):
 
         They are copied only while steps read their batches more than once.
         """
-        step, key = self._step, _identify(request)
+        step, key = self._step, _make_request_key(request)
         is_repeat, was_repeat = key in step.batches, step.is_repeat
         step.is_repeat, batch = is_repeat, self.read_step([request])[0]
         if is_repeat or was_repeat:
@@ -138,7 +138,7 @@ class ExampleStream(Stream):
 
         They are kept until this thread's next step, since a step may compute several gradients.
         """
-        keys, kept = [*map(_identify, requests)], self._step.batches
+        keys, kept = [*map(_make_request_key, requests)], self._step.batches
         usable = (key for key in keys if key in kept and (len(kept[key].x) or not needs_inputs))
         self._step.batches = recent = {key: kept[key] for key in usable}
         due = {
@@ -161,7 +161,7 @@ class ExampleStream(Stream):
 
     def _read_targets(self, count: int) -> Tensor:
         """Read all examples for their targets."""
-        announce_pass(self.name, count)
+        warn_of_full_pass(self.name, count)
         targets = self.first.y.new_empty(count, *self.first.y.shape[1:])
         for at, batch in self._read_blocks(np.arange(count)):
             _check_same_form(self.first, batch)
@@ -205,6 +205,6 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
     return one.dtype == other.dtype and one.equal(other)
 
 
-def _identify(request: Request) -> bytes:
+def _make_request_key(request: Request) -> bytes:
     assert request.seeds is not None
     return np.stack([request.rows, request.seeds], dtype=np.int64).tobytes()

@@ -25,10 +25,10 @@ def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
 
 def list_numberings(sets: Mapping[str, Any]) -> list[Numbering]:
     """Return the distinct numberings behind some sets, loaders, subsets and concatenations."""
-    return _list_distinct(sets, {})
+    return _collect_numberings(sets, {})
 
 
-def _list_distinct(sets: Mapping[str, Any], known: dict[int, Numbering]) -> list[Numbering]:
+def _collect_numberings(sets: Mapping[str, Any], known: dict[int, Numbering]) -> list[Numbering]:
     """See `list_numberings`; `known` caches each set by its id, since many subsets may share it."""
     distinct = dict[object, Numbering]()
     for name, given in sets.items():
@@ -40,7 +40,7 @@ def _list_distinct(sets: Mapping[str, Any], known: dict[int, Numbering]) -> list
 def compare_parquet_classes(files: Sequence[Path]) -> None:
     """Compare the class names that Hugging Face's `datasets` has stored in Parquet files."""
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
-    found = {file: _stored_class_names(file) for file in files} if len(files) > 1 else {}
+    found = {file: _read_parquet_classes(file) for file in files} if len(files) > 1 else {}
     for column in dict.fromkeys(column for names in found.values() for column in names):
         numberings = (
             Numbering(f"{file}, column {column}", number_names(names.get(column, ())))
@@ -76,10 +76,10 @@ def _find_numberings(name: str, given: Any, known: dict[int, Numbering]) -> list
         known[id(given)] = _read_numbering(name, given)
     own = known[id(given)]
     if not own.numbers or any(map(_has_target_transform, parts.values())):
-        return _list_distinct(parts, known)
+        return _collect_numberings(parts, known)
     read = getattr(type(given), "__getitem__", None)
     keeps_labels = read in (None, Subset.__getitem__, ConcatDataset.__getitem__)
-    return (keeps_labels and _list_distinct(parts, known)) or [own]
+    return (keeps_labels and _collect_numberings(parts, known)) or [own]
 
 
 def _read_numbering(name: str, given: Any) -> Numbering:
@@ -115,7 +115,7 @@ def _read_attribute(given: Any, key: str) -> Any:
         return getattr(given, key)
 
 
-def _stored_class_names(file: Path) -> dict[str, Sequence[str]]:
+def _read_parquet_classes(file: Path) -> dict[str, Sequence[str]]:
     try:
         from pyarrow.parquet import read_schema
 

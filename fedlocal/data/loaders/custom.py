@@ -15,7 +15,7 @@ from fedlocal.data.dataset import (
     Dataset,
     are_masks,
     are_token_targets,
-    of_fields,
+    dataset_from_fields,
 )
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.attributes import has_attribute, read_attribute, walk_sets
@@ -27,8 +27,8 @@ from fedlocal.data.loaders.custom_arrays import PARTS, convert_arrays
 from fedlocal.data.loaders.custom_clients import (
     Part,
     find_clients,
+    has_client_list,
     is_dataset,
-    lists_clients,
     name_sets,
 )
 from fedlocal.data.loaders.huggingface_identifiers import warn_of_identifiers
@@ -149,15 +149,15 @@ def as_dataset(
     """
     short_name = name.rpartition(".")[2]
     opener = _Opener(**options)
-    if lists_clients(made):
+    if has_client_list(made):
         _check_client_lists(made, short_name, is_site=needs_ids is None)
     if sets := _list_sets(made, opener.has_forward or _are_unusual_arrays(made, opener)):
         dataset = _open_sets(sets, short_name, opener, needs_ids)
     elif isinstance(made, tuple | list):
         dataset = convert_arrays(made, short_name, opener.least_classes, opener.expects_floats)
     else:
-        dataset = of_fields(made, name)
-    _report_unseen(dataset)
+        dataset = dataset_from_fields(made, name)
+    _warn_of_unseen_classes(dataset)
     return dataset
 
 
@@ -186,7 +186,7 @@ def _are_unusual_arrays(made: Any, opener: _Opener) -> bool:
     return is_pair and opener.is_unusual(*opener.check_pair(made[:2], "dataset"))
 
 
-def _report_unseen(dataset: Dataset) -> None:
+def _warn_of_unseen_classes(dataset: Dataset) -> None:
     """Log the classes that only test examples have, which no client can learn."""
     if dataset.num_classes is None or dataset.y_test is None or dataset.here is not None:
         return
@@ -208,7 +208,7 @@ def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
     if has_forward and len(sets) == len(PARTS):
         sets = tuple(sets[:2]), tuple(sets[2:])
-    if len(sets) not in (1, 2) or not (lists_clients(made) or all(map(_is_set, sets))):
+    if len(sets) not in (1, 2) or not (has_client_list(made) or all(map(_is_set, sets))):
         return ()
     if not has_forward:
         return () if sets[0] is made and isinstance(made, tuple) else sets

@@ -45,7 +45,7 @@ def convert_arrays(
             f"dataset {name}: y_train is {given}; give both as integers for classes, or both as"
             " floats for regression"
         )
-    classes = None if targets[0].is_floating_point() else _num_classes(name, targets)
+    classes = None if targets[0].is_floating_point() else _infer_num_classes(name, targets)
     classes = classes and max(classes, least_classes)
     are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
     size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
@@ -75,7 +75,7 @@ def _targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> 
     return y.to(torch.int64)
 
 
-def _num_classes(name: str, parts: Sequence[Tensor]) -> int:
+def _infer_num_classes(name: str, parts: Sequence[Tensor]) -> int:
     """Count classes as the largest label plus one."""
     if len(parts[0]) == 0:
         raise ValueError(f"dataset {name}: the train set is empty")

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, Dataset
 from fedlocal.data.hf_columns import is_hugging_face
 from fedlocal.data.lazy.attributes import has_attribute, read_attribute
 from fedlocal.data.lazy.opening import JoinedSets
-from fedlocal.data.loaders.names import numbered_names
+from fedlocal.data.loaders.names import factorize_names
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -49,7 +49,7 @@ def is_dataset(given: Any) -> bool:
     return isinstance(given, Dataset | DataLoader) or is_hugging_face(given)
 
 
-def lists_clients(made: Any) -> bool:
+def has_client_list(made: Any) -> bool:
     """Return whether the result of a data function is or contains a list of datasets."""
     parts = made if isinstance(made, tuple) else (made,)
     return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
@@ -92,7 +92,7 @@ def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]
                 " for a training set and a test set, return a tuple",
                 name,
             )
-        return _describe_listed(parts, name)
+        return _describe_listed_clients(parts, name)
     if not train.has_ids:
         return {}
     if not needs_ids():
@@ -113,11 +113,11 @@ def _number_ids(parts: Sequence[Part], name: str) -> tuple[list[str], list[IntAr
             f"dataset {name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
             f" test set such as {ids[1][0].item()!r}; give both as integers or both as strings"
         )
-    names, numbers = numbered_names(np.concatenate(ids), f"dataset {name}: {_IDS}")
+    names, numbers = factorize_names(np.concatenate(ids), f"dataset {name}: {_IDS}")
     return names, np.split(numbers, [len(ids[0])])[: len(ids)]
 
 
-def _describe_listed(parts: Sequence[Part], name: str) -> dict[str, Any]:
+def _describe_listed_clients(parts: Sequence[Part], name: str) -> dict[str, Any]:
     """Number the clients by position, and name them if each set has one id of its own."""
     positions = [part.positions for part in parts if part.is_list]
     if parts[0].has_ids:

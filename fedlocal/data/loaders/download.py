@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.utils.reading import FileRefused, parsing, read_bytes
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes
 
 # First bytes of files, by the program that unpacks them.
 _PACKED = {"bunzip2": rb"BZh[1-9]1AY&SY", "unxz": rb"\xfd7zXZ\x00", "unzstd": rb"\(\xb5/\xfd"}
 
 
-def existing_file(path: str | Path, name: str, content: str) -> Path:
+def require_file(path: str | Path, name: str, content: str) -> Path:
     """Return `path` with `~` expanded.
 
     Args:
@@ -65,11 +65,11 @@ def read_idx(path: Path) -> NDArray[np.uint8]:
             f"{path}: the header promises {list(shape)} values but {len(values)} follow; "
             "is the file cut off?"
         )
-    with parsing(path, "an idx file of images or labels"):
+    with explain_parse_errors(path, "an idx file of images or labels"):
         return values.reshape(shape)
 
 
-def download_with(class_name: str, root: Path, name: str, **options: str | bool) -> Any:
+def download_with_torchvision(class_name: str, root: Path, name: str, **options: str | bool) -> Any:
     """Let `torchvision.datasets.<class_name>` fetch, check and unpack its files into `root`.
 
     Args:

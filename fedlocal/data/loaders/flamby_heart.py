@@ -53,34 +53,36 @@ def flamby_heart(path: str | Path) -> Dataset:
         ValueError: A malformed line, or a hospital with fewer than four complete patients.
     """
     folder = Path(path).expanduser()
-    train, test = zip(*(_prepared(folder, hospital) for hospital in HOSPITALS), strict=True)
+    train, test = zip(
+        *(_preprocess_hospital(folder, hospital) for hospital in HOSPITALS), strict=True
+    )
     return Dataset(
         "flamby_heart",
-        *_joined(train),
-        *_joined(test),
+        *_concat_hospitals(train),
+        *_concat_hospitals(test),
         num_classes=2,
-        client_ids=_owners(train),
-        test_client_ids=_owners(test),
+        client_ids=_build_client_ids(train),
+        test_client_ids=_build_client_ids(test),
         client_names=HOSPITALS,
         learnt=(LEARNT,),
         set_aside=("test",),
     )
 
 
-def _prepared(folder: Path, hospital: str) -> tuple[_Patients, _Patients]:
+def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_Patients, _Patients]:
     """Return the standardized training and test patients of a hospital, in the file's order."""
-    x, y = _complete(*read_hospital(folder, hospital, "flamby_heart"))
+    x, y = _encode_complete_rows(*read_hospital(folder, hospital, "flamby_heart"))
     if len(y) < 4:
         raise ValueError(
             f"dataset flamby_heart: {hospital} has {len(y)} patients without missing values, and"
             f" at least 4 are needed; {folder} should hold UCI's files as published"
         )
-    tested = np.isin(np.arange(len(y)), _test_rows(y))
+    tested = np.isin(np.arange(len(y)), _choose_test_rows(y))
     x = (x - x[~tested].mean(0)) / (x[~tested].std(0, ddof=1) + _EPSILON)
     return _Patients(x[~tested], y[~tested]), _Patients(x[tested], y[tested])
 
 
-def _complete(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
+def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
     """Return the 13 inputs and the labels of the patients who have a value in each kept column."""
     columns = dict(zip(COLUMNS, table.T, strict=True))
     kept = ~np.isnan([columns[name] for name in (*_PLAIN, *_ONE_HOT)]).any(0)
@@ -89,7 +91,7 @@ def _complete(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
     return _Patients(x[kept], y[kept])
 
 
-def _test_rows(y: NDArray[np.int64]) -> IntArray:
+def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
     from sklearn.model_selection import train_test_split
 
     _, rows = train_test_split(
@@ -102,10 +104,10 @@ def _test_rows(y: NDArray[np.int64]) -> IntArray:
     return np.asarray(rows)
 
 
-def _joined(hospitals: tuple[_Patients, ...]) -> tuple[Tensor, Tensor]:
+def _concat_hospitals(hospitals: tuple[_Patients, ...]) -> tuple[Tensor, Tensor]:
     x, y = (torch.from_numpy(np.concatenate(part)) for part in zip(*hospitals, strict=True))
     return x.float(), y
 
 
-def _owners(hospitals: tuple[_Patients, ...]) -> NDArray[np.int64]:
+def _build_client_ids(hospitals: tuple[_Patients, ...]) -> NDArray[np.int64]:
     return np.repeat(np.arange(len(hospitals)), [len(each.y) for each in hospitals])

@@ -9,9 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.loaders.huggingface_folders import as_dataset, folder_splits, require_datasets
-from fedlocal.data.loaders.huggingface_repos import hub_splits
-from fedlocal.data.loaders.names import numbered_names
-from fedlocal.utils.reading import parsing, regular_file
+from fedlocal.data.loaders.huggingface_repos import load_hub_splits
+from fedlocal.data.loaders.names import factorize_names
+from fedlocal.utils.reading import explain_parse_errors, require_regular_file
 
 
 class SingleSplit(NamedTuple):
@@ -30,11 +30,11 @@ class SingleSplit(NamedTuple):
         # An array of all rows' names would take more memory than the examples.
         encoded = self.table[column].dictionary_encode().combine_chunks()
         distinct = np.array(encoded.dictionary.to_pylist())
-        names, places = numbered_names(distinct, f"{self.source}: {column}")
+        names, places = factorize_names(distinct, f"{self.source}: {column}")
         return names, places[encoded.indices.to_numpy()]
 
 
-def single_split(
+def load_single_split(
     name: str,
     columns: Sequence[str],
     path: str | Path | None,
@@ -51,7 +51,7 @@ def single_split(
     if path is None:
         source = f"flwrlabs/{name}"
         read = partial(_snapshot_splits, name, columns)
-        table = _only_split(source, hub_splits(source, None, revision, download, read))
+        table = _get_only_split(source, load_hub_splits(source, None, revision, download, read))
     elif revision is None:
         source, table = str(path), _local(name, Path(path).expanduser(), columns)
     else:
@@ -80,16 +80,16 @@ def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
 
     file = path if path.is_file() else path / f"{name}.csv"
     if not file.is_file():
-        return _only_split(str(path), folder_splits(name, path))
-    with parsing(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
+        return _get_only_split(str(path), folder_splits(name, path))
+    with explain_parse_errors(file, "CSV", f"give a folder with a copy of flwrlabs/{name}"):
         return csv.read_csv(
-            regular_file(file),
+            require_regular_file(file),
             parse_options=csv.ParseOptions(newlines_in_values=True),
             convert_options=csv.ConvertOptions(column_types=dict.fromkeys(columns, "string")),
         )
 
 
-def _only_split(source: str, splits: dict[str, Any]) -> Any:
+def _get_only_split(source: str, splits: dict[str, Any]) -> Any:
     if len(splits) != 1:
         raise ValueError(
             f"{source}: the splits are {', '.join(splits)}, but the published dataset has only"

@@ -24,15 +24,15 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.download import require_file
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.data.tables.schema_check import find_schema_warnings
 from fedlocal.data.tables.target import Target
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -105,17 +105,21 @@ def heart_disease(
     train = [table[rows] for table, (rows, _) in zip(tables, splits, strict=True)]
     test = [table[rows] for table, (_, rows) in zip(tables, splits, strict=True)]
     if preparation is None:
-        pooled = _fit(np.concatenate(train))
+        pooled = _fit_statistics(np.concatenate(train))
         # A hospital that is held out entirely uses the statistics of the others.
-        fits = [_fit(table) if per_hospital and len(table) else pooled for table in train]
+        fits = [
+            _fit_statistics(table) if per_hospital and len(table) else pooled for table in train
+        ]
         terms = (
-            [] if per_hospital else _terms(pooled, np.isnan(np.concatenate(train)).sum(0).tolist())
+            []
+            if per_hospital
+            else _describe_features(pooled, np.isnan(np.concatenate(train)).sum(0).tolist())
         )
-        x_train, x_test = (_inputs(part, fits, indicators) for part in (train, test))
+        x_train, x_test = (_encode_hospitals(part, fits, indicators) for part in (train, test))
     else:
         known = _known(Path(path), preparation, per_hospital)
         terms = known.terms
-        x_train, x_test = (_by_public(part, known, indicators) for part in (train, test))
+        x_train, x_test = (_encode_with_public(part, known, indicators) for part in (train, test))
     if terms and indicators:
         terms += [Term(f"{name} missing") for name in COLUMNS if name not in ALWAYS_THERE]
     y_train = np.concatenate([y[rows] for y, (rows, _) in zip(labels, splits, strict=True)])
@@ -127,8 +131,8 @@ def heart_disease(
         x_test,
         torch.from_numpy(y_test),
         num_classes=2,
-        client_ids=_owners(train),
-        test_client_ids=_owners(test),
+        client_ids=_build_client_ids(train),
+        test_client_ids=_build_client_ids(test),
         client_names=HOSPITALS,
         learnt=LEARNT if preparation is None else (),
         set_aside=("test",),
@@ -143,14 +147,16 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
             "dataset heart_disease: per_hospital fits the statistics that preparation already"
             " provides; set only one of the two"
         )
-    public = replace(read_public(preparation), target=Target("disease", ("0", "1")))
+    public = replace(read_public_file(preparation), target=Target("disease", ("0", "1")))
     known = public.prepares(path, COLUMNS, COLUMNS)
     for line in known.lines():
         log.warning("%s", line)
     return known
 
 
-def _by_public(tables: list[FloatArray], known: Preparation, indicators: bool) -> torch.Tensor:
+def _encode_with_public(
+    tables: list[FloatArray], known: Preparation, indicators: bool
+) -> torch.Tensor:
     """Return the inputs of all hospitals, preprocessed with public knowledge."""
     import pandas as pd
 
@@ -158,11 +164,11 @@ def _by_public(tables: list[FloatArray], known: Preparation, indicators: bool) -
     frame = pd.DataFrame(table, columns=[*COLUMNS])
     for line in find_schema_warnings(known.sheet_of(frame), known):
         log.warning("heart_disease: %s", line)
-    parts = [known.encoded(frame), *([_missing(table)] if indicators else [])]
+    parts = [known.encoded(frame), *([_mark_missing_values(table)] if indicators else [])]
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
 
 
-def _owners(tables: list[FloatArray]) -> NDArray[np.int64]:
+def _build_client_ids(tables: list[FloatArray]) -> NDArray[np.int64]:
     """Return the hospital of each row."""
     return np.repeat(np.arange(len(tables)), [len(table) for table in tables])
 
@@ -188,10 +194,10 @@ def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray,
         FileNotFoundError: The file is missing; the message names the `loader`.
         ValueError: A malformed line.
     """
-    file = existing_file(
+    file = require_file(
         folder / f"processed.{hospital}.data", loader, "one of UCI's four processed files"
     )
-    with parsing(file, "CSV"):
+    with explain_parse_errors(file, "CSV"):
         text = read_text(file)
         # A spreadsheet may have saved the file with another separator.
         separator = max(",;\t", key=text.count)
@@ -203,7 +209,7 @@ def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray,
         while len(cells) > len(COLUMNS) + 1 and not cells[-1].strip():
             cells.pop()
         try:
-            rows.append(_row(cells))
+            rows.append(_parse_row(cells))
         except ValueError as error:
             raise ValueError(f"{file}, line {number}: {error}") from None
     if not rows:
@@ -212,7 +218,7 @@ def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray,
     return table[:, :-1], (table[:, -1] > 0).astype(np.int64)
 
 
-def _row(cells: list[str]) -> list[float]:
+def _parse_row(cells: list[str]) -> list[float]:
     if len(cells) != len(COLUMNS) + 1:
         raise ValueError(f"{len(cells)} columns; {len(COLUMNS) + 1} needed")
     values = [float("nan" if cell.strip() == "?" else cell) for cell in cells]
@@ -226,23 +232,23 @@ def _row(cells: list[str]) -> list[float]:
     return values
 
 
-def _fit(table: FloatArray) -> _Fit:
+def _fit_statistics(table: FloatArray) -> _Fit:
     pairs = zip(COLUMNS, table.T, strict=True)
-    fill = np.array([_usual(name, column[~np.isnan(column)]) for name, column in pairs])
+    fill = np.array([_choose_fill_value(name, column[~np.isnan(column)]) for name, column in pairs])
     filled = np.where(np.isnan(table), fill, table)
     std = filled.std(axis=0)
     return _Fit(fill, filled.mean(axis=0), np.where(std > 0, std, 1.0))
 
 
-def _usual(name: str, measured: FloatArray) -> float:
+def _choose_fill_value(name: str, measured: FloatArray) -> float:
     if name in LEVELS:
         # The lowest level wins a tie, and is also used if none was measured.
         return max(LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
     return float(np.median(measured)) if len(measured) else 0.0
 
 
-def _terms(fit: _Fit, missing: list[int]) -> list[Term]:
-    """Describe each feature of `_encoded`; `missing` has each column's missing-value count."""
+def _describe_features(fit: _Fit, missing: list[int]) -> list[Term]:
+    """Describe each feature of `_encode_table`; `missing` has each column's missing-value count."""
     terms = list[Term]()
     for name, mean, std in zip(COLUMNS, fit.mean.tolist(), fit.std.tolist(), strict=True):
         levels = LEVELS.get(name, ())
@@ -251,17 +257,17 @@ def _terms(fit: _Fit, missing: list[int]) -> list[Term]:
     return [term._replace(filled=missing[COLUMNS.index(term.column)]) for term in terms]
 
 
-def _inputs(tables: list[FloatArray], fits: list[_Fit], indicators: bool) -> torch.Tensor:
-    encoded = [_encoded(t, fit, indicators) for t, fit in zip(tables, fits, strict=True)]
+def _encode_hospitals(tables: list[FloatArray], fits: list[_Fit], indicators: bool) -> torch.Tensor:
+    encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, fits, strict=True)]
     return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 
 
-def _missing(table: FloatArray) -> FloatArray:
+def _mark_missing_values(table: FloatArray) -> FloatArray:
     """Return missing-value indicators (1 = missing) for the columns that may have gaps."""
     return np.isnan(table[:, [name not in ALWAYS_THERE for name in COLUMNS]]) * 1.0
 
 
-def _encoded(table: FloatArray, fit: _Fit, indicators: bool) -> FloatArray:
+def _encode_table(table: FloatArray, fit: _Fit, indicators: bool) -> FloatArray:
     missing = np.isnan(table)
     filled = np.where(missing, fit.fill, table)
     scaled = (filled - fit.mean) / fit.std
@@ -275,5 +281,5 @@ def _encoded(table: FloatArray, fit: _Fit, indicators: bool) -> FloatArray:
         else:
             features.append((filled[:, place, None] == levels).astype(np.float64))
     if indicators:
-        features.append(_missing(table))
+        features.append(_mark_missing_values(table))
     return np.concatenate(features, axis=1)

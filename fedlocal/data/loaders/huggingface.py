@@ -13,15 +13,15 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.hf_columns import Columns, column_of, columns_of, inputs_of
+from fedlocal.data.hf_columns import Columns, column_of, columns_of, read_input_columns
 from fedlocal.data.hf_images import order_channels
-from fedlocal.data.loaders.huggingface_classes import with_shared_classes, with_shared_types
+from fedlocal.data.loaders.huggingface_classes import unify_class_lists, unify_column_types
 from fedlocal.data.loaders.huggingface_folders import folder_splits, require_datasets
 from fedlocal.data.loaders.huggingface_identifiers import choose_identifiers
-from fedlocal.data.loaders.huggingface_repos import find_snapshot, hub_splits
-from fedlocal.data.loaders.huggingface_splits import USES, candidates, chosen
-from fedlocal.data.loaders.names import numbered_names, unified_names
-from fedlocal.data.loaders.text.public_vocabulary import public_words
+from fedlocal.data.loaders.huggingface_repos import find_snapshot, load_hub_splits
+from fedlocal.data.loaders.huggingface_splits import USES, chosen, find_candidate_splits
+from fedlocal.data.loaders.names import factorize_names, unify_names
+from fedlocal.data.loaders.text.public_vocabulary import read_public_words
 from fedlocal.data.loaders.text.scripts import needs_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import (
@@ -31,11 +31,11 @@ from fedlocal.data.loaders.text.vocabulary import (
     Texts,
     warn_of_unknown_words,
 )
-from fedlocal.data.loaders.vision.scaling import Normalize, normalized
+from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.target_check import count_classes
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -117,7 +117,9 @@ def huggingface(
     wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
     given = {use: str(name) for use, name in wishes if name is not None}
     first = next(
-        name for name in (train_split, *candidates(splits, "train"), *splits) if name in splits
+        name
+        for name in (train_split, *find_candidate_splits(splits, "train"), *splits)
+        if name in splits
     )
     keep = [keep] if isinstance(keep, str) else keep
     table = _drop_columns(path, splits[first], [*drop, client], [*keep, target])
@@ -127,10 +129,12 @@ def huggingface(
     if unused := [key for key in keep if key not in columns.inputs]:
         log.warning("%s: dataset.keep has no effect on %s", path, ", ".join(unused))
     used = _used(path, splits, columns, given, reading)
-    whole = _joined(path, used, {*columns.inputs, columns.target, client} - {None})
+    whole = _concat_splits(path, used, {*columns.inputs, columns.target, client} - {None})
     y, classes = _targets(whole, columns.target, str(path), unify)
     num_classes, words = len(classes) or None, list[str]()
-    names, owners = (None, None) if client is None else _owners(whole, client, str(path), unify)
+    names, owners = (
+        (None, None) if client is None else _read_client_ids(whole, client, str(path), unify)
+    )
     if len(used) > 1:
         ends = np.cumsum([0, *map(len, used)]).tolist()
         rows = [np.arange(*pair) for pair in pairwise(ends)]
@@ -141,7 +145,9 @@ def huggingface(
     if columns.kind == "text":
         contents, public = column_of(whole, columns.inputs[0], str(path)), None
         if preparation is not None:
-            public = public_words(preparation, "huggingface", max_words, reading, splits_scripts)
+            public = read_public_words(
+                preparation, "huggingface", max_words, reading, splits_scripts
+            )
         texts = Texts(contents, reading, split=splits_scripts and needs_splitting(contents, public))
         words = public or texts.most_frequent(rows[0], min_count, max_words, path)
         x = texts.tokens(np.arange(len(whole)), words, length)
@@ -149,7 +155,7 @@ def huggingface(
         texts.warn_of_cut_words(path, length)
         num_tokens = UNKNOWN + 1 + len(words)
     else:
-        x = inputs_of(whole, columns, str(path), size)
+        x = read_input_columns(whole, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
     if columns.kind == "numbers" and x.dim() == 4:
         x = order_channels(x, channels_last, f"{path}: {columns.inputs[0]}")
@@ -173,7 +179,7 @@ def huggingface(
         set_aside=() if len(used) > 1 else ("test",),
         vocabulary=Vocabulary(words=words or (), classes=classes or ()),
     )
-    return normalized(data, normalize)
+    return normalize_images(data, normalize)
 
 
 def _load(
@@ -189,7 +195,9 @@ def _load(
     require_datasets("huggingface")
     read = partial(folder_splits, "huggingface", reading=reading, subset=subset, client=client)
     if path is None and repo is not None:
-        return Path(repo), hub_splits(repo, subset, revision, download, read, by_name=reading > 4)
+        return Path(repo), load_hub_splits(
+            repo, subset, revision, download, read, by_name=reading > 4
+        )
     if path is None or repo is not None:
         raise ValueError(
             "dataset=huggingface needs either dataset.path=FOLDER or dataset.repo=ORG/NAME"
@@ -238,15 +246,13 @@ def _has_targets(part: Any, target: str) -> bool:
     return any(value not in (None, -1) for value in part.with_format(None)[target])
 
 
-def _joined(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
+def _concat_splits(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
     from datasets import concatenate_datasets
 
-    with parsing(path, "splits with the same columns"):
+    with explain_parse_errors(path, "splits with the same columns"):
         selected = [part.select_columns([*columns]) for part in parts]
         source = f"{path}: the splits"
-        return concatenate_datasets(
-            with_shared_types(with_shared_classes(selected, source), source)
-        )
+        return concatenate_datasets(unify_column_types(unify_class_lists(selected, source), source))
 
 
 def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
@@ -259,31 +265,33 @@ def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, l
             )
         return as_targets(values.reshape(len(values), -1), f"{name}: {target}"), []
     if values.dtype.kind == "U":
-        classes, values = numbered_names(values, f"{name}: {target}", unify)
+        classes, values = factorize_names(values, f"{name}: {target}", unify)
         return torch.from_numpy(values), classes
-    if unify and (merged := _merged_labels(whole, target, values, name)):
+    if unify and (merged := _merge_label_spellings(whole, target, values, name)):
         return torch.from_numpy(merged[1]), merged[0]
     y, names = as_targets(values, f"{name}: {target}"), getattr(whole.features[target], "names", [])
     return y, names or [*map(str, range(count_classes(values, name)))]
 
 
-def _owners(whole: Any, client: str, name: str, unify: bool) -> tuple[list[str], NDArray[np.int64]]:
+def _read_client_ids(
+    whole: Any, client: str, name: str, unify: bool
+) -> tuple[list[str], NDArray[np.int64]]:
     values = column_of(whole, client, name)
-    merged = _merged_labels(whole, client, values, name) if unify else None
+    merged = _merge_label_spellings(whole, client, values, name) if unify else None
     labels, values = merged or (getattr(whole.features[client], "names", None), values)
-    names, owners = numbered_names(values, f"{name}: {client}", unify)
+    names, owners = factorize_names(values, f"{name}: {client}", unify)
     if unify and labels and values.min() >= 0:
         # A ClassLabel holds indices of names.
         names = [labels[int(index)] for index in names]
     return names, owners
 
 
-def _merged_labels(
+def _merge_label_spellings(
     whole: Any, column: str, values: NDArray[Any], name: str
 ) -> tuple[list[str], NDArray[np.int64]] | None:
     """Return the names and indices of a `ClassLabel` that spells a name in several ways."""
     labels = getattr(whole.features[column], "names", None) or []
-    names = unified_names(labels, f"{name}: {column}")
+    names = unify_names(labels, f"{name}: {column}")
     places = {each: place for place, each in enumerate(dict.fromkeys(names.values()))}
     if len(places) == len(labels) or values.min() < 0:
         return None

@@ -20,22 +20,22 @@ def read_features(file: Path) -> Any:
     return Features.from_arrow_schema(read_schema(file))
 
 
-def conflicting_columns(features: Sequence[Any]) -> list[str]:
+def find_class_conflicts(features: Sequence[Any]) -> list[str]:
     """Return the `ClassLabel` columns whose class names differ between `datasets.Features`."""
     columns = dict.fromkeys(column for each in features for column in each)
     return [one for one in columns if len({_names(each, one) for each in features} - {()}) > 1]
 
 
-def with_shared_classes(parts: Sequence[Any], source: str) -> list[Any]:
+def unify_class_lists(parts: Sequence[Any], source: str) -> list[Any]:
     """Give the datasets identical class lists, in order of first appearance.
 
     Raises:
         ValueError: A dataset has class numbers without names, and the other datasets disagree.
     """
     parts = [*parts]
-    for column in conflicting_columns([part.features for part in parts]):
+    for column in find_class_conflicts([part.features for part in parts]):
         names = [*dict.fromkeys(name for part in parts for name in _names(part.features, column))]
-        parts = [_renumber(part, column, names, source) for part in parts]
+        parts = [_renumber_classes(part, column, names, source) for part in parts]
         log.warning(
             "%s have different class lists for %s, and are joined by class name: %s",
             *(source, column, listed(names)),
@@ -43,7 +43,7 @@ def with_shared_classes(parts: Sequence[Any], source: str) -> list[Any]:
     return parts
 
 
-def with_shared_types(parts: Sequence[Any], source: str) -> list[Any]:
+def unify_column_types(parts: Sequence[Any], source: str) -> list[Any]:
     """Return the datasets with one type per column: its one `ClassLabel`, or the widest type."""
     import pyarrow as pa
     from datasets import Features
@@ -70,7 +70,7 @@ def _names(features: Any, column: str) -> tuple[str, ...]:
     return tuple(getattr(features.get(column), "names", None) or ())
 
 
-def _renumber(part: Any, column: str, names: list[str], source: str) -> Any:
+def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> Any:
     import pyarrow as pa
     from datasets import ClassLabel
 

@@ -8,15 +8,20 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.huggingface_classes import (
-    conflicting_columns,
+    find_class_conflicts,
     read_features,
-    with_shared_classes,
+    unify_class_lists,
 )
-from fedlocal.data.loaders.huggingface_splits import files_of_splits
+from fedlocal.data.loaders.huggingface_splits import assign_files_to_splits
 from fedlocal.data.loaders.huggingface_tables import CSV_ENDINGS, read_tables
 from fedlocal.data.loaders.text.json_records import JSON_ENDINGS
 from fedlocal.data.tables.columns import listed
-from fedlocal.utils.reading import FileRefused, is_macos_metadata, parsing, regular_file
+from fedlocal.utils.reading import (
+    FileRefused,
+    explain_parse_errors,
+    is_macos_metadata,
+    require_regular_file,
+)
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -65,29 +70,29 @@ def folder_splits(
 
     if not path.is_dir():
         raise FileNotFoundError(f"dataset {name}: no folder {path}; save_to_disk writes one")
-    if files := parquet_files(path):
-        parts = files_of_splits(path, files, reading, subset)
+    if files := list_parquet_files(path):
+        parts = assign_files_to_splits(path, files, reading, subset)
         return {split: _read_parquet(path, some, reading > 4) for split, some in parts.items()}
     is_saved = any((path / marker).is_file() for marker in _SAVED)
-    if reading > 4 and not is_saved and (formats := text_files(path)):
+    if reading > 4 and not is_saved and (formats := list_text_files(path)):
         # A repository may have its data in two formats, or small files next to the data.
         files = max(formats, key=lambda some: sum(file.stat().st_size for file in some))
         if others := [file.name for file in chain(*formats) if file not in files]:
             log.warning("%s: not used, as they have another format: %s", path, listed(others))
-        return _read_text_files(path, files_of_splits(path, files, reading, subset), client)
-    with parsing(path, "a dataset", _FORMATS):
+        return _read_text_files(path, assign_files_to_splits(path, files, reading, subset), client)
+    with explain_parse_errors(path, "a dataset", _FORMATS):
         saved = load_from_disk(str(path))
     if not isinstance(saved, Mapping):
         return {"all": saved}
     return {str(split): part for split, part in saved.items()}
 
 
-def parquet_files(folder: Path) -> list[Path]:
+def list_parquet_files(folder: Path) -> list[Path]:
     """Return the Parquet files in a folder and its subfolders."""
     return [file for file in sorted(folder.rglob("*.parquet")) if not is_macos_metadata(file)]
 
 
-def text_files(folder: Path) -> list[list[Path]]:
+def list_text_files(folder: Path) -> list[list[Path]]:
     """List the JSON files and the CSV files below a folder, with one list per format found."""
     files = [
         file
@@ -109,21 +114,21 @@ def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
 
     features = []
     for file in files:
-        with parsing(file, "a Parquet file", "download it again"):
+        with explain_parse_errors(file, "a Parquet file", "download it again"):
             # Spark writes a folder with this ending.
-            features += [] if file.is_dir() else [read_features(regular_file(file))]
-    conflicts, shards = conflicting_columns(features), listed([file.name for file in files])
+            features += [] if file.is_dir() else [read_features(require_regular_file(file))]
+    conflicts, shards = find_class_conflicts(features), listed([file.name for file in files])
     if conflicts and not by_name:
         log.warning(
             "%s: %s have different class lists for %s, but are joined by class number; their"
             " labels are probably wrong",
             *(folder, shards, listed(conflicts)),
         )
-    with parsing(folder, "Parquet files with the same columns"):
+    with explain_parse_errors(folder, "Parquet files with the same columns"):
         if not (conflicts and by_name):
             return as_dataset(read_table([*files]))
         parts = [as_dataset(read_table([file])) for file in files]
-        return concatenate_datasets(with_shared_classes(parts, f"{folder}: the shards {shards}"))
+        return concatenate_datasets(unify_class_lists(parts, f"{folder}: the shards {shards}"))
 
 
 def _read_text_files(
@@ -133,7 +138,7 @@ def _read_text_files(
 
     def read(names: Sequence[str]) -> dict[str, Any]:
         files = [file for name in names for file in splits[name]]
-        with parsing(folder, "a dataset", _FORMATS):
+        with explain_parse_errors(folder, "a dataset", _FORMATS):
             tables = dict(zip(files, read_tables(files, client), strict=True))
             parts = {name: [tables[file] for file in splits[name]] for name in names}
             return {

@@ -9,9 +9,9 @@ from fedlocal.data.hf_columns import (
     columns_of,
     find_target,
     is_hugging_face,
-    table_columns,
+    list_scalar_columns,
 )
-from fedlocal.data.tables.columns import of_kind
+from fedlocal.data.tables.columns import filter_by_dtype
 from fedlocal.data.tables.identifiers import MANY, record_names
 from fedlocal.utils.run_warnings import get_logger
 
@@ -75,7 +75,7 @@ def _inspect_columns(
     """
     import pandas as pd
 
-    if not (names := table_columns(clients[0], target)):
+    if not (names := list_scalar_columns(clients[0], target)):
         return {}, {}
     tables = (
         each.select_columns([*{*names} & {*each.column_names}]) for each in (*clients, *others)
@@ -88,7 +88,7 @@ def _inspect_columns(
     # The counter of a shuffled split or of a shard is consecutive only together with the others.
     for joined in (pd.concat(frames[: len(clients)]), whole):
         found |= record_names([joined], names) if len(joined) >= MANY else {}
-    indices = of_kind(
+    indices = filter_by_dtype(
         whole, [key for key in filter(_INDEX.fullmatch, names) if key not in found], "iuf"
     )
     return (

@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.loaders.huggingface_classes import conflicting_columns, read_features
-from fedlocal.data.loaders.huggingface_folders import parquet_files, text_files
+from fedlocal.data.loaders.huggingface_classes import find_class_conflicts, read_features
+from fedlocal.data.loaders.huggingface_folders import list_parquet_files, list_text_files
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -20,7 +20,7 @@ _UNREACHABLE = re.compile(r"LocalEntryNotFound|OfflineMode|Connect\w*Error|Timeo
 _LOCAL = "give a local copy as dataset.path"
 
 
-def hub_splits(
+def load_hub_splits(
     repo: str,
     subset: str | None,
     revision: str | None,
@@ -50,12 +50,16 @@ def hub_splits(
     except (OSError, ValueError) as error:
         # With a connection to the Hub, an error is no reason to read an older copy.
         may_use_cache = not download or isinstance(error, ConnectionError)
-        snapshot = _cached_files(repo, revision) if may_use_cache else None
+        snapshot = _find_cached_snapshot(repo, revision) if may_use_cache else None
         if snapshot is None:
             raise
         log.warning("%s: commit %s, from %s", repo, snapshot.name, snapshot.parents[1])
         return read_folder(snapshot)
-    if commit and (snapshot := _cached_files(repo, commit)) and _has_class_conflicts(snapshot):
+    if (
+        commit
+        and (snapshot := _find_cached_snapshot(repo, commit))
+        and _has_class_conflicts(snapshot)
+    ):
         if by_name:
             return read_folder(snapshot)
         log.warning("%s: its files have different class lists, but are joined by number", repo)
@@ -71,23 +75,27 @@ def find_snapshot(root: Path, revision: str | None = None) -> Path | None:
     return found[0] if len(found) == 1 and is_named else None
 
 
-def _cached_files(repo: str, revision: str | None) -> Path | None:
+def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
     """Return the cached snapshot of a revision, unless it has no data files."""
     from huggingface_hub import constants
 
     root = Path(constants.HF_HUB_CACHE, f"datasets--{repo.replace('/', '--')}")
     snapshot = find_snapshot(root, revision)
-    return snapshot if snapshot and (parquet_files(snapshot) or text_files(snapshot)) else None
+    return (
+        snapshot
+        if snapshot and (list_parquet_files(snapshot) or list_text_files(snapshot))
+        else None
+    )
 
 
 def _has_class_conflicts(snapshot: Path) -> bool:
     """Return whether Parquet files in one folder differ in classes; subsets have their own."""
     features = defaultdict[Path, list[Any]](list)
-    for file in parquet_files(snapshot):
+    for file in list_parquet_files(snapshot):
         # `datasets` has read all files that are needed.
         with suppress(OSError, ValueError):
             features[file.parent].append(read_features(file))
-    return any(map(conflicting_columns, features.values()))
+    return any(map(find_class_conflicts, features.values()))
 
 
 def _load(
@@ -97,10 +105,10 @@ def _load(
     from datasets import load_dataset
 
     try:
-        with _quiet(), _offline(not download):
+        with _silence_hub_logs(), _set_offline_mode(not download):
             loaded: Any = load_dataset(repo, name=subset, revision=revision)
     except Exception as error:
-        raise _explained(error, repo, download) from error
+        raise _explain_load_error(error, repo, download) from error
     splits = {str(name): part for name, part in loaded.items()}
     first = next(iter(splits.values()))
     # The cache has a folder for each commit.
@@ -139,7 +147,7 @@ def _check_revision(repo: str, revision: str, commit: str, download: bool) -> No
         )
 
 
-def _explained(error: Exception, repo: str, download: bool) -> Exception:
+def _explain_load_error(error: Exception, repo: str, download: bool) -> Exception:
     """Return a one-line error for whatever `load_dataset` raised."""
     from datasets.exceptions import DatasetNotFoundError
 
@@ -165,7 +173,7 @@ def _explained(error: Exception, repo: str, download: bool) -> Exception:
 
 
 @contextmanager
-def _offline(is_offline: bool) -> Iterator[None]:
+def _set_offline_mode(is_offline: bool) -> Iterator[None]:
     """Set the switch that `datasets` reads from HF_HUB_OFFLINE when it is imported."""
     from datasets import config
 
@@ -178,7 +186,7 @@ def _offline(is_offline: bool) -> Iterator[None]:
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _silence_hub_logs() -> Iterator[None]:
     """Hide the libraries' lines about retries and about their cache."""
     levels = {one: one.level for one in map(logging.getLogger, ("datasets", "huggingface_hub"))}
     for logger in levels:

@@ -11,7 +11,7 @@ from glob import glob
 from pathlib import Path
 from typing import Any
 
-from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -27,7 +27,7 @@ _FORMER = USES | {"test": ("test", "testing")}
 _SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*")
 
 
-def files_of_splits(
+def assign_files_to_splits(
     path: Path, files: Sequence[Path], reading: int, subset: str | None = None
 ) -> dict[str, list[Path]]:
     """Return the files of each split of a folder, or of its configuration `subset`.
@@ -37,7 +37,7 @@ def files_of_splits(
             files of `subset`.
     """
     names = [file.relative_to(path) for file in files]
-    splits = _declared(path, names, subset) if reading > 2 or subset else {}
+    splits = _read_declared_splits(path, names, subset) if reading > 2 or subset else {}
     if not splits and subset not in (None, "default"):
         raise ValueError(
             f"{path} has no files of the subset {subset}; check dataset.subset, or add"
@@ -59,55 +59,61 @@ def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
 def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, list[Path]]:
     """Return the splits that follow from the names of the files."""
     if reading < 3:
-        splits = _grouped({name: _first_word(str(name), _FORMER) or "all" for name in names})
+        splits = _group_by_split(
+            {name: _find_split_word(str(name), _FORMER) or "all" for name in names}
+        )
     else:
-        splits = _by_shards(names) or _by_words(path, names)
+        splits = _group_by_shard_name(names) or _group_by_split_word(path, names)
         used = {name for some in splits.values() for name in some}
         # Remaining files form splits that are chosen automatically only if no other split exists.
-        splits |= _grouped({name: f"./{_stem(name)}" for name in names if name not in used})
+        splits |= _group_by_split(
+            {name: f"./{_strip_shard_number(name)}" for name in names if name not in used}
+        )
     for split, some in splits.items():
         folders = sorted({str(path / name.parent) for name in some})
         if len(folders) > 1:
             raise ValueError(
                 f"the split {split} is in {' and '.join(folders[:2])}; give one of the folders"
             )
-        if len({*map(_stem, some)}) > 1:
-            log.warning("%s: the split %s joins the files %s", path, split, _listed(some))
+        if len({*map(_strip_shard_number, some)}) > 1:
+            log.warning("%s: the split %s joins the files %s", path, split, _format_paths(some))
     return splits
 
 
-def _grouped(split_of: Mapping[Path, str]) -> dict[str, list[Path]]:
+def _group_by_split(split_of: Mapping[Path, str]) -> dict[str, list[Path]]:
     splits = defaultdict[str, list[Path]](list)
     for name, split in split_of.items():
         splits[split].append(name)
     return dict(splits)
 
 
-def _stem(name: Path) -> str:
+def _strip_shard_number(name: Path) -> str:
     """Return the name of a file without the number of its shard."""
     return re.sub(r"(-\d{5}-of-\d{5}.*|\b\d+)$", "", name.with_suffix("").as_posix())
 
 
-def _listed(names: Sequence[Path]) -> str:
+def _format_paths(names: Sequence[Path]) -> str:
     return ", ".join(map(str, names[:5])) + f" and {len(names) - 5} more" * (len(names) > 5)
 
 
-def _first_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
+def _find_split_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
     words = re.split(r"[^a-z]+", name.lower())
     return next((word for word in words if any(word in each for each in uses.values())), None)
 
 
-def _declared(path: Path, names: Sequence[Path], subset: str | None) -> dict[str, list[Path]]:
+def _read_declared_splits(
+    path: Path, names: Sequence[Path], subset: str | None
+) -> dict[str, list[Path]]:
     """Return the splits that the YAML header of README.md declares, if their files exist."""
     import yaml
 
     card = path / "README.md"
     if not card.is_file():
         return {}
-    with parsing(card, "the card of a dataset"):
+    with explain_parse_errors(card, "the card of a dataset"):
         head = re.match(r"\s*---\n(.*?)\n---", read_text(card), re.DOTALL)
         configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
-        found = {each["config_name"]: _config(path, each, names) for each in configs}
+        found = {each["config_name"]: _list_split_files(path, each, names) for each in configs}
         marked = [each["config_name"] for each in configs if each.get("default")]
     present = [config for config, splits in found.items() if splits and subset in (None, config)]
     defaults = [config for config in (*marked, "default") if config in present]
@@ -123,12 +129,14 @@ def _declared(path: Path, names: Sequence[Path], subset: str | None) -> dict[str
     used = {name for some in splits.values() for name in some}
     if splits and (others := [name for name in names if name not in used]):
         log.warning(
-            "%s: not used, as README.md assigns them to no split: %s", path, _listed(others)
+            "%s: not used, as README.md assigns them to no split: %s", path, _format_paths(others)
         )
     return splits
 
 
-def _config(path: Path, config: Mapping[str, Any], names: Sequence[Path]) -> dict[str, list[Path]]:
+def _list_split_files(
+    path: Path, config: Mapping[str, Any], names: Sequence[Path]
+) -> dict[str, list[Path]]:
     """Return the splits of a configuration, whose data_files are patterns or named splits."""
     given, splits = config.get("data_files", []), defaultdict[str, list[Path]](list)
     for each in [given] if isinstance(given, str) else given:
@@ -142,45 +150,49 @@ def _config(path: Path, config: Mapping[str, Any], names: Sequence[Path]) -> dic
     return {split: some for split, some in splits.items() if some}
 
 
-def _by_shards(names: Sequence[Path]) -> dict[str, list[Path]]:
+def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
     """Return the splits of `data/SPLIT-00000-of-00002.parquet`.
 
     The folder of one configuration of the Hub counts as `data`: its card, one level up, says so.
     """
     shards = {name: found[1] for name in names if (found := _SHARD.fullmatch(name.name))}
     if len(shards) == len(names) and len({name.parent for name in names}) == 1:
-        return _grouped(shards)
-    return _grouped({name: split for name, split in shards.items() if name.parent == Path("data")})
+        return _group_by_split(shards)
+    return _group_by_split(
+        {name: split for name, split in shards.items() if name.parent == Path("data")}
+    )
 
 
-def _by_words(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
+def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Path]]:
     """Infer the splits from words in folder names, or in file names if these are more specific."""
-    by_folder = {name: _uses(name.parent.as_posix()) for name in names}
-    by_file = {name: _uses(name.name) for name in names}
+    by_folder = {name: _match_split_words(name.parent.as_posix()) for name in names}
+    by_file = {name: _match_split_words(name.name) for name in names}
     uses = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
     for name, some in uses.items():
         if len(some) > 1:
             raise ValueError(
                 f"{path}: {name} has a name that matches the splits {' and '.join(some)}; rename it"
             )
-    splits = _grouped({name: some[0] for name, some in uses.items() if some})
+    splits = _group_by_split({name: some[0] for name, some in uses.items() if some})
     return splits or {"train": [*names]}
 
 
-def _uses(name: str) -> tuple[str, ...]:
+def _match_split_words(name: str) -> tuple[str, ...]:
     words = {*re.split(r"[-._ 0-9/]", name.lower())}
     return tuple(use for use, known in USES.items() if words & {*known})
 
 
-def candidates(splits: Collection[str], use: str) -> list[str]:
+def find_candidate_splits(splits: Collection[str], use: str) -> list[str]:
     """Return the split with a standard name for `use`, or else all splits that contain one.
 
-    >>> candidates(["train", "train_extra"], "train"), candidates(["test_a", "eval_b"], "test")
-    (['train'], ['test_a', 'eval_b'])
+    >>> find_candidate_splits(["train", "train_extra"], "train")
+    ['train']
+    >>> find_candidate_splits(["test_a", "eval_b"], "test")
+    ['test_a', 'eval_b']
     """
     usual = [name for name in USES[use] if name in splits]
     own = [name for name in splits if not name.startswith("./")]
-    return usual[:1] or [name for name in own if _first_word(name, USES) in USES[use]]
+    return usual[:1] or [name for name in own if _find_split_word(name, USES) in USES[use]]
 
 
 def chosen(
@@ -214,11 +226,13 @@ def chosen(
     if reading < 3:
         found = {use: [name for name in _FORMER[use] if name in free][:1] for use in USES}
     else:
-        found = {use: candidates(free, use) for use in USES}
+        found = {use: find_candidate_splits(free, use) for use in USES}
     found |= {use: [name] for use, name in given.items()}
     if "validation" not in given and not found["test"]:
         found |= {"test": found["validation"], "validation": []}
-    elif "validation" not in given and _first_word(found["test"][0], USES) in USES["validation"]:
+    elif (
+        "validation" not in given and _find_split_word(found["test"][0], USES) in USES["validation"]
+    ):
         # validation_mismatched is a second test set beside validation_matched.
         found["validation"] = []
     needed = ("train", "test") if found["validation"] else ("train",)

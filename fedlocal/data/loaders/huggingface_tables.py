@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedlocal.data.loaders.text.json_records import JSON_ENDINGS, read_records
-from fedlocal.data.tables.files.frames import read_sheet, say_odd
+from fedlocal.data.tables.files.frames import read_sheet, warn_of_non_numeric
 from fedlocal.utils.reading import FileRefused
 from fedlocal.utils.run_warnings import get_logger
 
@@ -65,7 +65,7 @@ def _read_csv(files: Sequence[Path], client: str | None) -> list[_Columns]:
 
     sheets = read(set())
     for sheet in sheets:
-        say_odd(sheet.path, sheet.odd)
+        warn_of_non_numeric(sheet.path, sheet.odd)
         if sheet.notes:
             log.warning("%s: read as %s", sheet.path, sheet.notes)
     texts = set[str]().union(*map(text_columns, sheets))

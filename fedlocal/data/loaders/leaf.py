@@ -17,17 +17,17 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.names import unified_names
-from fedlocal.data.loaders.text.public_vocabulary import public_characters, public_words
+from fedlocal.data.loaders.names import unify_names
+from fedlocal.data.loaders.text.public_vocabulary import read_public_characters, read_public_words
 from fedlocal.data.loaders.text.scripts import needs_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.vocabulary import LEARNT, UNKNOWN, Texts, warn_of_unknown_words
 from fedlocal.data.loaders.vision.image_cache import read_images, stretch
-from fedlocal.data.loaders.vision.scaling import Normalize, normalized
+from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.target_check import count_classes
-from fedlocal.utils.reading import is_macos_metadata, parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, is_macos_metadata, read_json
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -88,16 +88,16 @@ def leaf(
         ValueError: A file that is truncated or not in LEAF's format.
     """
     path = Path(path).expanduser()
-    train = list(_users(path / "train"))
+    train = list(_read_users(path / "train"))
     if not train:
         raise FileNotFoundError(
             f"dataset leaf: no json files in {path / 'train'}; LEAF's preprocess.sh -t sample"
             " writes the folders train and test into the folder data, which is dataset.path"
         )
-    test = list(_users(path / "test"))
-    _warn_of_unread(path)
+    test = list(_read_users(path / "test"))
+    _warn_of_unread_validation(path)
     if reading > 1:
-        one = unified_names((str(user.name) for user in (*train, *test)), f"{path}: users")
+        one = unify_names((str(user.name) for user in (*train, *test)), f"{path}: users")
         train, test = ([u._replace(name=one[str(u.name)]) for u in part] for part in (train, test))
     forms = {(user.x.dtype.kind, user.x.shape[1:]) for user in (*train, *test)}
     if len(forms) > 1:
@@ -105,15 +105,17 @@ def leaf(
     names = {name: i for i, name in enumerate(dict.fromkeys(u.name for u in (*train, *test)))}
     alphabet = None
     if train[0].x.dtype.kind == "u":
-        alphabet = _alphabet(path, [*train, *test], preparation)
-    x, y, owners = _joined(train, names, alphabet)
-    x_test, y_test, test_owners = _joined(test, names, alphabet) if test else (None,) * 3
+        alphabet = _choose_alphabet(path, [*train, *test], preparation)
+    x, y, owners = _concat_users(train, names, alphabet)
+    x_test, y_test, test_owners = _concat_users(test, names, alphabet) if test else (None,) * 3
     if alphabet is not None:
         num_classes = len(alphabet)
     elif num_classes is None:
         labels = [user.y for user in (*train, *test)]
         num_classes = count_classes(np.concatenate(labels), str(path))
-    inputs, words = _inputs(path, [x] if x_test is None else [x, x_test], preparation, reading > 2)
+    inputs, words = _encode_inputs(
+        path, [x] if x_test is None else [x, x_test], preparation, reading > 2
+    )
     num_tokens = UNKNOWN + 1 + len(words) if words else None
     data = DatasetWithVocabulary(
         "leaf",
@@ -127,14 +129,16 @@ def leaf(
         pixels=IMAGENET if inputs[0].dtype == torch.uint8 else None,
         test_client_ids=test_owners,
         client_names=list(names),
-        learnt=_learnt(train[0].x.dtype.kind, alphabet) if preparation is None else (),
+        learnt=_list_fitted_statistics(train[0].x.dtype.kind, alphabet)
+        if preparation is None
+        else (),
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet or "", words=words or ()),
     )
-    return normalized(data, normalize)
+    return normalize_images(data, normalize)
 
 
-def _warn_of_unread(path: Path) -> None:
+def _warn_of_unread_validation(path: Path) -> None:
     """Warn about a validation set, which LEAF's Reddit and some copies of its datasets have."""
     for name in ("val", "valid", "validation"):
         if any((path / name).glob("*.json")):
@@ -143,12 +147,12 @@ def _warn_of_unread(path: Path) -> None:
             )
 
 
-def _users(folder: Path) -> Iterator[_User]:
+def _read_users(folder: Path) -> Iterator[_User]:
     for file in sorted(folder.glob("*.json")):
         if is_macos_metadata(file):
             continue
         content = read_json(file)
-        with parsing(file, "a file of LEAF"):
+        with explain_parse_errors(file, "a file of LEAF"):
             if unlisted := sorted({*content["user_data"]} - {*content["users"]}):
                 log.warning('%s: not in "users", and not read: %s', file, listed(unlisted))
             for name, count in zip(content["users"], content["num_samples"], strict=True):
@@ -165,7 +169,7 @@ def _users(folder: Path) -> Iterator[_User]:
 def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
     """Convert one user's JSON inputs and targets to arrays; see `_User`."""
     if isinstance(x[0], str) and isinstance(y[0], str):
-        return _code_points(x), _code_points(y)[:, 0]
+        return _to_code_points(x), _to_code_points(y)[:, 0]
     if isinstance(x[0], str):
         return np.array(x), np.array(y, dtype=np.int64)
     if isinstance(x[0][-1], str):
@@ -181,7 +185,7 @@ def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
     return inputs.astype(np.float32).reshape(-1, *shape), labels
 
 
-def _code_points(texts: list[str]) -> NDArray[np.uint32]:
+def _to_code_points(texts: list[str]) -> NDArray[np.uint32]:
     """Return texts of one length as [n, length]."""
     points = np.frombuffer("".join(texts).encode("utf-32-le"), "<u4")
     if len({len(text) for text in texts}) != 1:
@@ -191,11 +195,11 @@ def _code_points(texts: list[str]) -> NDArray[np.uint32]:
     return points.reshape(len(texts), -1)
 
 
-def _alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
+def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
     """Return LEAF's alphabet, or else the characters of the public text or of the examples."""
     found = set[int]().union(*(np.unique(part).tolist() for user in users for part in user[1:]))
     characters = {*map(chr, found)}
-    known = CHARACTERS if preparation is None else public_characters(preparation, "leaf")
+    known = CHARACTERS if preparation is None else read_public_characters(preparation, "leaf")
     if unknown := sorted(characters - {*known}):
         if preparation is None:
             return "".join(sorted(characters))
@@ -206,14 +210,14 @@ def _alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
     return known
 
 
-def _learnt(kind: str, alphabet: str | None) -> tuple[str, ...]:
+def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
     """Return the statistics taken from the examples; `kind` is the inputs' `dtype.kind`."""
     if alphabet not in (None, CHARACTERS):
         return ("the characters of the texts",)
     return LEARNT if kind == "O" else ()
 
 
-def _joined(
+def _concat_users(
     users: list[_User], ids: Mapping[str, int], alphabet: str | None
 ) -> tuple[NDArray[Any], Tensor, NDArray[np.int64]]:
     """Return inputs and targets of all users, and the user id of each example."""
@@ -225,7 +229,7 @@ def _joined(
     return x, torch.from_numpy(y), owners
 
 
-def _inputs(
+def _encode_inputs(
     path: Path, parts: list[NDArray[Any]], preparation: str | None, splits: bool
 ) -> tuple[list[Tensor], list[str]]:
     """Return the inputs to train and to test on, and the vocabulary of tweets."""
@@ -237,7 +241,7 @@ def _inputs(
         return [torch.from_numpy(part) for part in parts], []
     tweets, given = np.concatenate(parts).tolist(), None
     if preparation is not None:
-        given = public_words(preparation, "leaf", _MOST_WORDS, 2, splits)
+        given = read_public_words(preparation, "leaf", _MOST_WORDS, 2, splits)
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
     texts = Texts(tweets, reading=2, split=splits and needs_splitting(tweets, given))
     train, test = np.split(np.arange(len(tweets)), [len(parts[0])])

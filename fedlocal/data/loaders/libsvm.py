@@ -15,11 +15,11 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.data.tables.columns import listed
-from fedlocal.utils.reading import check_size, in_memory, read_text
+from fedlocal.utils.reading import check_unpacked_size, explain_memory_errors, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -65,9 +65,9 @@ def libsvm(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
         )
     numbers = task == "regression"
-    with in_memory(path):
+    with explain_memory_errors(path):
         read = [_read(file, num_features, numbers) for file in files]
-        x = _matrix(files, read, num_features)
+        x = _build_dense_matrix(files, read, num_features)
     targets, count = np.concatenate([each.labels for each in read]), len(read[0].labels)
     classes, labels = np.unique(targets, return_inverse=True)
     if numbers:
@@ -107,9 +107,9 @@ class _Entries(NamedTuple):
 
 def _files(path: str | Path, test: str | Path | None) -> list[Path]:
     """Return the file to train on, and the file to test on if one is given."""
-    file = existing_file(path, "libsvm", _CONTENT)
+    file = require_file(path, "libsvm", _CONTENT)
     if test is not None:
-        tested = existing_file(test, "libsvm", _CONTENT)
+        tested = require_file(test, "libsvm", _CONTENT)
         if tested.samefile(file):
             raise ValueError(f"dataset.test={test} is also the training file; give another one")
         return [file, tested]
@@ -131,7 +131,7 @@ def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
         if not fields:
             continue
         try:
-            label, indices, numbers = _parse(fields, fractions)
+            label, indices, numbers = _parse_line(fields, fractions)
             if indices and num_features is not None and indices[-1] > num_features:
                 raise ValueError(f"index {indices[-1]} is above num_features={num_features}")
         except ValueError as error:
@@ -145,7 +145,9 @@ def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
     return _Entries(labels, rows, columns, values)
 
 
-def _matrix(files: list[Path], read: list[_Entries], num_features: int | None) -> np.ndarray:
+def _build_dense_matrix(
+    files: list[Path], read: list[_Entries], num_features: int | None
+) -> np.ndarray:
     """Return the examples of all files; an index is the same feature in each of them."""
     first = min(1, *(min(each.columns) for each in read))
     last, path = max((max(each.columns), file) for each, file in zip(read, files, strict=True))
@@ -158,15 +160,15 @@ def _matrix(files: list[Path], read: list[_Entries], num_features: int | None) -
     if num_features is None:
         advice = f"if the largest index is right, set dataset.num_features={width}"
         for file, each in zip(files, read, strict=True):
-            check_size(file, 4 * len(each.labels) * width, advice, times=_MAX_TIMES)
-    x, start = _zeros(path, count, width), 0
+            check_unpacked_size(file, 4 * len(each.labels) * width, advice, times=_MAX_TIMES)
+    x, start = _allocate_matrix(path, count, width), 0
     for each in read:
         x[start:][each.rows, np.array(each.columns, dtype=np.int64) - first] = each.values
         start += len(each.labels)
     return x
 
 
-def _zeros(path: Path, rows: int, columns: int) -> np.ndarray:
+def _allocate_matrix(path: Path, rows: int, columns: int) -> np.ndarray:
     try:
         return np.zeros((rows, columns), dtype=np.float32)
     except (MemoryError, ValueError) as error:
@@ -176,7 +178,7 @@ def _zeros(path: Path, rows: int, columns: int) -> np.ndarray:
         ) from error
 
 
-def _parse(fields: list[str], fractions: bool) -> tuple[float, list[int], list[float]]:
+def _parse_line(fields: list[str], fractions: bool) -> tuple[float, list[int], list[float]]:
     try:
         label = float(fields[0])
     except ValueError:
@@ -193,14 +195,16 @@ def _parse(fields: list[str], fractions: bool) -> tuple[float, list[int], list[f
         indices = [int(index) for index, _ in pairs]
         values = [float(value) for _, value in pairs]
     except ValueError:
-        raise ValueError(f"expected 'index:value' but found {_first_bad(fields[1:])!r}") from None
+        raise ValueError(
+            f"expected 'index:value' but found {_find_malformed_field(fields[1:])!r}"
+        ) from None
     ascending = all(a < b for a, b in pairwise(indices))
     if not ascending or (indices and indices[0] < 0):
         raise ValueError(f"indices must begin at 0 or 1 and ascend, got {indices[:5]}...")
     return label, indices, values
 
 
-def _first_bad(fields: list[str]) -> str:
+def _find_malformed_field(fields: list[str]) -> str:
     for field in fields:
         try:
             index, value = field.split(":")

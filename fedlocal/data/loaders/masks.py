@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import NO_TOKEN
-from fedlocal.data.target_check import count_classes, first_label
+from fedlocal.data.target_check import count_classes, detect_label_offset
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -16,14 +16,14 @@ log = get_logger(__name__)
 _WHITE = 255
 
 
-def without_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
+def squeeze_mask_channel(x: NDArray[Any], y: NDArray[Any]) -> NDArray[Any]:
     """Return masks [n, 1, H, W] or [n, H, W, 1] as [n, H, W]; other targets stay as they are."""
     size = x.shape[-2:]
     fits = x.ndim > 2 and y.shape[1:] in ((1, *size), (*size, 1))
     return y.reshape(len(y), *size) if fits else y
 
 
-def class_masks(
+def encode_masks(
     masks: Mapping[str, NDArray[Any]], num_classes: int | None, where: str
 ) -> tuple[dict[str, NDArray[np.int64]], int]:
     """Return masks with classes from 0 and `NO_TOKEN` at unlabeled pixels, and the class count.
@@ -42,7 +42,7 @@ def class_masks(
         role = "class 1" if read == 1 else "an unlabeled pixel, which loss and metrics ignore"
         log.warning("%s: %d in the masks is read as %s", where, value, role)
     labeled = meant != NO_TOKEN
-    if first_label(meant[labeled], num_classes):
+    if detect_label_offset(meant[labeled], num_classes):
         log.warning("%s: labels count from 1; they become 0 to %d", where, meant.max() - 1)
         meant[labeled] -= 1
     classes = {key: meant[np.searchsorted(found, y)] for key, y in masks.items()}

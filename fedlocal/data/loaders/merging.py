@@ -11,7 +11,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def with_test_merged(data: Dataset) -> Dataset:
+def merge_test_set(data: Dataset) -> Dataset:
     """Return the dataset with its test examples after its training examples, and no test set.
 
     Raises:

@@ -8,13 +8,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.files.cells import clean_text, with_twins
+from fedlocal.data.tables.files.cells import clean_text, merge_width_variants
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
 
-def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:
+def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
     """Map each spelling to its canonical name.
 
     Unicode forms, outer spaces, kinds of spaces and full-width letters do not distinguish names.
@@ -24,11 +24,11 @@ def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:
         spellings: Names as the data have them.
         where: Their file and role, for warnings.
 
-    >>> unified_names(["Bern", "Bern "], "sites.npz: client_ids")
+    >>> unify_names(["Bern", "Bern "], "sites.npz: client_ids")
     {'Bern': 'Bern', 'Bern ': 'Bern'}
     """
     given = [*dict.fromkeys(spellings)]
-    names = dict(zip(given, with_twins([*map(clean_text, given)]), strict=True))
+    names = dict(zip(given, merge_width_variants([*map(clean_text, given)]), strict=True))
     counts = Counter(names.values())
     if merged := [name for name, count in counts.items() if count > 1]:
         log.warning("%s: several spellings are read as one name: %s", where, listed(merged))
@@ -43,7 +43,7 @@ def unified_names(spellings: Iterable[str], where: str) -> dict[str, str]:
     return names
 
 
-def numbered_names(
+def factorize_names(
     values: NDArray[Any], where: str, unify: bool = True
 ) -> tuple[list[str], NDArray[np.int64]]:
     """Return the sorted names among values [n], and the index of each value's name, [n].
@@ -55,7 +55,7 @@ def numbered_names(
     """
     found, indices = np.unique(values, return_inverse=True)
     if unify and found.dtype.kind == "U":
-        names = [*unified_names(found.tolist(), where).values()]
+        names = [*unify_names(found.tolist(), where).values()]
         found, places = np.unique(names, return_inverse=True)
         indices = places[indices]
     return [str(name) for name in found], indices.astype(np.int64, copy=False)

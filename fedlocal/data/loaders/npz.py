@@ -8,17 +8,17 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_numbers, as_targets, channels_first
+from fedlocal.data.arrays import as_float_tensor, as_targets, to_channels_first
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.loaders.masks import class_masks, without_channel
-from fedlocal.data.loaders.merging import with_test_merged
-from fedlocal.data.loaders.names import numbered_names
+from fedlocal.data.loaders.download import require_file
+from fedlocal.data.loaders.masks import encode_masks, squeeze_mask_channel
+from fedlocal.data.loaders.merging import merge_test_set
+from fedlocal.data.loaders.names import factorize_names
 from fedlocal.data.loaders.numpy_files import read_archive, read_array
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.vision.scaling import Normalize, normalized
+from fedlocal.data.loaders.vision.scaling import Normalize, normalize_images
 from fedlocal.data.tables.columns import listed
-from fedlocal.data.target_check import count_classes, first_label, single
+from fedlocal.data.target_check import count_classes, detect_label_offset, single
 from fedlocal.utils.reading import is_macos_metadata
 from fedlocal.utils.run_warnings import get_logger
 
@@ -84,30 +84,34 @@ def npz(
     if path.suffix == ".npy":
         raise ValueError(f"{path} is one array; give the folder, with x_train.npy and y_train.npy")
     if not path.is_dir():
-        path = existing_file(path, "npz", "a numpy .npz with x_train and y_train")
+        path = require_file(path, "npz", "a numpy .npz with x_train and y_train")
     arrays, client_names, class_names = _read(path, unify=reading > 2)
     if reading == 1:
         floating = arrays["y_train"].dtype.kind == "f"
         task = task or ("regression" if floating else "classification")
     else:
         images = {key: arrays[key] for key in _INPUTS if key in arrays}
-        arrays |= {key: channels_first(x, f"{path}: {key}") for key, x in images.items()}
-    _check_alike(path, arrays)
-    given = {key: without_channel(arrays["x_train"], arrays[key]) for key in _Y if key in arrays}
+        arrays |= {key: to_channels_first(x, f"{path}: {key}") for key, x in images.items()}
+    _check_matching_dtypes(path, arrays)
+    given = {
+        key: squeeze_mask_channel(arrays["x_train"], arrays[key]) for key in _Y if key in arrays
+    }
     classes = _is_classification(path, [*given.values()], num_classes, task)
     if classes and given["y_train"].ndim != 1:
         _check_masks(path, arrays["x_train"], given["y_train"])
-        masks, num_classes = class_masks(given, num_classes, str(path))
+        masks, num_classes = encode_masks(given, num_classes, str(path))
         arrays |= masks
     elif classes:
         labels = np.concatenate([*given.values()])
-        first = 0 if reading == 1 else first_label(labels, num_classes)
+        first = 0 if reading == 1 else detect_label_offset(labels, num_classes)
         if first:
             log.warning("%s: labels count from 1; they become 0 to %d", path, labels.max() - first)
             arrays |= {key: arrays[key] - first for key in _Y if key in arrays}
         num_classes = num_classes or count_classes(labels - first, str(path))
         class_names = class_names or [str(first + label) for label in range(num_classes)]
-    tensors = {key: as_numbers(arrays[key], f"{path}: {key}") for key in _INPUTS if key in arrays}
+    tensors = {
+        key: as_float_tensor(arrays[key], f"{path}: {key}") for key in _INPUTS if key in arrays
+    }
     targets = {key: _targets(path, key, arrays[key], num_classes) for key in _Y if key in arrays}
     data = DatasetWithVocabulary(
         "npz",
@@ -125,7 +129,7 @@ def npz(
         learnt=(),
         set_aside=(),
     )
-    return normalized(with_test_merged(data) if merge_test else data, normalize)
+    return normalize_images(merge_test_set(data) if merge_test else data, normalize)
 
 
 def _read(
@@ -141,8 +145,12 @@ def _read(
             f"{path}: has the arrays {sorted(arrays)}; needed are x_train and y_train, and"
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
-    class_names, classes = _numbered(path, {key: arrays[key] for key in _Y if key in arrays}, unify)
-    names, owners = _numbered(path, {key: arrays[key] for key in _OWNERS if key in arrays}, unify)
+    class_names, classes = _encode_names(
+        path, {key: arrays[key] for key in _Y if key in arrays}, unify
+    )
+    names, owners = _encode_names(
+        path, {key: arrays[key] for key in _OWNERS if key in arrays}, unify
+    )
     arrays |= classes | owners
     for key, array in arrays.items():
         if array.dtype.kind not in "fiub" or array.ndim == 0:
@@ -150,14 +158,14 @@ def _read(
     return arrays | {key: single(arrays[key]) for key in _Y if key in arrays}, names, class_names
 
 
-def _numbered(
+def _encode_names(
     path: Path, given: dict[str, np.ndarray], unify: bool
 ) -> tuple[list[str] | None, dict[str, np.ndarray]]:
     """Return the sorted class or client names, if any, and the arrays as indices into them."""
     if not given or any(names.dtype.kind != "U" for names in given.values()):
         return None, given
     where = f"{path}: {' and '.join(given)}"
-    known, indices = numbered_names(np.concatenate([*given.values()], axis=None), where, unify)
+    known, indices = factorize_names(np.concatenate([*given.values()], axis=None), where, unify)
     log.warning("%s are numbered by name: %s", where, listed(known))
     parts = np.split(indices, np.cumsum([names.size for names in given.values()])[:-1])
     return known, {
@@ -165,18 +173,20 @@ def _numbered(
     }
 
 
-def _check_alike(path: Path, arrays: dict[str, np.ndarray]) -> None:
+def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
     """Reject training and test arrays whose dtypes would be interpreted differently."""
     pairs = [(names[0], other) for names in (_INPUTS, _Y) for other in names[1:]]
     for train, test in pairs:
-        if test in arrays and _meaning(train, arrays[train]) != _meaning(test, arrays[test]):
+        if test in arrays and _interpret_dtype(train, arrays[train]) != _interpret_dtype(
+            test, arrays[test]
+        ):
             raise ValueError(
                 f"{path}: {train} is {arrays[train].dtype} and {test} {arrays[test].dtype}; save"
                 " both in one dtype"
             )
 
 
-def _meaning(key: str, array: np.ndarray) -> str:
+def _interpret_dtype(key: str, array: np.ndarray) -> str:
     if key in _INPUTS and array.dtype == np.uint8:
         return "pixels"
     return "fractions" if key in _Y and array.dtype.kind == "f" else "numbers"
@@ -222,7 +232,7 @@ def _targets(path: Path, key: str, y: np.ndarray, num_classes: int | None) -> Te
     column = y if y.ndim > 1 else y[:, None]
     # Widen to int64, since uint8 would be treated as pixels.
     wide = column if y.dtype.kind == "f" else as_targets(column, f"{path}: {key}").numpy()
-    return as_numbers(wide, f"{path}: {key}")
+    return as_float_tensor(wide, f"{path}: {key}")
 
 
 def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
@@ -237,7 +247,7 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
         arrays = {file.stem: read_array(file) for file in files}
     else:
         arrays = read_archive(path)
-    names = {name: usual_name(name) for name in arrays}
+    names = {name: normalize_array_name(name) for name in arrays}
     for usual in names.values():
         same = [other for other in names if names[other] == usual]
         if len(same) > 1:
@@ -247,10 +257,10 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
     return {usual: arrays[name] for name, usual in names.items()}
 
 
-def usual_name(name: str) -> str:
+def normalize_array_name(name: str) -> str:
     """Return the canonical `dataset=npz` name of an input or target array; others unchanged.
 
-    >>> [usual_name(name) for name in ("X", "train_images", "y-valid", "client_ids")]
+    >>> [normalize_array_name(name) for name in ("X", "train_images", "y-valid", "client_ids")]
     ['x_train', 'x_train', 'y_val', 'client_ids']
     """
     words = re.split(r"[^a-z]+", name.lower())

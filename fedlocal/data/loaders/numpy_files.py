@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.utils.reading import FileRefused, parsing, read_npz, regular_file
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_npz, require_regular_file
 
 
 def read_array(path: Path) -> NDArray[Any]:
@@ -18,14 +18,14 @@ def read_array(path: Path) -> NDArray[Any]:
         ValueError: No such file, or one of Python objects.
     """
     with (
-        _without_objects(path),
-        regular_file(path).open("rb") as file,
-        parsing(path, "a .npy of numbers or names", "write it with numpy.save"),
+        _explain_pickle_error(path),
+        require_regular_file(path).open("rb") as file,
+        explain_parse_errors(path, "a .npy of numbers or names", "write it with numpy.save"),
     ):
         array = np.lib.format.read_array(file, allow_pickle=False)
         if array.ndim and len(array) > array.nbytes:
             raise ValueError(f"an array {list(array.shape)} has rows without values")
-        return _decoded(array)
+        return _decode_byte_strings(array)
 
 
 def read_archive(path: Path, *names: str) -> dict[str, NDArray[Any]]:
@@ -34,19 +34,19 @@ def read_archive(path: Path, *names: str) -> dict[str, NDArray[Any]]:
     Raises:
         ValueError: As `fedlocal.utils.reading.read_npz`.
     """
-    with _without_objects(path):
+    with _explain_pickle_error(path):
         arrays = read_npz(path, *names)
-    with parsing(path, "a .npz of numbers or names"):
-        return {name: _decoded(array) for name, array in arrays.items()}
+    with explain_parse_errors(path, "a .npz of numbers or names"):
+        return {name: _decode_byte_strings(array) for name, array in arrays.items()}
 
 
-def _decoded(array: NDArray[Any]) -> NDArray[Any]:
+def _decode_byte_strings(array: NDArray[Any]) -> NDArray[Any]:
     """Return names as text; HDF5 and Python 2 give them as bytes."""
     return np.char.decode(array, "utf-8") if array.dtype.kind == "S" and array.ndim else array
 
 
 @contextmanager
-def _without_objects(path: Path) -> Iterator[None]:
+def _explain_pickle_error(path: Path) -> Iterator[None]:
     try:
         yield
     except FileRefused as error:

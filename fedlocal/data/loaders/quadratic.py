@@ -67,7 +67,7 @@ def quadratic(
     for client in range(num_clients):
         # Stream 0 is the common point's; a client's problem does not depend on how many there are.
         rng = np.random.default_rng([seed, 1 + client])
-        design = _design(rng, examples_per_client, eigenvalues)
+        design = _draw_design_matrix(rng, examples_per_client, eigenvalues)
         minimizer = common + heterogeneity * rng.standard_normal(dim)
         offsets = 0.0
         if noise:
@@ -95,7 +95,9 @@ def quadratic(
     )
 
 
-def _design(rng: np.random.Generator, num_rows: int, eigenvalues: FloatArray) -> FloatArray:
+def _draw_design_matrix(
+    rng: np.random.Generator, num_rows: int, eigenvalues: FloatArray
+) -> FloatArray:
     """Return A [num_rows, dim] whose A'A / num_rows has exactly these eigenvalues."""
     dim = len(eigenvalues)
     rows, _ = np.linalg.qr(rng.standard_normal((num_rows, dim)))

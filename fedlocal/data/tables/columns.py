@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.files.cells import meaning
+from fedlocal.data.tables.files.cells import parse_cell
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import did_you_mean
 
@@ -49,7 +49,7 @@ def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
         return str(given)
     if isinstance(given, int) and 1 <= given <= len(columns):
         return columns[given - 1]
-    if alike := other_case(columns, [str(given)]):
+    if alike := match_ignoring_case(columns, [str(given)]):
         return next(iter(alike))
     near = did_you_mean(str(given), columns)
     raise ValueError(f"{setting}={given}: no such column{near}; there are {listed(columns, 30)}")
@@ -72,14 +72,16 @@ def find_columns(
 def meant(columns: Collection[str], given: str) -> list[str]:
     """Return the table's columns that match a stored name or pattern; there may be none."""
     return (
-        [given] if given in columns else matching(columns, given) or [*other_case(columns, [given])]
+        [given]
+        if given in columns
+        else matching(columns, given) or [*match_ignoring_case(columns, [given])]
     )
 
 
-def other_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
     """Map each column that differs from a wanted name only in letter case to that name.
 
-    >>> other_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
+    >>> match_ignoring_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
     {'Age': 'age'}
     """
     present, named, alike = {*columns}, {*wanted}, dict[str, list[str]]()
@@ -99,7 +101,7 @@ def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
     return pd.DataFrame({name: changed.get(name, cells) for name, cells in frame.items()})
 
 
-def of_kind(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
+def filter_by_dtype(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
     """Return those of these columns whose type is one of numpy's `kinds`, such as "if"."""
     found = {name for name, kind in frame.dtypes.items() if kind.kind in kinds}
     return [name for name in names if name in found]
@@ -151,12 +153,12 @@ def texts_of(column: Column) -> Column:
     return column.map(str, na_action="ignore")
 
 
-def in_one_case(column: Column) -> Column:
+def fold_case(column: Column) -> Column:
     """Return a column in which texts that differ in letter case alone are equal."""
     return column if column.dtype.kind in "bif" else texts_of(column).str.upper()
 
 
-def codes_of(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
+def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
     """Return the index of each cell among the given values; -1 if it is unknown or missing.
 
     1.0 is 1, and TRUE is True, unless both are among them.
@@ -167,9 +169,9 @@ def codes_of(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
     texts = texts_of(pd.Series(different)).astype(object)
     places = pd.Index(values, dtype=object).get_indexer(texts)
     if (places < 0).any():
-        meanings = [*map(meaning, values)]
+        meanings = [*map(parse_cell, values)]
         alone = {each: k for k, each in enumerate(meanings) if meanings.count(each) == 1}
-        others = np.array([alone.get(meaning(text), -1) for text in texts], dtype=np.int64)
+        others = np.array([alone.get(parse_cell(text), -1) for text in texts], dtype=np.int64)
         places = np.where(places < 0, others, places)
     # The code of a missing value is -1, the last place.
     return np.append(places, -1)[codes]

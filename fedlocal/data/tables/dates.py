@@ -9,7 +9,7 @@ import numpy as np
 
 from fedlocal.data.tables.columns import BadCell, Column, numbers_of, texts_of
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.utils.arrays import FloatArray
 
 _ISO = "write dates as 2024-01-31"
@@ -19,7 +19,7 @@ _SHORT = ("%d.%m.%y", "%d/%m/%y", "%m/%d/%y", "%y/%m/%d", "%m/%Y", "%b %Y", "%B 
 YEARS = 1700, 2200
 
 
-def times_of(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
+def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
     """Return the time of each row of all files, [n], and whether these are dates, in seconds.
 
     Each file may have its own date format. Numbers that are not of the form 20240131, such as
@@ -34,8 +34,8 @@ def times_of(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
         column = sheet.frame[name]
         values = np.full(len(column), np.nan)
         if len(cells := column.dropna()):
-            with located([sheet]):
-                dates = _as_text(cells)
+            with locate_cell_errors([sheet]):
+                dates = _as_date_strings(cells)
                 values[cells.index] = numbers_of(cells) if dates is None else _seconds(dates)
             kinds[dates is not None] = str(sheet.path)
         times.append(values)
@@ -46,7 +46,7 @@ def times_of(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
     return np.concatenate(times), True in kinds
 
 
-def _as_text(cells: Column) -> Column | None:
+def _as_date_strings(cells: Column) -> Column | None:
     """Return date cells as text; None for numbers that are already in chronological order."""
     if cells.dtype.kind not in "bif":
         return cells
@@ -70,7 +70,7 @@ def _seconds(cells: Column) -> FloatArray:
     different = cells.drop_duplicates()
     tries: list[Any] = [
         pd.to_datetime(different, format=form, errors="coerce", utc=True)
-        for form in _forms(different.head(20).tolist())
+        for form in _guess_date_formats(different.head(20).tolist())
     ]
     times = max(tries, key=lambda each: each.count())
     missing = f"if it means a missing value, set 'dataset.missing=[{cells.name}:VALUE]'"
@@ -84,7 +84,7 @@ def _seconds(cells: Column) -> FloatArray:
     return seconds[pd.factorize(cells)[0]]
 
 
-def _forms(some: list[str]) -> list[str]:
+def _guess_date_formats(some: list[str]) -> list[str]:
     """Return the date formats that these cells may have."""
     from pandas.tseries.api import guess_datetime_format
 
@@ -97,8 +97,8 @@ def _forms(some: list[str]) -> list[str]:
     return [*sorted(filter(None, found)), *_SHORT]
 
 
-def time_given(given: str | float, are_dates: bool) -> float:
-    """Return the time of `test_from`, on the scale of `times_of`.
+def parse_split_time(given: str | float, are_dates: bool) -> float:
+    """Return the time of `test_from`, on the scale of `parse_time_column`.
 
     Raises:
         ValueError: A date for a column of numbers, or another value for a column of dates.

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Column, Frame, blocks, listed, of_kind, texts_of
+from fedlocal.data.tables.columns import Column, Frame, blocks, filter_by_dtype, listed, texts_of
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 # Minimum and sufficient sample sizes for estimating a range.
@@ -32,7 +32,7 @@ _OTHER_SKEWNESS = 0.15
 Span = Sequence[float]
 
 
-def sample(values: NDArray[Any]) -> NDArray[Any]:
+def sample_evenly(values: NDArray[Any]) -> NDArray[Any]:
     """Return an evenly spread sample of each row of values, [..., n]."""
     return values[..., :: max(1, values.shape[-1] // ENOUGH)]
 
@@ -47,9 +47,9 @@ def usual(ordered: FloatArray) -> FloatArray:
     return ordered[..., [end, -1 - end]]
 
 
-def span_of(values: FloatArray) -> Span | None:
+def compute_typical_range(values: FloatArray) -> Span | None:
     """Return the `usual` range of the values that are not missing; None for too few."""
-    known = sample(values[~np.isnan(values)])
+    known = sample_evenly(values[~np.isnan(values)])
     return usual(np.sort(known)).tolist() if len(known) >= FEW else None
 
 
@@ -72,23 +72,25 @@ def between(
 ) -> list[str]:
     """Return warnings about the columns that differ between clients."""
     largest: list[int] = np.argsort(-np.bincount(owners), kind="stable")[:CLIENTS].tolist()
-    rows = {names[k]: sample(np.flatnonzero(owners == k)) for k in sorted(largest)}
+    rows = {names[k]: sample_evenly(np.flatnonzero(owners == k)) for k in sorted(largest)}
     ranges, lone = dict[str, str](), dict[str, list[str]]()
-    numbers = of_kind(frame, columns[:COLUMNS], "if")
+    numbers = filter_by_dtype(frame, columns[:COLUMNS], "if")
     many = set[str]()
     for some, block in blocks(frame, numbers):
         for name, values in zip(some, block, strict=True):
-            ranges[name] = apart({owner: span_of(values[own]) for owner, own in rows.items()})
-            if ranges[name] or len(np.unique(sample(values))) > NUMBERS:
+            ranges[name] = apart(
+                {owner: compute_typical_range(values[own]) for owner, own in rows.items()}
+            )
+            if ranges[name] or len(np.unique(sample_evenly(values))) > NUMBERS:
                 many.add(name)
-            if ranges[name] and _differ_in_shape([values[own] for own in rows.values()]):
+            if ranges[name] and _has_different_shapes([values[own] for own in rows.values()]):
                 ranges[name] = ""
     for name in [name for name in columns[:COLUMNS] if name not in many]:
-        lone |= _lone(frame[name], owners, names)
-    return mismatch_warnings(ranges, lone)
+        lone |= _find_unshared_categories(frame[name], owners, names)
+    return describe_mismatches(ranges, lone)
 
 
-def _differ_in_shape(clients: Sequence[FloatArray]) -> bool:
+def _has_different_shapes(clients: Sequence[FloatArray]) -> bool:
     """Return whether the clients share values, and differ in a way that no unit explains.
 
     A factor keeps the signs. An offset, as between temperatures, keeps the skewness.
@@ -103,7 +105,9 @@ def _differ_in_shape(clients: Sequence[FloatArray]) -> bool:
     return bool(np.ptp((median - low) / (high - low)) > _OTHER_SKEWNESS)
 
 
-def mismatch_warnings(ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]) -> list[str]:
+def describe_mismatches(
+    ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]
+) -> list[str]:
     """Return warnings about disjoint ranges, and about categories that only some clients have."""
     found = {
         "ranges that do not overlap; are the units the same?": [
@@ -116,7 +120,9 @@ def mismatch_warnings(ranges: Mapping[str, str], lone: Mapping[str, Collection[s
     return [f"{what} {listed(cases)}" for what, cases in found.items() if cases]
 
 
-def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, list[str]]:
+def _find_unshared_categories(
+    column: Column, owners: IntArray, names: Sequence[str]
+) -> dict[str, list[str]]:
     """Map each category that only one client has, or one improbably lacks, to its clients."""
     import pandas as pd
 
@@ -135,18 +141,24 @@ def _lone(column: Column, owners: IntArray, names: Sequence[str]) -> dict[str, l
     alone = (has.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
     texts = texts_of(pd.Series(values))
     for k in np.flatnonzero(alone & rare):
-        alone[k] = any(are_alike(texts[k], other) for other in texts if other != texts[k])
+        alone[k] = any(
+            are_similar_spellings(texts[k], other) for other in texts if other != texts[k]
+        )
     return {
         f"{column.name} = {texts[k]}": [*compress(names, has[:, k])]
         for k in np.flatnonzero(unlikely | alone)
     }
 
 
-def are_alike(first: str, second: str) -> bool:
+def are_similar_spellings(first: str, second: str) -> bool:
     """Return whether two texts differ only in case, punctuation or one mistyped letter.
 
-    >>> are_alike("Mexcio", "mexico"), are_alike("Iran", "Ireland"), are_alike("11th", "12th")
-    (True, False, False)
+    >>> are_similar_spellings("Mexcio", "mexico")
+    True
+    >>> are_similar_spellings("Iran", "Ireland")
+    False
+    >>> are_similar_spellings("11th", "12th")
+    False
     """
     first = "".join(filter(str.isalnum, first.casefold()))
     second = "".join(filter(str.isalnum, second.casefold()))

@@ -10,15 +10,15 @@ from fedlocal.data.tables.columns import (
     Column,
     Frame,
     blocks,
+    filter_by_dtype,
     listed,
     numbers_of,
-    of_kind,
     texts_of,
 )
-from fedlocal.data.tables.differences import sample, usual
+from fedlocal.data.tables.differences import sample_evenly, usual
 from fedlocal.data.tables.identifiers import MANY
 from fedlocal.data.tables.inputs import Category, Number
-from fedlocal.data.tables.target import check_different
+from fedlocal.data.tables.target import check_spelling_variants
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -42,8 +42,8 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
         BadCell: An infinite number.
     """
     fitted: dict[str, Fitted] = {}
-    whole = {*of_kind(frame, columns, "i")} if len(frame) >= MANY else ()
-    for names, values in blocks(frame, of_kind(frame, columns, "if")):
+    whole = {*filter_by_dtype(frame, columns, "i")} if len(frame) >= MANY else ()
+    for names, values in blocks(frame, filter_by_dtype(frame, columns, "if")):
         complete = np.isfinite(values).all(axis=1)
         named = [names[place] for place in np.flatnonzero(complete).tolist()]
         fitted |= _numbers(named, values if complete.all() else values[complete], 0, whole, kept)
@@ -52,10 +52,12 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
             if np.isinf(known).any():
                 numbers_of(frame[name])
             fitted |= _numbers([name], known[None], len(frame) - len(known), (), kept)
-    return {name: fitted.get(name) or _of_text(frame[name], name in kept) for name in columns}
+    return {
+        name: fitted.get(name) or _fit_text_column(frame[name], name in kept) for name in columns
+    }
 
 
-def split_fitted(
+def select_fitted_inputs(
     fitted: dict[str, Fitted], target: str, left_out: dict[str, str]
 ) -> tuple[tuple[Number | Category, ...], dict[str, str]]:
     """Return the input columns, and the excluded columns with their reasons.
@@ -86,27 +88,27 @@ def _numbers(
     equal = (values == values[:, :1]).all(axis=1)
     mean = np.where(equal, values[:, 0], values.mean(axis=1))
     scale = np.where(equal, 1.0, values.std(axis=1, mean=mean[:, None]))
-    some = np.sort(sample(values))
-    different = _different(some)
+    some = np.sort(sample_evenly(values))
+    different = _count_distinct(some)
     rounded = ((some - mean[:, None]) / scale[:, None]).astype(np.float32)
     # Allow 1%, since even random float64 values collide occasionally in float32.
-    merged = _different(rounded) < 0.99 * different
-    found = np.column_stack([_medians(values, some), mean, scale, usual(some)]).tolist()
+    merged = _count_distinct(rounded) < 0.99 * different
+    found = np.column_stack([_compute_medians(values, some), mean, scale, usual(some)]).tolist()
     for k, (name, (fill, centre, spread, *most)) in enumerate(zip(names, found, strict=True)):
         unique = name in whole and different[k] == some.shape[1]
-        unique = bool(unique and _different(np.sort(values[k])) == values.shape[1])
+        unique = bool(unique and _count_distinct(np.sort(values[k])) == values.shape[1])
         rule = Number(name, fill, centre, spread, missing, bool(merged[k]), unique, most)
         yield name, "one value" if equal[k] and not missing and name not in kept else rule
 
 
-def _different(ordered: NDArray[np.floating]) -> FloatArray:
+def _count_distinct(ordered: NDArray[np.floating]) -> FloatArray:
     return 1 + (ordered[..., 1:] != ordered[..., :-1]).sum(axis=-1)
 
 
-def _medians(values: FloatArray, some: FloatArray) -> FloatArray:
+def _compute_medians(values: FloatArray, some: FloatArray) -> FloatArray:
     """Return the median of each row of values, using its sorted sample to narrow the search.
 
-    >>> _medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
+    >>> _compute_medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
     array([2.5])
     """
     count, size = values.shape[1], some.shape[1]
@@ -125,7 +127,7 @@ def _medians(values: FloatArray, some: FloatArray) -> FloatArray:
     return np.array(found)
 
 
-def _of_text(column: Column, kept: bool) -> Fitted:
+def _fit_text_column(column: Column, kept: bool) -> Fitted:
     """Fit the preprocessing rule of a text or Boolean column."""
     name, missing = str(column.name), int(column.isna().sum())
     values = sorted(texts_of(column.drop_duplicates().dropna()).unique())
@@ -136,7 +138,7 @@ def _of_text(column: Column, kept: bool) -> Fitted:
     if column.dtype.kind == "b":
         return Number(name, fill=0.0)
     try:
-        check_different(name, values)
+        check_spelling_variants(name, values)
     except ValueError as error:
         log.warning("%s", error)
     if {value.lower() for value in values} <= TRUTH.keys():

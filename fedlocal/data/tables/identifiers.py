@@ -5,7 +5,7 @@ from collections.abc import Collection, Sequence
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, Frame, of_kind, texts_of
+from fedlocal.data.tables.columns import Column, Frame, filter_by_dtype, texts_of
 from fedlocal.utils.arrays import IntArray
 
 # Column names of identifiers if no value repeats: id, PassengerId, customerID, Patient No.
@@ -38,28 +38,30 @@ def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, s
         frames: One frame per file.
         columns: Candidate input columns.
     """
-    found = _nameless([*frames[0].columns])
+    found = _find_unnamed_columns([*frames[0].columns])
     found = {name: found[name] for name in columns if name in found}
     frames = [frame for frame in frames if len(frame)]
     counters = columns if max(map(len, frames), default=0) > 2 else []
     for frame in frames:
-        counters = _counters(frame, counters)
+        counters = _find_row_counters(frame, counters)
     for name in [name for name in columns if name not in found]:
         parts = (frame[name] for frame in frames)
         if name in counters:
             found[name] = "is a row counter"
         elif ID.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
             found[name] = "has a different value in each row"
-        elif _may_name(name) and (many := max(map(_records, parts), default=0)):
+        elif _is_identifier_name(name) and (many := max(map(_records, parts), default=0)):
             found[name] = f"names {many} records"
     return found
 
 
-def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) -> list[str]:
+def suggest_group_column(
+    frame: Frame, columns: Collection[str], owners: IntArray | None
+) -> list[str]:
     """Return a warning about a column that seems to identify persons with several rows, if any."""
     import pandas as pd
 
-    named = [name for name in columns if _may_name(name) and _records(frame[name])]
+    named = [name for name in columns if _is_identifier_name(name) and _records(frame[name])]
     for name in sorted(named, key=lambda name: "name" in name.lower()):
         # Clients may number their persons alike.
         pairs = pd.DataFrame({"name": frame[name], "owner": 0 if owners is None else owners})
@@ -73,11 +75,11 @@ def say_groups(frame: Frame, columns: Collection[str], owners: IntArray | None) 
     return []
 
 
-def _may_name(name: str) -> bool:
+def _is_identifier_name(name: str) -> bool:
     return any(pattern.fullmatch(name) for pattern in (RECORD, PERSON, WHO))
 
 
-def _nameless(names: Sequence[str]) -> dict[str, str]:
+def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
     """Return the columns that a header leaves without a name, with the likely reason."""
     found = [
         name
@@ -88,9 +90,9 @@ def _nameless(names: Sequence[str]) -> dict[str, str]:
     return {} if len(found) == len(names) else dict.fromkeys(found, NAMELESS)
 
 
-def _counters(frame: Frame, columns: Collection[str]) -> list[str]:
+def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return the columns of consecutive integers; in a short table they must be in order."""
-    whole = frame[of_kind(frame, columns, "i")]
+    whole = frame[filter_by_dtype(frame, columns, "i")]
     spans = whole.max() - whole.min()
     return [
         name

@@ -11,9 +11,9 @@ from fedlocal.data.tables.columns import (
     BLOCK,
     Column,
     Frame,
-    codes_of,
+    encode_categories,
+    filter_by_dtype,
     numbers_of,
-    of_kind,
     texts_of,
     with_columns,
 )
@@ -129,11 +129,11 @@ class Category:
     def unknown(self, column: Column) -> list[str]:
         """Return the non-missing cells of unknown categories, as sorted text."""
         present = column.dropna()
-        return sorted(texts_of(present[codes_of(present, self.known) < 0]))
+        return sorted(texts_of(present[encode_categories(present, self.known) < 0]))
 
     def encode(self, column: Column) -> NDArray[np.bool_]:
         """Return the one-hot encoding of a column, [n, values]."""
-        codes = codes_of(column, self.known)
+        codes = encode_categories(column, self.known)
         if None in self.values:
             codes[column.isna().to_numpy()] = len(self.values) - 1
         return codes[:, None] == np.arange(len(self.values))
@@ -143,7 +143,7 @@ class Category:
 Kind = Number | Range | Category
 
 
-def kind_of(stored: Mapping[str, Any]) -> Kind:
+def parse_column_rule(stored: Mapping[str, Any]) -> Kind:
     """Build a column's preprocessing rule from its JSON fields."""
     if "values" in stored:
         return Category(stored["name"], tuple(stored["values"]))
@@ -172,7 +172,7 @@ def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDA
 
 def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, Number]) -> None:
     """Impute and standardize numeric columns into `x` at the keys of `numbers`, in row blocks."""
-    texts = {*frame.columns} - {*of_kind(frame, [*frame.columns], "bif")}
+    texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
     fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T
     first, step = min(numbers), max(BLOCK // len(numbers), 256)

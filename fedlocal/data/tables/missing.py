@@ -5,9 +5,17 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import Column, Frame, blocks, listed, meant, of_kind, with_columns
-from fedlocal.data.tables.differences import sample
-from fedlocal.data.tables.files.cells import clean, meaning
+from fedlocal.data.tables.columns import (
+    Column,
+    Frame,
+    blocks,
+    filter_by_dtype,
+    listed,
+    meant,
+    with_columns,
+)
+from fedlocal.data.tables.differences import sample_evenly
+from fedlocal.data.tables.files.cells import parse_cell, parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.utils.arrays import FloatArray
 
@@ -21,68 +29,72 @@ SPREAD = 8
 _SPARSE = 0.8
 
 
-def codes_given(given: Any) -> tuple[str, ...]:
+def parse_missing_codes(given: Any) -> tuple[str, ...]:
     """Return a user's codes as `COLUMN:VALUE`, with `*` for all columns.
 
-    >>> codes_given([-999, "chol: 0"]), codes_given({"age": [-1, 999]})
+    >>> parse_missing_codes([-999, "chol: 0"]), parse_missing_codes({"age": [-1, 999]})
     (('*:-999', 'chol:0'), ('age:-1', 'age:999'))
     """
     if isinstance(given, Mapping):
-        return tuple(f"{name}:{value}" for name in given for value in _several(given[name]))
-    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _several(given)]
+        return tuple(f"{name}:{value}" for name in given for value in _as_collection(given[name]))
+    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _as_collection(given)]
     return tuple(":".join(part.strip() for part in text.split(":", 1)) for text in texts)
 
 
-def _several(given: Any) -> Collection[Any]:
+def _as_collection(given: Any) -> Collection[Any]:
     if isinstance(given, Collection) and not isinstance(given, str):
         return given
     return () if given is None else [given]
 
 
-def without_codes(
+def mask_missing_codes(
     sheet: Sheet, codes: Sequence[str], columns: Collection[str], texts: Collection[str]
 ) -> Sheet:
     """Return a table in which the codes are missing values.
 
     Args:
         sheet: The table.
-        codes: See `codes_given`.
+        codes: See `parse_missing_codes`.
         columns: Columns in which the codes apply.
         texts: Columns that stay text; other columns become numeric if only numbers remain.
     """
     coded_by, changed, units = dict[str, set[Any]](), {}, {**sheet.units}
     for pattern, value in (code.split(":", 1) for code in codes):
         for name in meant(columns, pattern):
-            coded_by.setdefault(name, set()).add(meaning(value))
+            coded_by.setdefault(name, set()).add(parse_cell(value))
     for name, values in coded_by.items():
         column = sheet.frame[name]
-        if column.dtype.kind != "b" and (coded := _are(column, values)).any():
+        if column.dtype.kind != "b" and (coded := _match_codes(column, values)).any():
             changed[name] = column.mask(coded)
             if column.dtype.kind not in "if" and name not in texts:
-                changed[name], unit = clean(changed[name], sheet.layout.get("decimal"))
+                changed[name], unit = parse_text_column(changed[name], sheet.layout.get("decimal"))
                 units |= {name: unit} if unit else {}
     frame = with_columns(sheet.frame, changed)
     odd = {name: cells for name, cells in sheet.odd.items() if frame[name].dtype.kind not in "bif"}
     return sheet._replace(frame=frame, units=units, odd=odd)
 
 
-def _are(column: Column, values: Collection[Any]) -> Column:
+def _match_codes(column: Column, values: Collection[Any]) -> Column:
     numbers = [value for value in values if not isinstance(value, str)]
     if column.dtype.kind in "if":
         return column.isin(numbers)
     cells = {cell: str(cell) for cell in column.dropna().unique()}
     # A unit may follow the number.
-    first = [cell for cell, text in cells.items() if meaning(text.split(" ")[0]) in numbers]
-    return column.isin([*first, *(cell for cell, text in cells.items() if meaning(text) in values)])
+    first = [cell for cell, text in cells.items() if parse_cell(text.split(" ")[0]) in numbers]
+    return column.isin(
+        [*first, *(cell for cell, text in cells.items() if parse_cell(text) in values)]
+    )
 
 
-def say_codes(frame: Frame, columns: Collection[str]) -> list[str]:
+def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return a warning about outliers that may be missing-value codes, if there are any."""
     found = []
-    for names, block in blocks(frame, of_kind(frame, columns, "if")) if len(frame) else ():
+    for names, block in blocks(frame, filter_by_dtype(frame, columns, "if")) if len(frame) else ():
         ends = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
-        for place in np.flatnonzero(_may_be_far(block, ends)).tolist():
-            found += [(names[place], *each) for each in _far(block[place], ends[place])]
+        for place in np.flatnonzero(_screen_for_codes(block, ends)).tolist():
+            found += [
+                (names[place], *each) for each in _find_suspect_codes(block[place], ends[place])
+            ]
     if not found:
         return []
     cases = listed([f"{name} has {value:.10g} in {count} rows" for name, value, count in found])
@@ -93,9 +105,9 @@ def say_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     ]
 
 
-def _may_be_far(block: FloatArray, ends: FloatArray) -> FloatArray:
+def _screen_for_codes(block: FloatArray, ends: FloatArray) -> FloatArray:
     """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap."""
-    some, (low, high) = sample(block), ends.T[:, :, None]
+    some, (low, high) = sample_evenly(block), ends.T[:, :, None]
     inner = np.where((some > low) & (some < high), some, np.nan)
     first, last = np.fmin.reduce(inner, axis=1), np.fmax.reduce(inner, axis=1)
     gaps = np.maximum(first - ends[:, 0], ends[:, 1] - last)
@@ -103,10 +115,10 @@ def _may_be_far(block: FloatArray, ends: FloatArray) -> FloatArray:
     return np.isin(ends, CODES).any(axis=1) | (repeated & (gaps > (last - first) / 20))
 
 
-def _far(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
+def _find_suspect_codes(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
     """Yield the values of a column that may be missing-value codes, with their counts."""
     suspects = np.union1d(ends, CODES[(ends[0] <= CODES) & (ends[1] >= CODES)])
-    some = sample(values)
+    some = sample_evenly(values)
     for end in ends:
         coded = end in CODES
         # Codes come in families: -9, -8, -7.

@@ -4,10 +4,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fedlocal.data.tables.columns import find_columns, listed, other_case
+from fedlocal.data.tables.columns import find_columns, listed, match_ignoring_case
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.missing import codes_given, without_codes
-from fedlocal.data.tables.units import conversion, converted, has_unit, same
+from fedlocal.data.tables.missing import mask_missing_codes, parse_missing_codes
+from fedlocal.data.tables.units import converted, has_unit, parse_conversion, same
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -38,8 +38,8 @@ class Notation:
             conversions = [f"{name}: {text}" for name, text in conversions.items()]
         texts = (conversions,) if isinstance(conversions, str) else (*map(str, conversions or ()),)
         for text in texts:
-            conversion(text)
-        return cls(codes_given(missing), texts, dict(units))
+            parse_conversion(text)
+        return cls(parse_missing_codes(missing), texts, dict(units))
 
     def __or__(self, other: "Notation") -> "Notation":
         """Return the union of two notations."""
@@ -79,9 +79,9 @@ class Notation:
         """
         present = [name for name in columns if name in sheet.frame] if self != Notation() else []
         if self.missing:
-            sheet = without_codes(sheet, self.missing, present, texts)
+            sheet = mask_missing_codes(sheet, self.missing, present, texts)
             own = [name for name in names if name in sheet.frame and name not in present]
-            sheet = without_codes(sheet, [c for c in self.missing if c[:2] != "*:"], own, own)
+            sheet = mask_missing_codes(sheet, [c for c in self.missing if c[:2] != "*:"], own, own)
         if self.conversions:
             numbers = [name for name in present if name not in texts]
             sheet = converted(sheet, self.conversions, numbers)
@@ -92,12 +92,12 @@ class Notation:
         parts = {code.removeprefix("*:"): Notation((code,)) for code in self.missing}
         parts |= {text: Notation((), (text,)) for text in self.conversions}
         # One conversion may lead to the next.
-        reached = [conversion(text).unit for text in self.conversions]
+        reached = [parse_conversion(text).unit for text in self.conversions]
         idle = [
             said
             for said, part in parts.items()
             if not any(
-                same(conversion(text).source, u) for text in part.conversions for u in reached
+                same(parse_conversion(text).source, u) for text in part.conversions for u in reached
             )
             and not any(part._finds(sheet, columns) for sheet in sheets)
         ]
@@ -109,7 +109,7 @@ class Notation:
         """Return whether this notation's single code or conversion matches any cell."""
         if self.missing:
             return self.applied(sheet, columns).frame is not sheet.frame
-        return has_unit(sheet, conversion(self.conversions[0]), columns)
+        return has_unit(sheet, parse_conversion(self.conversions[0]), columns)
 
     def lines(self) -> dict[str, list[str]]:
         """Return the codes and conversions for the log, under a heading for each kind."""
@@ -117,9 +117,9 @@ class Notation:
         return {"counted as missing": codes, "converted": [*self.conversions]}
 
 
-def with_names(sheet: Sheet, wanted: Collection[str]) -> Sheet:
+def match_column_case(sheet: Sheet, wanted: Collection[str]) -> Sheet:
     """Rename a table's columns to these names where they differ in letter case only."""
-    names = other_case([*sheet.frame.columns], wanted)
+    names = match_ignoring_case([*sheet.frame.columns], wanted)
     if not names:
         return sheet
     taken = listed([f"{name} for {other}" for name, other in names.items()])

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Frame, codes_of, in_one_case, numbers_of
+from fedlocal.data.tables.columns import Frame, encode_categories, fold_case, numbers_of
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.escaping import csv_cell
@@ -93,15 +93,15 @@ class Overview(NamedTuple):
             places = [0, 1 + int(np.argsort(shares[1:])[0]), 1 + int(np.argsort(-shares[1:])[0])]
         forms = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
         return [
-            "" if isnan(shares[k]) else forms[kind].format(values[k], _percent(shares[k]))
+            "" if isnan(shares[k]) else forms[kind].format(values[k], _format_percent(shares[k]))
             for k in places
         ]
 
 
-def _percent(share: float) -> str:
+def _format_percent(share: float) -> str:
     """Return a share in whole percent; only none and all are 0 and 100.
 
-    >>> [_percent(share) for share in (0, 0.001, 0.5, 0.999)]
+    >>> [_format_percent(share) for share in (0, 0.001, 0.5, 0.999)]
     ['0%', '<1%', '50%', '>99%']
     """
     return "<1%" if 0 < share < 0.01 else ">99%" if 0.99 < share < 1 else f"{share:.0%}"
@@ -124,15 +124,15 @@ def counted(
 
     counts: Counts = {ROWS: sums(np.ones(len(frame)))}
     if group in frame:
-        codes = pd.factorize(in_one_case(frame[group]))[0]
+        codes = pd.factorize(fold_case(frame[group]))[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
         pairs = np.unique(codes[rows] * len(parts) + ids)
         counts[COUNT, f"{GROUPS}{group}"] = np.bincount(pairs % len(parts), None, len(parts))
     if target.classes is None:
         counts[SUM, f"mean of {target.name}"] = sums(numbers_of(frame[target.name]))
     else:
-        codes = codes_of(frame[target.name], target.classes)
-        for place, name in shown_classes(target).items():
+        codes = encode_categories(frame[target.name], target.classes)
+        for place, name in label_class_rows(target).items():
             counts[CLASS, name] = sums(codes == place)
     gaps = frame[[*inputs]].isna()
     return counts | {
@@ -140,12 +140,14 @@ def counted(
     }
 
 
-def overview_here(frame: Frame, target: Target, inputs: Sequence[str], group: object) -> Overview:
+def build_local_overview(
+    frame: Frame, target: Target, inputs: Sequence[str], group: object
+) -> Overview:
     """Return the overview of the rows of one machine."""
     return Overview((), counted(frame, target, inputs, group, [np.arange(len(frame))]), target)
 
 
-def shown_classes(target: Target) -> Mapping[int, str]:
+def label_class_rows(target: Target) -> Mapping[int, str]:
     """Return the row label for each class; in binary classification, only for the positive one."""
     lines = {place: f"{target.name} = {name}" for place, name in enumerate(target.classes or ())}
     return {1: lines[1]} if len(lines) == 2 else lines

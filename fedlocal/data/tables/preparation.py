@@ -18,15 +18,15 @@ from numpy.typing import NDArray
 from fedlocal.data.tables.class_answers import tabulate_classes
 from fedlocal.data.tables.columns import Frame, listed
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.inputs import Category, Kind, Number, Range, encoded, kind_of
-from fedlocal.data.tables.notation import Notation, with_names
-from fedlocal.data.tables.sheets import check_columns, given_sheet
+from fedlocal.data.tables.inputs import Category, Kind, Number, Range, encoded, parse_column_rule
+from fedlocal.data.tables.notation import Notation, match_column_case
+from fedlocal.data.tables.sheets import check_columns, frame_to_sheet
 from fedlocal.data.tables.target import Target
-from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.terms import Term
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 
 # File next to the data of each machine.
 COLUMNS = "columns.json"
@@ -92,7 +92,7 @@ class Preparation:
 
     def sheet_of(self, frame: Frame) -> Sheet:
         """Wrap a user's data frame as a `Sheet`."""
-        return given_sheet(frame, {column.name for column in self.columns} - {*self.texts})
+        return frame_to_sheet(frame, {column.name for column in self.columns} - {*self.texts})
 
     def adopted(self, sheet: Sheet, *others: str) -> Sheet:
         """Adapt a table to this preprocessing: column names, missing-value codes and units.
@@ -105,12 +105,12 @@ class Preparation:
             ValueError: A column is missing, or has another unit.
         """
         names = [*(column.name for column in self.columns), *others]
-        sheet = with_names(sheet, names)
+        sheet = match_column_case(sheet, names)
         check_columns([sheet], names, f"{TRAINED} have")
         sheet = self.notation.applied(sheet, names, self.texts, [self.group])
         units = {name: sheet.units[name] for name in names if name in sheet.units}
         for name, unit in units.items():
-            common_unit(name, {TRAINED: self.notation.units.get(name, ""), str(sheet.path): unit})
+            resolve_unit(name, {TRAINED: self.notation.units.get(name, ""), str(sheet.path): unit})
         return sheet._replace(units=units)
 
     def encoded(self, frame: Frame) -> NDArray[np.float32]:
@@ -145,14 +145,14 @@ class Preparation:
     def from_json(cls, stored: Mapping[str, Any]) -> "Preparation":
         """Return the preprocessing that `to_json` has stored."""
         classes = stored["target"]["classes"]
-        columns = tuple(map(kind_of, stored["columns"]))
+        columns = tuple(map(parse_column_rule, stored["columns"]))
         kept = None if classes is None else tuple(classes)
         target = Target(**stored["target"] | {"classes": kept})
         # Format 3 has none of the further keys, and always took from the rows what it could.
         return cls(
             *(target, columns, stored["left_out"], stored["source"]),
-            tuple(stored.get("learnt", learnt_for(target, columns))),
-            Notation.of(**stored.get("notation") or {"units": _units_in(stored)}),
+            tuple(stored.get("learnt", list_fitted_statistics(target, columns))),
+            Notation.of(**stored.get("notation") or {"units": _parse_legacy_units(stored)}),
             tuple(stored.get("marked", ())),
             stored.get("group"),
             stored.get("layouts", {}),
@@ -196,24 +196,24 @@ class Preparation:
         }
         return [
             f"{self.source}: the target {target.name} is {kind}; {inputs}",
-            *say_left_out(self.left_out),
+            *describe_left_out(self.left_out),
             *(f"{what}: {listed(names)}" for what, names in parts.items() if names),
         ]
 
 
-def _units_in(stored: Mapping[str, Any]) -> dict[str, str]:
+def _parse_legacy_units(stored: Mapping[str, Any]) -> dict[str, str]:
     """Return the units that format 3 stores in its `source` text: `t.csv (dose in mg)`."""
     notes = re.findall(r"(?:\(|[,;] )(.+?) in (\S+?)(?=[,;] |\)$)", stored["source"])
     return {name.rpartition(", ")[2]: unit for name, unit in reversed(notes)}
 
 
-def say_left_out(reasons: Mapping[str, str]) -> list[str]:
+def describe_left_out(reasons: Mapping[str, str]) -> list[str]:
     """Return a log line that lists the excluded columns and rows with reasons; [] for none."""
     named = [f"{name} ({reason})" for name, reason in reasons.items()]
     return [f"left out: {listed(named, REASONS)}"] if named else []
 
 
-def learnt_for(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
+def list_fitted_statistics(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
     """List the statistics that the preprocessing takes from the rows; see `Dataset.learnt`."""
     scaled = any(isinstance(each, Number) and each.scale != 1 for each in columns)
     said = {
@@ -233,12 +233,12 @@ def read_preparation(path: Path) -> Preparation:
         FileNotFoundError: Nothing at `path`.
         ValueError: The file holds no preprocessing.
     """
-    return preparation_in(path, read_json(path))
+    return parse_preparation(path, read_json(path))
 
 
-def preparation_in(path: Path, stored: Mapping[str, Any]) -> Preparation:
+def parse_preparation(path: Path, stored: Mapping[str, Any]) -> Preparation:
     """Parse the preprocessing from a file's JSON content; see `read_preparation`."""
-    with parsing(path, "the preparation of a table"):
+    with explain_parse_errors(path, "the preparation of a table"):
         check_format(path, stored["format"])
         if "rows" in stored:
             raise FileRefused(

@@ -12,7 +12,7 @@ from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.rows import Rows
 from fedlocal.data.tables.schema_check import find_schema_warnings
-from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
@@ -125,7 +125,7 @@ class Public:
         frame, units = rows.frame, {k: v for each in rows.sheets for k, v in each.units.items()}
         whole = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
-            with located(rows.sheets):
+            with locate_cell_errors(rows.sheets):
                 lost = find_schema_warnings(whole, made)
                 made.target.encode(frame[made.target.name])
         except ValueError as error:

@@ -16,11 +16,11 @@ from unicodedata import normalize
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.inputs import Category, Kind, Number, Range
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import preparation_in
+from fedlocal.data.tables.preparation import parse_preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_text
 
 KEYS = ("columns", "target", "about")
 _COLUMN = (
@@ -30,7 +30,7 @@ _COLUMN = (
 _TARGET = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 100}'
 
 
-def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Public:
+def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") -> Public:
     """Read public knowledge about a table.
 
     Args:
@@ -43,24 +43,26 @@ def read_public(given: str | Path | Mapping[str, Any], task: str = "auto") -> Pu
     """
     name, content = "preparation", given
     if isinstance(given, str) and given.lstrip().startswith("{"):
-        with parsing(Path("dataset.preparation"), "JSON"):
+        with explain_parse_errors(Path("dataset.preparation"), "JSON"):
             content = json.loads(given)
     elif not isinstance(given, Mapping):
         path = Path(given).expanduser()
         name, written = str(path), read_text(path)
-        with parsing(path, "JSON"):
+        with explain_parse_errors(path, "JSON"):
             content = json.loads(written, object_pairs_hook=_of_different_keys)
     if not isinstance(content, Mapping) or not content.get("columns"):
         raise ValueError(f'{name}: needs "columns": {{"age": [0, 100], "sex": ["f", "m"]}}')
     if "format" in content:
-        return _of_other_data(name, content)
+        return _parse_stored_preparation(name, content)
     for key in content:
         if key not in KEYS:
             raise ValueError(
                 f"{name}: there is no key {key}{did_you_mean(key, KEYS)}; give columns and target"
             )
     stated = _named(name, "columns", content["columns"])
-    columns = {key: _column(f"{name}, columns.{key}", key, spec) for key, spec in stated.items()}
+    columns = {
+        key: _parse_column(f"{name}, columns.{key}", key, spec) for key, spec in stated.items()
+    }
     specs = {key: spec for key, spec in stated.items() if isinstance(spec, Mapping)}
     units = {key: str(spec["unit"]) for key, spec in specs.items() if "unit" in spec}
     return Public(
@@ -82,9 +84,9 @@ def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
-def _of_other_data(name: str, content: Mapping[str, Any]) -> Public:
+def _parse_stored_preparation(name: str, content: Mapping[str, Any]) -> Public:
     """Return the preprocessing that a run or a deployment has stored, as public knowledge."""
-    made = preparation_in(Path(name), content)
+    made = parse_preparation(Path(name), content)
     # Reset the diagnostics, which describe the other table's rows.
     columns = tuple(
         replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
@@ -102,22 +104,22 @@ def _named(name: str, key: str, given: Any) -> dict[str, Any]:
     return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in given.items()}
 
 
-def _column(place: str, name: str, spec: Any) -> Kind | None:
+def _parse_column(place: str, name: str, spec: Any) -> Kind | None:
     """Return a column, None for an empty entry; `place` is for messages."""
     if spec in ([], None):
         return None
     if isinstance(spec, Mapping):
         if "values" not in spec:
-            return _of_numbers(place, name, spec, _COLUMN)
+            return _parse_numeric_rule(place, name, spec, _COLUMN)
         spec = spec["values"]
     elif _are_numbers(spec) and len(spec) == 2:
-        return _of_numbers(place, name, {"low": spec[0], "high": spec[1]}, _COLUMN)
+        return _parse_numeric_rule(place, name, {"low": spec[0], "high": spec[1]}, _COLUMN)
     elif _is_quoted_range(spec):
         raise ValueError(
             f"{place}: {json.dumps(spec)} are two texts; a range has no quotes, and two categories"
             f' are {{"values": {json.dumps(spec)}}}'
         )
-    values = _texts(place, spec, _COLUMN)
+    values = _parse_categories(place, spec, _COLUMN)
     known = [value for value in values if value is not None]
     if not known or (_are_numbers(spec) and len(spec) == 1):
         raise ValueError(f"{place}: {json.dumps(spec)} is incomplete; {_COLUMN}")
@@ -137,18 +139,20 @@ def _target(name: str, given: Any, task: str) -> Target:
     if isinstance(spec, Mapping) != (task == "numbers") and task != "auto":
         raise ValueError(f"{place}: {json.dumps(spec)}, but you set task={task}; {_TARGET}")
     if isinstance(spec, Mapping):
-        found = _of_numbers(place, column, spec, _TARGET)
+        found = _parse_numeric_rule(place, column, spec, _TARGET)
         if isinstance(found, Number):
             return Target(column, None, found.mean, found.scale)
         return Target(column, None, (found.low + found.high) / 2, (found.high - found.low) / 2)
-    classes = _texts(place, spec, _TARGET)
+    classes = _parse_categories(place, spec, _TARGET)
     known = tuple(each for each in classes if each is not None)
     if len(known) < 2 or len(known) < len(classes):
         raise ValueError(f"{place}: {json.dumps(spec)} has fewer than two classes; {_TARGET}")
     return Target(column, known)
 
 
-def _of_numbers(place: str, name: str, spec: Mapping[str, Any], advice: str) -> Range | Number:
+def _parse_numeric_rule(
+    place: str, name: str, spec: Mapping[str, Any], advice: str
+) -> Range | Number:
     keys, stated = {*spec} - {"fill", "unit"}, [spec[key] for key in spec if key != "unit"]
     if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(stated):
         raise ValueError(f"{place}: cannot read {json.dumps(dict(spec))}; {advice}")
@@ -183,7 +187,7 @@ def _is_quoted_range(given: Any) -> bool:
         return False
 
 
-def _texts(place: str, given: Any, advice: str) -> list[str | None]:
+def _parse_categories(place: str, given: Any, advice: str) -> list[str | None]:
     """Parse a list of distinct categories as text; None stands for a missing value."""
     plain = isinstance(given, list | tuple) and all(
         each is None or isinstance(each, str | int | float) for each in given

@@ -15,7 +15,7 @@ ABOUT = (
 )
 
 
-def template_of(dataset: Dataset) -> str:
+def build_public_template(dataset: Dataset) -> str:
     """Return a file that names the columns of a table as its header does, and holds nothing else.
 
     `fedlocal.data.tables.public_file` reads it; "" for data without columns.
@@ -24,22 +24,28 @@ def template_of(dataset: Dataset) -> str:
     if isinstance(table, Unprepared):
         rows = table.draft.rows
         others = (rows.target, rows.roles.client, rows.roles.group, rows.roles.split_by)
-        return _written({str(name): [] for name in rows.frame if name not in others}, rows.target)
+        return _format_template(
+            {str(name): [] for name in rows.frame if name not in others}, rows.target
+        )
     if dataset.preparation is not None:
         # The tables are on other machines.
         made = dataset.preparation
-        return _written({column.name: [] for column in made.columns}, made.target.name)
+        return _format_template({column.name: [] for column in made.columns}, made.target.name)
     if dataset.name == "heart_disease":
-        return _written({name: LEVELS.get(name, []) for name in COLUMNS})
+        return _format_template({name: LEVELS.get(name, []) for name in COLUMNS})
     return ""
 
 
-def _written(columns: Mapping[str, Sequence[Any]], target: str | None = None) -> str:
+def _format_template(columns: Mapping[str, Sequence[Any]], target: str | None = None) -> str:
     """Return the file, with a column in each line."""
-    lines = [f"  {_json(name)}: {_json(values)}" for name, values in columns.items()]
-    content = f'{{\n "about": {_json(ABOUT)},\n "columns": {{\n' + ",\n".join(lines) + "\n }"
-    return content + ("" if target is None else f',\n "target": {{{_json(target)}: []}}') + "\n}\n"
+    lines = [f"  {_dump_json(name)}: {_dump_json(values)}" for name, values in columns.items()]
+    content = f'{{\n "about": {_dump_json(ABOUT)},\n "columns": {{\n' + ",\n".join(lines) + "\n }"
+    return (
+        content
+        + ("" if target is None else f',\n "target": {{{_dump_json(target)}: []}}')
+        + "\n}\n"
+    )
 
 
-def _json(value: Any) -> str:
+def _dump_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)

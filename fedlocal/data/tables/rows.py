@@ -10,21 +10,28 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import Frame, find_column, find_columns, listed, of_kind, texts_of
+from fedlocal.data.tables.columns import (
+    Frame,
+    filter_by_dtype,
+    find_column,
+    find_columns,
+    listed,
+    texts_of,
+)
 from fedlocal.data.tables.differences import between
-from fedlocal.data.tables.files.frames import Sheet, say_odd
-from fedlocal.data.tables.identifiers import record_names, say_groups
-from fedlocal.data.tables.missing import say_codes
-from fedlocal.data.tables.notation import Notation, with_names
+from fedlocal.data.tables.files.frames import Sheet, warn_of_non_numeric
+from fedlocal.data.tables.identifiers import record_names, suggest_group_column
+from fedlocal.data.tables.missing import suggest_missing_codes
+from fedlocal.data.tables.notation import Notation, match_column_case
 from fedlocal.data.tables.sheets import (
     check_columns,
-    common_units,
-    duplicate_file_warnings,
+    describe_duplicate_files,
     joined,
-    owners_of_files,
+    list_file_clients,
+    resolve_column_units,
 )
 from fedlocal.data.tables.target import find_target
-from fedlocal.data.tables.units import say_mixed
+from fedlocal.data.tables.units import describe_mixed_units
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -115,7 +122,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     sheets, columns = [], dict.fromkeys(name for name in roles.inputs or () if "*" not in name)
     present = dict[str, None]()
     for sheet in read(roles):
-        sheets.append(with_names(sheet, columns | present))
+        sheets.append(match_column_case(sheet, columns | present))
         present |= dict.fromkeys(sheets[-1].frame.columns.tolist())
     if roles.inputs is not None:
         check_columns(sheets[:1], [next(iter(roles.inputs))], f"is the target in {roles.chosen_by}")
@@ -131,7 +138,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     free = [name for name in present if name not in left_out]
     inputs = [name for name in free if name not in (named.target, named.client)]
     used = [*inputs, *(str(name) for name in (named.target, named.split_by) if name is not None)]
-    for line in (*named.notation.unused(sheets, present), *duplicate_file_warnings(sheets)):
+    for line in (*named.notation.unused(sheets, present), *describe_duplicate_files(sheets)):
         log.warning("%s: %s", path, line)
     naming = named.client, named.group
     sheets = [named.notation.applied(sheet, used, roles.texts, naming) for sheet in sheets]
@@ -140,7 +147,7 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
         left_out |= record_names([sheet.frame for sheet in sheets], unsure)
         inputs = [name for name in inputs if name not in left_out]
     frame = joined(sheets)
-    owners, names = _owners(path, sheets, frame, named.client)
+    owners, names = _assign_clients(path, sheets, frame, named.client)
     rows = Rows(sheets, frame, replace(named, keep=[*kept]), inputs, left_out, owners, names)
     for name in filter(None, (named.target, named.split_by)):
         rows = rows.only(rows.frame[name].notna().to_numpy(), f"no {name}")
@@ -175,14 +182,14 @@ def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles
     return replace(roles, **found, notation=roles.notation.for_columns(columns))
 
 
-def _owners(
+def _assign_clients(
     path: Path, sheets: Sequence[Sheet], frame: Frame, client: str | int | None
 ) -> tuple[IntArray | None, tuple[str, ...]]:
     """Return each row's client, and all client names; rows without a name form one client."""
     import pandas as pd
 
     if client is None:
-        owners, clients = owners_of_files(sheets)
+        owners, clients = list_file_clients(sheets)
         ids = np.repeat(owners, [len(sheet.frame) for sheet in sheets])
         return (ids, clients) if path.is_dir() else (None, ("",))
     ids, values = pd.factorize(frame[client], sort=True)
@@ -193,7 +200,7 @@ def _owners(
     return ids.astype(np.int64), tuple(names)
 
 
-def _unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
+def _describe_unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
     """Return warnings about columns that seem to name the clients or the splits."""
     lines = [
         f"the column {name} seems to name the clients, but is not used to assign rows to clients;"
@@ -201,7 +208,7 @@ def _unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
         for name in (rows.frame if rows.owners is None else ())
         if _CLIENT.fullmatch(name) and name not in (rows.target, rows.roles.group)
     ]
-    for name in of_kind(rows.frame, inputs, "O"):
+    for name in filter_by_dtype(rows.frame, inputs, "O"):
         cells = rows.frame[name]
         if cells.iloc[:1].isna().all() or str(cells.iloc[0]).lower() in _SPLITS:
             values = {str(value).lower() for value in cells.dropna().unique()}
@@ -220,22 +227,26 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
         ValueError: Files have different units.
     """
     used, roles = dict.fromkeys([*inputs, rows.target]), rows.roles
-    units = common_units(rows.sheets, used)
+    units = resolve_column_units(rows.sheets, used)
     for sheet in rows.sheets:
-        say_odd(sheet.path, {name: cells for name, cells in sheet.odd.items() if name in used})
-        texts = [name for name in of_kind(sheet.frame, used, "O") if name not in roles.texts]
-        for line in say_mixed(sheet, texts):
+        warn_of_non_numeric(
+            sheet.path, {name: cells for name, cells in sheet.odd.items() if name in used}
+        )
+        texts = [
+            name for name in filter_by_dtype(sheet.frame, used, "O") if name not in roles.texts
+        ]
+        for line in describe_mixed_units(sheet, texts):
             log.warning("%s: %s", sheet.path, line)
-    lines = say_codes(rows.frame, used)
+    lines = suggest_missing_codes(rows.frame, used)
     if rows.owners is not None:
         lower = Counter(name.casefold() for name in rows.names)
         if alike := [name for name in rows.names if lower[name.casefold()] > 1]:
             lines.append(f"different clients, whose names seem to be the same: {listed(alike)}")
         lines += between(rows.frame, [rows.target, *inputs], rows.owners, rows.names)
-    lines += _unused_roles(rows, inputs)
+    lines += _describe_unused_roles(rows, inputs)
     if roles.group is None:
         others = [name for name in rows.frame if name not in (rows.target, roles.client)]
-        lines += say_groups(rows.frame, others, rows.owners)
+        lines += suggest_group_column(rows.frame, others, rows.owners)
     for line in lines:
         log.warning("%s: %s", path, line)
     return replace(roles.notation, units=units)

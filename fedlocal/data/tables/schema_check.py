@@ -3,13 +3,18 @@
 import numpy as np
 
 from fedlocal.data.tables.columns import Frame, listed, numbers_of
-from fedlocal.data.tables.differences import COLUMNS, apart, mismatch_warnings, span_of
+from fedlocal.data.tables.differences import (
+    COLUMNS,
+    apart,
+    compute_typical_range,
+    describe_mismatches,
+)
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.inputs import Category, Number, Range
-from fedlocal.data.tables.missing import CODES, say_codes
+from fedlocal.data.tables.missing import CODES, suggest_missing_codes
 from fedlocal.data.tables.preparation import TRAINED, Preparation
-from fedlocal.data.tables.sheets import located
-from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -42,15 +47,17 @@ def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
             ranges[name] = _describe_disjoint_ranges(
                 sheet, column, made.notation.units.get(name, "")
             )
-    return [*lines, *mismatch_warnings(ranges, {})]
+    return [*lines, *describe_mismatches(ranges, {})]
 
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
     """Return the ranges of a table's numbers and of the training examples if they are disjoint."""
     values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
-    spans = {TRAINED: column.usual, here: span_of(values)}
+    spans = {TRAINED: column.usual, here: compute_typical_range(values)}
     if spans[here] is not None:
-        common_unit(column.name, {TRAINED: unit, here: sheet.units.get(column.name, "")}, spans.get)
+        resolve_unit(
+            column.name, {TRAINED: unit, here: sheet.units.get(column.name, "")}, spans.get
+        )
     elif (far := values[abs(values - column.mean) > FAR * column.scale]).size:
         # The rows are too few for a range.
         spans[here] = [far.max()] * 2 if far.max() > column.mean else [far.min()] * 2
@@ -61,7 +68,11 @@ def _describe_new_codes(frame: Frame, column: Number, trained: Frame | None) -> 
     """Return warnings about missing-value codes that only the training statistics reveal."""
     values = numbers_of(frame[column.name])
     is_code = np.isin(values, CODES) & (abs(values - column.mean) > FAR * column.scale)
-    if not is_code.any() or span_of(values) is None or say_codes(frame, [column.name]):
+    if (
+        not is_code.any()
+        or compute_typical_range(values) is None
+        or suggest_missing_codes(frame, [column.name])
+    ):
         return []
     ordinary = values[~is_code]
     if trained is not None:
@@ -83,11 +94,14 @@ def log_schema_warnings(sheet: Sheet, made: Preparation, trained: Frame | None =
         made: The fitted preprocessing.
         trained: The training rows, if they are available.
     """
-    with located([sheet]):
+    with locate_cell_errors([sheet]):
         lines = find_schema_warnings(sheet, made)
     for column in made.columns[:COLUMNS]:
         if isinstance(column, Number) and column.usual:
             lines += _describe_new_codes(sheet.frame, column, trained)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
-    for line in (*lines, *say_codes(sheet.frame, [column.name for column in made.columns])):
+    for line in (
+        *lines,
+        *suggest_missing_codes(sheet.frame, [column.name for column in made.columns]),
+    ):
         log.warning("%s: %s", sheet.path, line)

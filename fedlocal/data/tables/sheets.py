@@ -14,10 +14,10 @@ from fedlocal.data.tables.columns import (
     texts_of,
     with_columns,
 )
-from fedlocal.data.tables.differences import span_of
-from fedlocal.data.tables.files.cells import clean, clean_text, with_twins
+from fedlocal.data.tables.differences import compute_typical_range
+from fedlocal.data.tables.files.cells import clean_text, merge_width_variants, parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
-from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
 
@@ -55,25 +55,25 @@ def name_of(file: Path) -> str:
     return name
 
 
-def with_shared_owners(sheets: Sequence[Sheet]) -> list[Sheet]:
+def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
     """Assign files with the same name to one client, recorded in their layouts."""
-    names = with_twins([clean_text(name_of(sheet.path)) for sheet in sheets])
+    names = merge_width_variants([clean_text(name_of(sheet.path)) for sheet in sheets])
     counts = Counter(names)
     if shared := [name for name, count in counts.items() if count > 1]:
         folder = sheets[0].path.parent
         log.warning("%s: files with the same name are one client: %s", folder, listed(shared))
     return [
-        with_owner(sheet, name if counts[name] > 1 else None)
+        assign_client(sheet, name if counts[name] > 1 else None)
         for sheet, name in zip(sheets, names, strict=True)
     ]
 
 
-def with_owner(sheet: Sheet, owner: str | None) -> Sheet:
+def assign_client(sheet: Sheet, owner: str | None) -> Sheet:
     """Return a sheet of the client `owner`; None leaves the sheet a client of its own."""
     return sheet if owner is None else sheet._replace(layout={**sheet.layout, "owner": owner})
 
 
-def owners_of_files(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
+def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
     """Return the client of each file of a folder, and the names of the clients."""
     keys = [sheet.layout.get("owner", sheet.path) for sheet in sheets]
     index = {key: place for place, key in enumerate(dict.fromkeys(keys))}
@@ -95,7 +95,7 @@ def check_columns(sheets: Sequence[Sheet], needed: Collection[str], others: str 
             raise ValueError(f"{sheet.path}: there is no column {name}{near}, which {why}")
 
 
-def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str, str]:
+def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str, str]:
     """Return the unit of each of these columns that has one in some file.
 
     Raises:
@@ -108,7 +108,9 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
             k: each for k, each in cells.items() if each[1].dtype.kind in "if" and each[1].count()
         }
         written = {file: sheet.units.get(name, "") for file, (sheet, _) in cells.items()}
-        units[name] = common_unit(name, written, lambda k, of=cells: span_of(numbers_of(of[k][1])))
+        units[name] = resolve_unit(
+            name, written, lambda k, of=cells: compute_typical_range(numbers_of(of[k][1]))
+        )
         if units[name] and (bare := [file for file, unit in written.items() if not unit]):
             log.warning(
                 "%s: %s has no unit, and is assumed to be in %s", listed(bare), name, units[name]
@@ -116,7 +118,7 @@ def common_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str,
     return {name: unit for name, unit in units.items() if unit}
 
 
-def duplicate_file_warnings(sheets: Sequence[Sheet]) -> list[str]:
+def describe_duplicate_files(sheets: Sequence[Sheet]) -> list[str]:
     """Return a warning for each file that has the same table as an earlier file."""
     seen, lines = dict[str, Sheet](), []
     for sheet in sheets if len(sheets) > 1 else ():
@@ -145,7 +147,7 @@ def joined(sheets: Sequence[Sheet]) -> Frame:
 
 
 @contextmanager
-def located(sheets: Sequence[Sheet]) -> Iterator[None]:
+def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
     """Prefix an error about a cell of the `joined` rows with its file and line."""
     try:
         yield
@@ -158,11 +160,13 @@ def located(sheets: Sequence[Sheet]) -> Iterator[None]:
         raise
 
 
-def given_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
+def frame_to_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
     """Wrap a user's data frame as a `Sheet`; its `numbers` columns may be text with a unit."""
     frame, wanted = frame.rename(columns=str), {name.casefold() for name in numbers}
     texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
-    read = {name: clean(frame[name], ".") for name in texts if name.casefold() in wanted}
+    read = {
+        name: parse_text_column(frame[name], ".") for name in texts if name.casefold() in wanted
+    }
     units = {name: unit for name, (_, unit) in read.items() if unit}
     frame = with_columns(frame, {name: read[name][0] for name in units})
     return Sheet(

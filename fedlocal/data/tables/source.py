@@ -8,23 +8,23 @@ from typing import Any
 from fedlocal.data.loaders.class_lists import compare_parquet_classes
 from fedlocal.data.tables.columns import Column
 from fedlocal.data.tables.files.frames import Sheet, read_sheet
-from fedlocal.data.tables.notation import with_names
-from fedlocal.data.tables.preparation import Preparation, say_left_out
+from fedlocal.data.tables.notation import match_column_case
+from fedlocal.data.tables.preparation import Preparation, describe_left_out
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.rows import Roles, Rows, checked, read_rows
 from fedlocal.data.tables.sheets import (
+    assign_client,
     check_columns,
-    common_units,
-    duplicate_file_warnings,
+    describe_duplicate_files,
     files_of,
+    group_files_by_client,
     joined,
-    located,
-    with_owner,
-    with_shared_owners,
+    locate_cell_errors,
+    resolve_column_units,
 )
-from fedlocal.data.tables.splits import check_apart, owners_of_tests
+from fedlocal.data.tables.splits import check_groups_disjoint, find_test_client_ids
 from fedlocal.data.tables.target import Target, fit_target
-from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.units import resolve_unit
 from fedlocal.data.tables.unprepared import Draft
 from fedlocal.utils.run_layout import PREPARATION
 from fedlocal.utils.run_warnings import get_logger
@@ -80,9 +80,9 @@ class Source:
         """Read the training files; a run that resumes keeps the clients that it began with."""
         sheets, has_column = self._sheets(self.path, roles), roles.client is not None
         if self.stored is None:
-            return with_shared_owners(sheets) if self.joins_files and not has_column else sheets
+            return group_files_by_client(sheets) if self.joins_files and not has_column else sheets
         layouts = self.stored.layouts
-        return [with_owner(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
+        return [assign_client(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 
     def _sheets(self, path: Path, roles: Roles, place: str = "") -> list[Sheet]:
         """Read each file at `path`; `place` prefixes the keys of their stored layouts."""
@@ -114,7 +114,7 @@ class Source:
             known = self.stored or Preparation(Target(rows.target), (), {}, source)
         notation = checked(self.path, rows, [each.name for each in known.columns] or rows.inputs)
         for name, unit in notation.units.items():
-            common_unit(
+            resolve_unit(
                 name, {"the preparation": known.notation.units.get(name, ""), str(self.path): unit}
             )
         layouts = {sheet.path.name: sheet.layout for sheet in rows.sheets}
@@ -127,7 +127,7 @@ class Source:
     def with_target(self, draft: Draft, column: Column) -> Draft:
         """Return a draft with the classes of this target column, or marked as a regression."""
         known = draft.known
-        with located(draft.rows.sheets):
+        with locate_cell_errors(draft.rows.sheets):
             target = known.target if known.columns else fit_target(column, self.task)
         return replace(draft, known=replace(known, target=target.with_positive(self.positive)))
 
@@ -138,20 +138,20 @@ class Source:
         needed = [*needed, rows.target]
         others = [str(name) for name in (roles.client, roles.group) if name is not None]
         sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *others[:1]]), TEST)
-        sheets = [with_names(sheet, [*needed, *others]) for sheet in sheets]
+        sheets = [match_column_case(sheet, [*needed, *others]) for sheet in sheets]
         check_columns(sheets, needed, "the training examples have")
         bare = replace(known, columns=())
         sheets = [bare.adopted(sheet, *needed) for sheet in sheets]
-        common_units(sheets, needed)
-        for line in duplicate_file_warnings([*rows.sheets, *sheets])[
-            len(duplicate_file_warnings(rows.sheets)) :
+        resolve_column_units(sheets, needed)
+        for line in describe_duplicate_files([*rows.sheets, *sheets])[
+            len(describe_duplicate_files(rows.sheets)) :
         ]:
             log.warning("%s", line)
         tests = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
         tests = tests.only(tests.frame[rows.target].notna().to_numpy(), f"no {rows.target}")
-        tests = replace(tests, owners=owners_of_tests(path, sheets, tests.frame, rows))
+        tests = replace(tests, owners=find_test_client_ids(path, sheets, tests.frame, rows))
         if roles.group in tests.frame:
-            check_apart(path, tests.frame[roles.group], rows.frame[roles.group])
+            check_groups_disjoint(path, tests.frame[roles.group], rows.frame[roles.group])
         elif roles.group is not None:
             log.warning(
                 "%s has no column %s; its groups are assumed to differ from the training groups",
@@ -165,5 +165,5 @@ class Source:
 
     def say_lost(self, rows: Rows) -> None:
         """Log the dropped rows, whose number public preprocessing does not store."""
-        for line in say_left_out(rows.lost) if self.public is not None else ():
+        for line in describe_left_out(rows.lost) if self.public is not None else ():
             log.warning("%s: %s", self.path, line)

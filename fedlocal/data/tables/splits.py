@@ -6,9 +6,16 @@ from pathlib import Path
 import numpy as np
 
 from fedlocal.data.split_constraints import Ties
-from fedlocal.data.stratified_split import check_test_fraction, split_by_place, stratified_split
-from fedlocal.data.tables.columns import Column, Frame, codes_of, in_one_case, listed, texts_of
-from fedlocal.data.tables.dates import time_given, times_of
+from fedlocal.data.stratified_split import check_test_fraction, split_by_position, stratified_split
+from fedlocal.data.tables.columns import (
+    Column,
+    Frame,
+    encode_categories,
+    fold_case,
+    listed,
+    texts_of,
+)
+from fedlocal.data.tables.dates import parse_split_time, parse_time_column
 from fedlocal.data.tables.files.frames import Sheet
 from fedlocal.data.tables.rows import Rows
 from fedlocal.data.tables.sheets import name_of
@@ -18,11 +25,11 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def groups_of(column: Column) -> IntArray:
+def encode_group_column(column: Column) -> IntArray:
     """Return the group of each row, in row order; a row without a value is its own group."""
     import pandas as pd
 
-    groups, values = pd.factorize(in_one_case(column))
+    groups, values = pd.factorize(fold_case(column))
     if merged := column.nunique() - len(values):
         log.warning(
             "%d values of %s differ from other values only in letter case, and are merged with"
@@ -36,22 +43,24 @@ def groups_of(column: Column) -> IntArray:
     return pd.factorize(groups)[0].astype(np.int64)
 
 
-def ties_of(rows: Rows) -> Ties | None:
+def build_split_constraints(rows: Rows) -> Ties | None:
     """Return the group and the time of each example; None if the user has named neither."""
     group, date, frame = rows.roles.group, rows.roles.split_by, rows.frame
     if group is None and date is None:
         return None
-    groups = np.arange(len(frame)) if group is None else groups_of(frame[group])
+    groups = np.arange(len(frame)) if group is None else encode_group_column(frame[group])
     if group is not None and rows.owners is not None:
         pairs = np.unique(groups * len(rows.names) + rows.owners)
         if shared := int((np.bincount(pairs // len(rows.names)) > 1).sum()):
             log.warning(
                 "%d values of %s occur at several clients; each is one group", shared, group
             )
-    return Ties(groups, None if date is None else times_of(rows.sheets, str(date))[0][frame.index])
+    return Ties(
+        groups, None if date is None else parse_time_column(rows.sheets, str(date))[0][frame.index]
+    )
 
 
-def at_random(
+def split_at_random(
     labels: IntArray | None, owners: IntArray, ties: Ties | None, fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
     """Split at random, stratified by class and client; each client keeps a training example.
@@ -65,16 +74,18 @@ def at_random(
     """
     if ties is not None:
         each = None if labels is None else ties.rarest(labels)
-        train, test = ties.examples(*at_random(each, ties.rarest(owners), None, fraction, seed))
+        train, test = ties.examples(
+            *split_at_random(each, ties.rarest(owners), None, fraction, seed)
+        )
         return train, test
     if labels is None:
-        return split_by_place(owners, len(owners), fraction, seed)
+        return split_by_position(owners, len(owners), fraction, seed)
     train, test = stratified_split(owners * (labels.max() + 1) + labels, fraction, seed)
     lost = ~np.isin(owners[test], owners[train])
     return np.sort(np.concatenate([train, test[lost]])), test[~lost]
 
 
-def by_date(
+def split_by_date(
     rows: Rows, ties: Ties, fraction: float, start: str | float | None
 ) -> tuple[IntArray, IntArray]:
     """Split at a cutoff time: train on earlier rows, and test on groups that begin from it on.
@@ -93,7 +104,7 @@ def by_date(
     column = rows.frame[rows.roles.split_by]
     cut = ties.cut(fraction)
     if start is not None:
-        cut = time_given(start, times_of(rows.sheets, column.name)[1])
+        cut = parse_split_time(start, parse_time_column(rows.sheets, column.name)[1])
     train, test = (
         np.flatnonzero(ties.times < cut),
         np.flatnonzero(ties.begins()[ties.groups] >= cut),
@@ -117,7 +128,7 @@ def by_date(
     return train, test
 
 
-def owners_of_tests(
+def find_test_client_ids(
     path: Path, sheets: Sequence[Sheet], frame: Frame, rows: Rows
 ) -> IntArray | None:
     """Return the client of each row of a test file, or of a folder; None if nobody is named.
@@ -134,7 +145,7 @@ def owners_of_tests(
         column = pd.Series(names[frame.index])
     else:
         return None
-    codes = codes_of(column, rows.names)
+    codes = encode_categories(column, rows.names)
     unknown: Column = column[codes < 0]
     if len(others := texts_of(unknown.drop_duplicates().dropna())):
         log.warning(
@@ -145,10 +156,10 @@ def owners_of_tests(
     return np.where(codes < 0, len(rows.names), codes) if (codes >= 0).any() else None
 
 
-def check_apart(path: Path, tested: Column, trained: Column) -> None:
+def check_groups_disjoint(path: Path, tested: Column, trained: Column) -> None:
     """Raise ValueError if a group has rows in a test file and among the training examples."""
-    values, known = (texts_of(in_one_case(c.dropna().drop_duplicates())) for c in (tested, trained))
-    both = values[codes_of(values, [*known.unique()]) >= 0]
+    values, known = (texts_of(fold_case(c.dropna().drop_duplicates())) for c in (tested, trained))
+    both = values[encode_categories(values, [*known.unique()]) >= 0]
     if len(both):
         raise ValueError(
             f"{path}: {len(both)} values of {tested.name} are in the training examples, too"

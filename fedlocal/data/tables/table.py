@@ -15,14 +15,14 @@ from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import Preparation, read_preparation
-from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.data.tables.rows import Roles, Rows
 from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import located
+from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.data.tables.source import Source
-from fedlocal.data.tables.splits import at_random, by_date, ties_of
+from fedlocal.data.tables.splits import build_split_constraints, split_at_random, split_by_date
 from fedlocal.data.tables.target import Target
-from fedlocal.data.tables.unprepared import Unprepared, row_numbers
+from fedlocal.data.tables.unprepared import Unprepared, encode_row_numbers
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_logger
 
@@ -110,14 +110,14 @@ def read_table(
         FileNotFoundError: Nothing at `path`.
         ValueError: See `csv`.
     """
-    public = None if preparation is None else read_public(preparation, task)
+    public = None if preparation is None else read_public_file(preparation, task)
     roles = Roles(target, client, drop, keep, group, None, Notation.of(missing, units))
     source = Source(Path(path).expanduser(), roles, reading, task, positive, indicators, public)
     rows = source.rows()
     draft = source.with_target(source.draft(rows), rows.frame[rows.target])
     source.say_lost(rows)
-    made, ties = draft.fitted(rows.frame, scaled=False), ties_of(rows)
-    with located(rows.sheets):
+    made, ties = draft.fitted(rows.frame, scaled=False), build_split_constraints(rows)
+    with locate_cell_errors(rows.sheets):
         x, y = made.encoded(rows.frame), made.target.encode(rows.frame[rows.target])
     return Table(x, y, made, rows.owners, rows.names, None if ties is None else ties.groups)
 
@@ -204,7 +204,7 @@ def csv(
         Roles(target, client, drop, keep, group, split_by, Notation.of(missing, units)),
         {"header": header, "encoding": encoding, "decimal": decimal},
         *(task, positive, indicators),
-        None if preparation is None else read_public(preparation, task),
+        None if preparation is None else read_public_file(preparation, task),
         None if stored is None else read_preparation(Path(stored)),
         joins_files=reading > 1,
     )
@@ -216,32 +216,32 @@ def csv(
     draft = source.with_target(draft, pd.concat(columns))
     goal = draft.known.target
     y = _targets(goal, rows)
-    ties = ties_of(rows)
+    ties = build_split_constraints(rows)
     if tests is not None:
         train, tested = np.arange(len(y)), np.arange(len(tests.frame))
     elif ties is not None and ties.times is not None:
-        train, tested = by_date(rows, ties, test_fraction, test_from)
+        train, tested = split_by_date(rows, ties, test_fraction, test_from)
         kept = np.isin(np.arange(len(y)), np.r_[train, tested])
         lost = rows.only(kept, f"later rows of a {rows.roles.group} in the training set").lost
         draft = replace(draft, rows=replace(rows, lost=lost))
     else:
         labels = None if draft.public else y if goal.classes else np.zeros(len(y), np.int64)
         owners = np.zeros(len(y), np.int64) if rows.owners is None else rows.owners
-        train, tested = at_random(labels, owners, ties, test_fraction, seed)
+        train, tested = split_at_random(labels, owners, ties, test_fraction, seed)
         if ties is not None and test_fraction and not len(tested):
             raise ValueError(
                 f"group={group} leaves no group to test on: each client needs its only group for"
                 " training"
             )
     source.say_lost(draft.rows)
-    _say_untrained("classes", goal.classes or (), y[train])
+    _warn_of_untrained("classes", goal.classes or (), y[train])
     other = tests or rows
     if rows.owners is not None:
-        _say_untrained("clients", rows.names, rows.owners[train])
+        _warn_of_untrained("clients", rows.names, rows.owners[train])
     data = Unprepared(
         "csv",
-        *(row_numbers(train), torch.from_numpy(y[train])),
-        *(row_numbers(tested), torch.from_numpy(_targets(goal, other)[tested])),
+        *(encode_row_numbers(train), torch.from_numpy(y[train])),
+        *(encode_row_numbers(tested), torch.from_numpy(_targets(goal, other)[tested])),
         num_classes=None if goal.classes is None else len(goal.classes),
         client_ids=None if rows.owners is None else rows.owners[train],
         test_client_ids=None if other.owners is None else other.owners[tested],
@@ -273,12 +273,12 @@ def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> 
 
 def _targets(target: Target, rows: Rows) -> NDArray[Any]:
     """Return class indices, [n], or numbers as they are in the file, [n, 1]."""
-    with located(rows.sheets):
+    with locate_cell_errors(rows.sheets):
         y = Target(target.name, target.classes).encode(rows.frame[target.name])
     return y if target.classes else y[:, None]
 
 
-def _say_untrained(what: str, names: Sequence[str], trained: IntArray) -> None:
+def _warn_of_untrained(what: str, names: Sequence[str], trained: IntArray) -> None:
     present = {*np.unique(trained).tolist()} if names else ()
     if lacking := [name for place, name in enumerate(names) if place not in present]:
         log.warning("%s without a training example: %s", what, listed(lacking))

@@ -6,7 +6,14 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from fedlocal.data.tables.columns import BadCell, Column, codes_of, listed, numbers_of, texts_of
+from fedlocal.data.tables.columns import (
+    BadCell,
+    Column,
+    encode_categories,
+    listed,
+    numbers_of,
+    texts_of,
+)
 
 # Names of a target column, in order of preference.
 TARGETS = ("target", "label", "class", "y")
@@ -35,7 +42,7 @@ class Target:
         """
         if self.classes is None:
             return (numbers_of(column) - self.mean) / self.scale
-        codes = codes_of(column, self.classes)
+        codes = encode_categories(column, self.classes)
         if (codes < 0).any():
             raise BadCell(
                 column[codes < 0].rename(self.name), f"and the classes are {listed(self.classes)}"
@@ -66,7 +73,7 @@ class Target:
         if given is None:
             return self
         classes = self.classes or ()
-        place = codes_of(pd.Series([given]), classes)[0] if len(classes) == 2 else -1
+        place = encode_categories(pd.Series([given]), classes)[0] if len(classes) == 2 else -1
         if place < 0:
             has = f"the classes {listed(classes)}" if classes else "numbers"
             raise ValueError(f"positive={given} must be one of two classes; {self.name} has {has}")
@@ -115,7 +122,7 @@ def fit_target(column: Column, task: str) -> Target:
             " target=COLUMN selects another column, and task=classes treats the values as classes"
         )
     classes = tuple(texts_of(different.sort_values()))
-    check_different(name, classes)
+    check_spelling_variants(name, classes)
     return Target(name, classes)
 
 
@@ -125,7 +132,7 @@ def _are_classes(different: Column, rows: int) -> bool:
     return few and bool((values == values.round()).all())
 
 
-def check_different(column: str, texts: Collection[str]) -> None:
+def check_spelling_variants(column: str, texts: Collection[str]) -> None:
     """Raise ValueError where two texts differ in upper and lower case or a final period only."""
     known: dict[str, str] = {}
     for text in texts:

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedlocal.data.tables.columns import Column, listed, meant, numbers_of, texts_of, with_columns
 from fedlocal.data.tables.differences import Span, apart
-from fedlocal.data.tables.files.cells import clean
+from fedlocal.data.tables.files.cells import parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
 
 # A number as a table writes it, with money before it or a unit after it.
@@ -27,13 +27,13 @@ class Conversion(NamedTuple):
     shift: float
 
 
-def conversion(text: str) -> Conversion:
+def parse_conversion(text: str) -> Conversion:
     """Parse one conversion equation, or two for units with different zero points.
 
     Raises:
         ValueError: The text cannot be parsed.
 
-    >>> conversion("fever: 32 F = 0 C, 212 F = 100 C")[:4]
+    >>> parse_conversion("fever: 32 F = 0 C, 212 F = 100 C")[:4]
     ('fever', 'F', 'C', 0.5555555555555556)
     """
     columns, _, equations = text.rpartition(":")
@@ -71,12 +71,12 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
     Cells of one column may have different units. It stays text unless all become one.
     """
     rules, changed, units = dict[str, list[Conversion]](), {}, {**sheet.units}
-    for rule in map(conversion, conversions):
+    for rule in map(parse_conversion, conversions):
         for name in meant(columns, rule.columns):
             rules.setdefault(name, []).append(rule)
     for name, own in rules.items():
         column = sheet.frame[name]
-        parts = _by_unit(column, units.get(name, ""), sheet.layout.get("decimal"))
+        parts = _group_by_unit(column, units.get(name, ""), sheet.layout.get("decimal"))
         values, reached = np.full(len(column), np.nan), list[str]()
         for unit, (rows, numbers) in parts.items():
             left = [*own]
@@ -96,11 +96,13 @@ def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
     """Return whether any of these columns has numbers in the conversion's source unit."""
     names = [name for name in meant(columns, rule.columns) if name in sheet.frame]
     decimal = sheet.layout.get("decimal")
-    units = (_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names)
+    units = (
+        _group_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names
+    )
     return any(same(rule.source, unit) for own in units for unit in own)
 
 
-def _by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
+def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
     """Return the rows and numbers of each unit in a column; nothing if a cell is no number."""
     if column.dtype.kind in "bif":
         return {unit: (slice(None), numbers_of(column))}
@@ -111,14 +113,14 @@ def _by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[
     )
     if cells.empty or cells["number"].hasnans:
         return {}
-    numbers, _ = clean(cells["number"], decimal)
+    numbers, _ = parse_text_column(cells["number"], decimal)
     if numbers.dtype.kind not in "if":
         return {}
     places = cells.groupby(cells["before"] + cells["after"]).groups
     return {str(unit): (rows, np.asarray(numbers[rows], float)) for unit, rows in places.items()}
 
 
-def say_mixed(sheet: Sheet, columns: Collection[str]) -> list[str]:
+def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
     """Return a warning for each text column whose cells are numbers in a few different units."""
     lines = []
     for name in columns:
@@ -138,7 +140,7 @@ def say_mixed(sheet: Sheet, columns: Collection[str]) -> list[str]:
     return lines
 
 
-def common_unit(
+def resolve_unit(
     name: str, units: Mapping[str, str], span: Callable[[str], Span | None] = lambda _: None
 ) -> str:
     """Return the unit of a column, or "".

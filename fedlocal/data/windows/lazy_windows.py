@@ -59,7 +59,7 @@ class LazyWindows(TensorWithoutMemory):
 
     def __getitem__(self, index: Any) -> Tensor:
         # Before torch's dispatch, where a trace would record this tensor as a constant.
-        if _is_rows(index) and (columns := self._columns()) is not None:
+        if _is_row_index(index) and (columns := self._columns()) is not None:
             return self._table.gather(index, columns)
         return super().__getitem__(index)
 
@@ -96,7 +96,7 @@ class LazyWindows(TensorWithoutMemory):
             return [self._of(table, view) for view in views]
         if columns is None:
             return NotImplemented
-        if func is aten.index.Tensor and len(args[0]) == 1 and _is_rows(args[0][0]):
+        if func is aten.index.Tensor and len(args[0]) == 1 and _is_row_index(args[0][0]):
             return table.gather(args[0][0], columns)
         if func is aten.index_select.default and args[0] == 0 and args[1].dim() == 1:
             return table.gather(args[1], columns)
@@ -111,7 +111,7 @@ class LazyWindows(TensorWithoutMemory):
         return NotImplemented
 
     def _equals(self, other: Tensor, columns: range) -> bool:
-        if self.shape != other.shape or fingerprint_of(self) == fingerprint_of(other):
+        if self.shape != other.shape or fingerprint_windows(self) == fingerprint_windows(other):
             return self.shape == other.shape
         blocks = self._table.source.blocks(range(len(self)), columns)
         return all(torch.from_numpy(block).equal(other[place].cpu()) for place, block in blocks)
@@ -186,7 +186,7 @@ class LazyWindows(TensorWithoutMemory):
         return repr(self._values())
 
 
-def _is_rows(index: Any) -> bool:
+def _is_row_index(index: Any) -> bool:
     return isinstance(index, Tensor) and index.dtype in (torch.int32, torch.int64)
 
 
@@ -210,7 +210,7 @@ def subset_of(values: Tensor, rows: Rows) -> Tensor:
     return LazyWindows._of(WindowTable(values._table.source.subset(rows), columns, values.device))
 
 
-def with_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Tensor:
+def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Tensor:
     """Return `values` followed by copies of some rows; it is lazy if `values` is lazy.
 
     Args:
@@ -225,7 +225,7 @@ def with_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> Ten
     return LazyWindows._of(WindowTable(both, columns, values.device))
 
 
-def with_changed(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
+def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
     """Return `values` followed by `changed`; it is lazy if `values` is lazy and both hold tokens.
 
     Args:
@@ -243,7 +243,7 @@ def with_changed(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
     return LazyWindows._of(WindowTable(both, columns, values.device))
 
 
-def fingerprint_of(values: Tensor | NDArray[Any]) -> str | None:
+def fingerprint_windows(values: Tensor | NDArray[Any]) -> str | None:
     """Return a digest of lazy windows that takes no pass over their files; None for other arrays.
 
     Equal fingerprints mean equal values. Equal values may have different fingerprints.

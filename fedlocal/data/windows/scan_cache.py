@@ -28,19 +28,19 @@ def cached(key: str, num_tokens: int, compute: Callable[[], Any]) -> Any:
         return compute()
     # `Path.home` raises RuntimeError for a user without a home folder, as in some containers.
     with suppress(OSError, RuntimeError, ValueError, TypeError):
-        result, checksum = json.loads(_entry(key).read_bytes())
-        if checksum == _sha256(key, result):
+        result, checksum = json.loads(_get_entry_path(key).read_bytes())
+        if checksum == _digest_json(key, result):
             return result
     result = compute()
     with suppress(OSError, RuntimeError):
-        _entry(key).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(_entry(key), json.dumps([result, _sha256(key, result)]))
+        _get_entry_path(key).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(_get_entry_path(key), json.dumps([result, _digest_json(key, result)]))
     return result
 
 
-def _entry(key: str) -> Path:
-    return find_cache_folder() / "scans" / f"{_sha256(key)}.json"
+def _get_entry_path(key: str) -> Path:
+    return find_cache_folder() / "scans" / f"{_digest_json(key)}.json"
 
 
-def _sha256(*values: Any) -> str:
+def _digest_json(*values: Any) -> str:
     return hashlib.sha256(json.dumps(values).encode()).hexdigest()

@@ -130,7 +130,7 @@ class MappedStream(TokenStream):
 _MAPPED = WeakValueDictionary[tuple[Path, Stamp, int | None, str], MappedStream]()
 
 
-def mapped_stream(
+def open_mapped_stream(
     path: Path, most: int | None, layout: str, map_file: Callable[[], np.memmap[Any, Any]]
 ) -> MappedStream:
     """Return the first `most` tokens of a file, which `map_file` maps unless it is mapped.

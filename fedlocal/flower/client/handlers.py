@@ -11,7 +11,7 @@ from torch import OutOfMemoryError
 
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.flower.client.masked_replies import (
-    masker_of,
+    load_run_masker,
     new_offer,
 )
 from fedlocal.flower.client.method_node import MethodNode
@@ -37,7 +37,7 @@ from fedlocal.flower.handshake import (
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
 from fedlocal.flower.node import LostError, Node, StaleError
-from fedlocal.flower.node_data import DATA, DataHistory, expected_data
+from fedlocal.flower.node_data import DATA, DataHistory, write_expected_data
 from fedlocal.flower.node_file import DamagedState, load_records, save_records
 from fedlocal.flower.node_models import CLOSING
 from fedlocal.flower.records import (
@@ -55,10 +55,10 @@ from fedlocal.flower.refusals import (
     STALE,
     HookFailed,
     Refused,
-    kept_at_site,
+    add_sender,
+    log_and_redact_error,
     mark_data_fault,
     mark_transient,
-    with_sender,
     write_refusal,
 )
 from fedlocal.flower.run_parts import explain_mismatch
@@ -69,7 +69,7 @@ from fedlocal.flower.used_files import track_files
 from fedlocal.methods.simulation import AnySimulation, get_device
 from fedlocal.rounds.evaluations.scoring import ClientScore
 from fedlocal.rounds.simulation import Simulation, find_schedule_round
-from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.utils.determinism import use_cudnn_mode
 from fedlocal.utils.device import describe_device
 
 _TRANSIENT = MemoryError, OutOfMemoryError, TimeoutError, ConnectionError
@@ -95,13 +95,13 @@ def _build_and_answer(
         node, digest, deterministic, split = node_of(node_request, limits)
     except Refused as error:
         _log_refusal(site, node_request, str(error))
-        refusal = with_sender(write_refusal(DIFFERENT, str(error)), site.name)
+        refusal = add_sender(write_refusal(DIFFERENT, str(error)), site.name)
         # A refusal by a rule has no cause.
         if node_request.data and error.__cause__ is not None:
             append_error(site.folder, error.__cause__)
             _mark_read_error(refusal, error)
         return refusal, node_request.kept
-    with cudnn_mode(deterministic):
+    with use_cudnn_mode(deterministic):
         return answer_as(node, digest, node_request, site, limits, split)
 
 
@@ -139,10 +139,10 @@ def answer_as(
         reply = write_refusal(error.cause, str(error))
     except Exception as error:
         append_error(site.folder, error)
-        reply = write_refusal(BROKEN, _failure(node, error))
+        reply = write_refusal(BROKEN, _explain_failure(node, error))
         if is_read_error(error):
             _mark_read_error(reply, error)
-    return with_sender(reply, site.name) if node_request.kind == "query" else reply, kept
+    return add_sender(reply, site.name) if node_request.kind == "query" else reply, kept
 
 
 def _log_refusal(site: OwnSite, node_request: NodeRequest, reason: str) -> None:
@@ -160,10 +160,10 @@ def _mark_read_error(refusal: RecordDict, error: Exception) -> None:
     mark_data_fault(refusal)
 
 
-def _failure(node: Node | MethodNode, error: Exception) -> str:
+def _explain_failure(node: Node | MethodNode, error: Exception) -> str:
     """Return the error text that the server may see; re-raise errors that Flower should report."""
     if node.is_masked or node.data_digest:
-        return kept_at_site(error)
+        return log_and_redact_error(error)
     if is_read_error(error):
         # All machines have these data, so the error text reveals nothing.
         print_exception(error)
@@ -182,7 +182,7 @@ def _reply(
 ) -> RecordDict:
     """Handle a message and return the reply; `node_request.kept` is updated in place."""
     content, kept = node_request.content, node_request.kept
-    masker = masker_of(node, node_request, site)
+    masker = load_run_masker(node, node_request, site)
     history, rows, version = None, 0, 0
     outline = node.outline
     report = partial(_log, site)
@@ -203,7 +203,11 @@ def _reply(
     if masker is not None and NEW_OFFER in content:
         return write_masked([], new_offer(masker, kept))
     is_closing = CLOSING in content
-    if rows and not is_closing and content.config_records[DATA] != expected_data(rows, version):
+    if (
+        rows
+        and not is_closing
+        and content.config_records[DATA] != write_expected_data(rows, version)
+    ):
         return write_refusal(OTHER_DATA, f"its data have changed, and now have {rows} rows")
     if split is not None and not is_closing:
         if not split.is_usable(node_request, node.data_digest):

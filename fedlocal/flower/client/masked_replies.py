@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite, read_continuation
-from fedlocal.flower.client.private_site import adds_noise
+from fedlocal.flower.client.private_site import has_site_noise
 from fedlocal.flower.client.sum_history import check_same_weights, record_round
 from fedlocal.flower.handshake import read_token
 from fedlocal.flower.limits.settings import Limits
@@ -19,21 +19,21 @@ from fedlocal.flower.refusals import OUT_OF_RANGE, Declined, Refused, write_refu
 from fedlocal.flower.secure.lost_sites import (
     FULL_BATCHES,
     explain_repeated_batches,
+    has_full_batch_client,
     list_remaining_clients,
-    reads_all_rows,
 )
 from fedlocal.flower.secure.masks import Masker
 from fedlocal.flower.secure.messages import Terms, read_terms, write_masked
-from fedlocal.flower.secure.sign_updates import gives_signs
+from fedlocal.flower.secure.sign_updates import has_sign_updates
 from fedlocal.flower.secure.site_keys import load_masker
 from fedlocal.flower.secure.summands import (
     OF_METHOD,
     Summands,
-    of_gradients,
-    of_uploads,
-    summed_part,
+    build_gradient_summands,
+    build_upload_summands,
+    select_summed_tensors,
 )
-from fedlocal.rounds.reset_buffers import are_reset
+from fedlocal.rounds.reset_buffers import is_optimizer_state_reset
 from fedlocal.rounds.run_state import Upload
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.vectors.trees import Tree
@@ -42,7 +42,7 @@ from fedlocal.vectors.trees import Tree
 SECRET = "mask-secret"
 
 
-def masker_of(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> Masker | None:
+def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite) -> Masker | None:
     """Return the site's masker, or None in a run without masks.
 
     Raises:
@@ -92,11 +92,13 @@ class AgreedSum:
         """Return the reply with the masked sum of the uploads of the site's clients."""
         assert uploads is not None
         sim = self.node.sim
-        return self._reply(of_uploads(sim), summed_part(sim, uploads), uploads.targets)
+        return self._reply(
+            build_upload_summands(sim), select_summed_tensors(sim, uploads), uploads.targets
+        )
 
     def mask_gradients(self, gradients: Tensor) -> RecordDict:
         """Return the reply with the masked sum of the clients' gradients [n, P]."""
-        return self._reply(of_gradients(self.node.sim), gradients)
+        return self._reply(build_gradient_summands(self.node.sim), gradients)
 
     def _reply(self, summands: Summands, rows: Tree, targets: Tree = ()) -> RecordDict:
         try:
@@ -107,7 +109,9 @@ class AgreedSum:
         return write_masked(parts, new_offer(self.masker, self.kept), self.terms.to_bytes())
 
 
-def agree(masker: Masker, node: Node, message: NodeRequest, request: TrainRequest) -> AgreedSum:
+def accept_sum_request(
+    masker: Masker, node: Node, message: NodeRequest, request: TrainRequest
+) -> AgreedSum:
     """Validate a request for a masked sum, and derive the site's pairwise mask keys.
 
     Raises:
@@ -137,9 +141,14 @@ def agree(masker: Masker, node: Node, message: NodeRequest, request: TrainReques
 def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> None:
     """Raise Declined if the weights of a sum are known to expose single sites."""
     sim, delivery, weights = agreed.node.sim, request.delivery, agreed.terms.weights
-    is_reset = are_reset(sim.strategy) or (delivery.counted == FRESH).any()
+    is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted == FRESH).any()
     is_unequal = np.ptp(weights[OF_METHOD]) > 0
-    if is_unequal and is_reset and not adds_noise(agreed.node) and gives_signs(sim, delivery.plan):
+    if (
+        is_unequal
+        and is_reset
+        and not has_site_noise(agreed.node)
+        and has_sign_updates(sim, delivery.plan)
+    ):
         raise Declined(
             "its update would consist of signs, as after one step of Adam, and a sum with unequal"
             " weights reveals every site's signs; take several steps on mini-batches, use SGD, or"
@@ -149,7 +158,7 @@ def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> N
         check_same_weights(limits.folder, agreed.masker.roster, weights)
 
 
-def follow_roster(
+def begin_masked_round(
     agreed: AgreedSum, state: NodeState, request: TrainRequest, content: RecordDict, home: str
 ) -> NodeState:
     """Record a round in the node's folder; return the state from which its clients train.
@@ -158,7 +167,7 @@ def follow_roster(
         Declined: Together with a sum over other sites, this one would reveal a lost site.
     """
     node, roster, (first, lost) = agreed.node, agreed.masker.roster, read_continuation(content)
-    if lost and reads_all_rows(node.sim, node.clients):
+    if lost and has_full_batch_client(node.sim, node.clients):
         raise Declined(FULL_BATCHES)
     last = record_round(home, node, request, roster, first or roster.keys, int(state.rounds.max()))
     # Control variates that were computed with other sites do not add up to the server's.

@@ -15,12 +15,12 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 from torch import nn
 
-from fedlocal.config.errors import own_failure
+from fedlocal.config.errors import describe_user_code_error
 from fedlocal.config.image_format import ImageFormat
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
-from fedlocal.flower.limits.required_settings import check_requested
+from fedlocal.flower.limits.required_settings import check_requested_values
 from fedlocal.flower.method_payloads import (
     NOTHING,
     read_payload,
@@ -31,7 +31,7 @@ from fedlocal.flower.method_payloads import (
 from fedlocal.flower.node import FRESH, LostError
 from fedlocal.flower.node_models import write_models
 from fedlocal.flower.records import TrainRequest, read_request_positions, write_answer
-from fedlocal.flower.refusals import HookFailed, kept_at_site
+from fedlocal.flower.refusals import HookFailed, log_and_redact_error
 from fedlocal.methods.clients import ClientRunner
 from fedlocal.methods.errors import MethodError
 from fedlocal.methods.packing import Packed
@@ -64,7 +64,7 @@ class MethodNode(Responder):
     def respond(self, task: SiteTask) -> Response:
         if task.request.delivery.plan.scores:
             return self._score(task.request, task.records)
-        check_requested(self.sim, task.request.delivery.plan, task.limits)
+        check_requested_values(self.sim, task.request.delivery.plan, task.limits)
         positions = read_request_positions(task.message.content, self.sim.batch_order)
         return self._train(task.request, task.records, positions)
 
@@ -138,16 +138,16 @@ class MethodNode(Responder):
         except Exception as error:
             if is_read_error(error):
                 raise
-            place, reason = _split_place(error)
+            place, reason = _split_error_location(error)
             if self.data_digest:
-                reason = kept_at_site(error)
+                reason = log_and_redact_error(error)
             elif not isinstance(error, MethodError):
                 print_exception(error)
-                reason = own_failure(error) or f"{type(error).__name__}: {reason}"
+                reason = describe_user_code_error(error) or f"{type(error).__name__}: {reason}"
             raise HookFailed(f"{place}: {reason}" if place else reason) from error
 
 
-def _split_place(error: Exception) -> tuple[str, str]:
+def _split_error_location(error: Exception) -> tuple[str, str]:
     """Split an error into the location from `HookRunner.locate` ("" if none) and its message."""
     if not getattr(error, "is_located", False):
         return "", str(error)

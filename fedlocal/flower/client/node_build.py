@@ -16,7 +16,7 @@ from fedlocal.config.scoring import build_scoring
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.examples import is_read_error
 from fedlocal.data.loaders.nodes.setup_checks import LOADING_NOTE, OwnTableError, SetupError
-from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, split_function
+from fedlocal.data.loaders.nodes.site_function import NO_FUNCTION, parse_function_path
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.machines.agreement import outline
 from fedlocal.data.tables.machines.schema import add_schema
@@ -39,13 +39,13 @@ from fedlocal.flower.limits.required_settings import (
     NOISE,
     check_batch_sizes,
     check_preparation,
-    check_required,
+    check_required_settings,
     check_value,
 )
 from fedlocal.flower.limits.settings import NO_LIMITS, Limits
-from fedlocal.flower.node import Node, clients_of
+from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import read_run_spec
-from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, kept_at_site
+from fedlocal.flower.refusals import CANNOT_BUILD, CANNOT_READ, Refused, log_and_redact_error
 from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.flower.runtime import is_masked
 from fedlocal.flower.site_scoring import describe_decision
@@ -120,9 +120,9 @@ def _job(
             f"it was started with data={data!r}; dataset=on_nodes needs data= on every SuperNode,"
             " and any other dataset needs SuperNodes without data="
         )
-    if is_function := bool(split_function(data)[1]):
-        _check_function_run(cfg, limits)
-    check_required(composed, limits)
+    if is_function := bool(parse_function_path(data)[1]):
+        _refuse_table_preprocessing(cfg, limits)
+    check_required_settings(composed, limits)
     if limits.preparation:
         check_preparation(cfg.dataset, limits)
     if limits.least_rows and cfg.get("loss") and not limits.epsilon:
@@ -140,7 +140,7 @@ def _job(
     return job, None, split
 
 
-def _check_function_run(cfg: DictConfig, limits: Limits) -> None:
+def _refuse_table_preprocessing(cfg: DictConfig, limits: Limits) -> None:
     """Refuse table preprocessing, which a site's data function would not apply."""
     if limits.preparation:
         raise Refused(NO_FUNCTION)
@@ -196,7 +196,7 @@ def _node(
     sim = job.simulation
     if data:
         check_data_needs(sim, partition)
-    clients = clients_of(len(sim.clients), partition, num_partitions)
+    clients = list_partition_clients(len(sim.clients), partition, num_partitions)
     check_batch_sizes(sim, clients, limits)
     if isinstance(sim, MethodSimulation):
         node = MethodNode(sim, clients, preparation=job.preparation, images=job.images)
@@ -248,7 +248,7 @@ def _explain_without_data(error: Exception, request: NodeRequest, columns: str) 
     cause = next((one for one in causes if isinstance(one, OwnTableError | SetupError)), None)
     if isinstance(cause, SetupError):
         return f"{CANNOT_BUILD}{error}"
-    if not (data := split_function(request.data)[0]).exists():
+    if not (data := parse_function_path(request.data)[0]).exists():
         return f"{CANNOT_READ}no local data at {data}"
     beside = str(data.parent / COLUMNS) if (data.parent / COLUMNS).is_file() else None
     try:
@@ -264,5 +264,5 @@ def _explain_without_data(error: Exception, request: NodeRequest, columns: str) 
             return f"{CANNOT_BUILD}{error}"
     for one in causes:
         if is_read_error(one) or LOADING_NOTE in getattr(one, "__notes__", ()):
-            return CANNOT_READ + kept_at_site(one)
-    return CANNOT_BUILD + kept_at_site(error)
+            return CANNOT_READ + log_and_redact_error(one)
+    return CANNOT_BUILD + log_and_redact_error(error)

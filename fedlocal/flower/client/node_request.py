@@ -47,11 +47,11 @@ class OwnSite(NamedTuple):
     allows_scores: bool = False
 
 
-def own_site(context: Context) -> OwnSite:
+def read_site_settings(context: Context) -> OwnSite:
     """Read the site's name, folders and rules from the node's configuration."""
     own = context.node_config
     name, folder = (str(own.get(key, "")) for key in ("site-name", "site-folder"))
-    if not (folder or "data" in own) and (keys := _simulated_folder(context, "keys")):
+    if not (folder or "data" in own) and (keys := _find_simulated_folder(context, "keys")):
         return OwnSite(name, keys=keys, allows_scores=True)
     rules = (bool(own.get(key)) for key in ("requires-secure-aggregation", "allows-scores"))
     return OwnSite(name, folder, folder, *rules)
@@ -59,7 +59,7 @@ def own_site(context: Context) -> OwnSite:
 
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     """Return the request of a message to this node; raise Refused if the run lacks its site."""
-    own, (partition, num_partitions) = context.node_config, _partition(message, context)
+    own, (partition, num_partitions) = context.node_config, _resolve_partition(message, context)
     return NodeRequest(
         kind=kind,
         content=message.content,
@@ -69,7 +69,7 @@ def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
         data=str(own.get("data", "")),
         classes=str(own.get("classes", "")),
         columns=str(own.get("columns", "")),
-        state=str(own.get("state", "")) or _simulated_folder(context, "nodes"),
+        state=str(own.get("state", "")) or _find_simulated_folder(context, "nodes"),
     )
 
 
@@ -79,7 +79,7 @@ def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
     return [*record.get("sites", ())], [*record.get("lost", ())]
 
 
-def _partition(message: Message, context: Context) -> tuple[int, int]:
+def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
     """Return the node's partition id and the number of partitions."""
     own, sites = context.node_config, str(context.run_config.get("sites", "")).split()
     first, lost = read_continuation(message.content)
@@ -91,7 +91,7 @@ def _partition(message: Message, context: Context) -> tuple[int, int]:
     return sites.index(name), len(sites)
 
 
-def _simulated_folder(context: Context, key: str) -> str:
+def _find_simulated_folder(context: Context, key: str) -> str:
     """Return a simulated node's subfolder in a folder that the server names; "" for none."""
     parent = str(context.run_config.get(key, ""))
     return str(Path(parent) / str(context.node_config["partition-id"])) if parent else ""
@@ -100,11 +100,11 @@ def _simulated_folder(context: Context, key: str) -> str:
 def find_warnings_folder(context: Context) -> Path | None:
     """Return the folder for a simulated node's warnings; None at a site, which keeps its own."""
     is_site = "site-folder" in context.node_config or "data" in context.node_config
-    folder = "" if is_site else _simulated_folder(context, "fedlocal-warnings")
+    folder = "" if is_site else _find_simulated_folder(context, "fedlocal-warnings")
     return Path(folder) if folder else None
 
 
-def worker_folder(context: Context) -> Path | None:
+def find_worker_folder(context: Context) -> Path | None:
     """Return the folder of this node's worker; None if each ClientApp process answers itself."""
     folder = str(context.node_config.get("worker", ""))
     return Path(folder) if folder else None

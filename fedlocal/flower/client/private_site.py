@@ -18,7 +18,7 @@ from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.nodes.local_tables import prepared
 from fedlocal.flower.client.method_node import MethodNode
 from fedlocal.flower.limits.budget import charge_budget, read_budget
-from fedlocal.flower.limits.required_settings import check_value, read_pinned
+from fedlocal.flower.limits.required_settings import check_value, read_pinned_preprocessing
 from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.noise_reports import MOST_RAISE, NOISE, add_noise_report, read_expected_noise
@@ -27,7 +27,7 @@ from fedlocal.flower.refusals import Declined
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.steps.site_gradients import Allowance, SiteGradients
 from fedlocal.rounds.privacy.accounting import LEAST, MOST
-from fedlocal.rounds.privacy.checks import check_examples
+from fedlocal.rounds.privacy.checks import check_per_example_gradients
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runtime.loop import Loop
@@ -40,7 +40,7 @@ _RULE = "its budget allow.epsilon"
 def read_budget_table(data: str, limits: Limits) -> Dataset:
     """Read the site's table with its pinned file, and without any setting of a run."""
     try:
-        return prepared(Path(data).expanduser(), read_pinned(limits))
+        return prepared(Path(data).expanduser(), read_pinned_preprocessing(limits))
     except Exception as error:
         print_exception(error)
         raise Declined(
@@ -73,7 +73,7 @@ def check_budget_run(sim: AnySimulation, table: Dataset, limits: Limits) -> None
         # Placeholders of one class would hide that the loss weights or ignores classes.
         labels = torch.arange(len(sim.objective.y), device=sim.start.device) % table.num_classes
         try:
-            check_examples(replace(sim, objective=replace(sim.objective, y=labels)))
+            check_per_example_gradients(replace(sim, objective=replace(sim.objective, y=labels)))
         except ValueError as error:
             raise Declined(str(error)) from error
 
@@ -101,7 +101,7 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
     return replace(node, sim=sim, outline=add_noise_report(node.outline, site, left))
 
 
-def raise_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:
+def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node:
     """Return the node with the larger noise that a request asks for, to fit the site's budget."""
     private = get_site_gradients(node)
     if private is None or NOISE not in content:
@@ -121,7 +121,7 @@ def get_site_gradients(node: Node | MethodNode) -> SiteGradients | None:
     return private if isinstance(private, SiteGradients) else None
 
 
-def adds_noise(node: Node) -> bool:
+def has_site_noise(node: Node) -> bool:
     """Return whether a node adds more than negligible noise that only it knows."""
     private = get_site_gradients(node)
     return private is not None and private.noise >= LEAST

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from fedlocal.config.build import Job
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.nodes.on_nodes import keep_own_examples
+from fedlocal.data.loaders.nodes.on_nodes import cache_local_examples
 from fedlocal.data.loaders.nodes.resplit import apply_sides
 from fedlocal.data.loaders.nodes.row_keys import identify_rows
 from fedlocal.data.loaders.nodes.row_sides import (
@@ -33,7 +33,7 @@ from fedlocal.flower.split_status import RECORDED, SPLIT, TOO_FEW, UNPROVEN, UNR
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.cache_folder import find_cache_folder
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, parsing
+from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 
 @dataclass(eq=False)
@@ -118,7 +118,7 @@ def build_with_split(
     build: Callable[[], Job], client: int, file: Path, least_rows: int
 ) -> tuple[Job, SiteSplit | None]:
     """Build a site's job with its recorded split; the split is None if no rows are scored."""
-    with keep_own_examples() as examples:
+    with cache_local_examples() as examples:
         job = build()
         clients = job.simulation.clients
         tests = job.simulation.client_test
@@ -161,7 +161,11 @@ def _has_test_set(job: Job) -> bool:
 def _load_record(file: Path) -> NDArray[Any] | None:
     """Return the stored record; None if it is missing or damaged."""
     try:
-        with parsing(file, "a record of rows"), file.open("rb") as raw, np.load(raw) as archive:
+        with (
+            explain_parse_errors(file, "a record of rows"),
+            file.open("rb") as raw,
+            np.load(raw) as archive,
+        ):
             number = int(archive["format"])
             record = archive["rows"]
     except (FileRefused, OSError):

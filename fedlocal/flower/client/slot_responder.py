@@ -7,21 +7,21 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.client.masked_replies import (
-    agree,
+    accept_sum_request,
+    begin_masked_round,
     check_weights,
-    follow_roster,
 )
 from fedlocal.flower.client.node_build import restarted
 from fedlocal.flower.client.private_site import (
     charge_steps,
     check_private_request,
     get_site_gradients,
-    raise_site_noise,
+    increase_site_noise,
 )
 from fedlocal.flower.client.responder import Responder, Response, SiteTask
-from fedlocal.flower.eager_steps import follow_server, report_status
+from fedlocal.flower.eager_steps import adopt_server_trace_status, report_trace_status
 from fedlocal.flower.limits.least_rows import check_trained_rows
-from fedlocal.flower.limits.required_settings import check_requested
+from fedlocal.flower.limits.required_settings import check_requested_values
 from fedlocal.flower.node import Node, NodeState
 from fedlocal.flower.node_models import keep_models
 from fedlocal.flower.records import (
@@ -35,7 +35,11 @@ from fedlocal.flower.records import (
 )
 from fedlocal.rounds.messages.packing import Header
 from fedlocal.rounds.messages.payload import pack_model, pack_upload
-from fedlocal.rounds.reset_buffers import all_with_buffers, are_reset, without_buffers
+from fedlocal.rounds.reset_buffers import (
+    drop_optimizer_state,
+    fill_optimizer_states,
+    is_optimizer_state_reset,
+)
 from fedlocal.rounds.run_state import Upload
 from fedlocal.rounds.simulation import find_schedule_round
 from fedlocal.vectors.trees import leaves, take
@@ -51,18 +55,18 @@ class SlotResponder(Responder):
         content, plan = task.message.content, task.request.delivery.plan
         node = self._apply_restart(content)
         if is_training := not (plan.scores or task.message.kind == "evaluate"):
-            check_requested(node.sim, plan, task.limits)
+            check_requested_values(node.sim, plan, task.limits)
         # An evaluation has the index of the next round.
         number = find_schedule_round(node.sim, plan) + 1 if is_training else plan.round_index
-        follow_server(node, content, number)
+        adopt_server_trace_status(node, content, number)
         response = _compute_response(node, task)
-        report_status(node, content, response.reply)
+        report_trace_status(node, content, response.reply)
         return response
 
     def keep_models(self, task: SiteTask) -> None:
         content, site = task.message.content, task.site
         node = self._apply_restart(content)
-        state = _stored_state(node, task.records, task.request.run)
+        state = _read_stored_state(node, task.records, task.request.run)
         keep_models(node, state, task.request, content, site.name, Path(site.folder))
 
     def _apply_restart(self, content: RecordDict) -> Node:
@@ -72,25 +76,29 @@ class SlotResponder(Responder):
 
 def _compute_response(node: Node, task: SiteTask) -> Response:
     node_request, request, records, masker, site, limits = task
-    state, delivery = _stored_state(node, records, request.run), request.delivery
-    node = raise_site_noise(node, node_request.content, limits)
+    state, delivery = _read_stored_state(node, records, request.run), request.delivery
+    node = increase_site_noise(node, node_request.content, limits)
     check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
         scores = [*node.scores(state, delivery)]
         return Response(write_answer([*map(write_score, scores)]), scores=scores)
-    agreed = masker and agree(masker, node, node_request, request)
+    agreed = masker and accept_sum_request(masker, node, node_request, request)
     if node_request.kind == "evaluate":
-        return Response(_vectors(node, request, node.models(state, delivery)))
+        return Response(_write_vector_reply(node, request, node.models(state, delivery)))
     positions = read_request_positions(node_request.content, node.sim.batch_order)
     if limits.least_rows and get_site_gradients(node) is None:
         check_trained_rows(node.sim, delivery.plan, positions, limits.least_rows)
     if agreed:
         check_weights(agreed, request, limits)
     if agreed and site.folder:
-        state = follow_roster(agreed, state, request, node_request.content, site.folder)
+        state = begin_masked_round(agreed, state, request, node_request.content, site.folder)
     if delivery.plan.gradients_only:
         gradients = node.gradients(state, delivery)
-        reply = agreed.mask_gradients(gradients) if agreed else _vectors(node, request, gradients)
+        reply = (
+            agreed.mask_gradients(gradients)
+            if agreed
+            else _write_vector_reply(node, request, gradients)
+        )
         return Response(reply)
     with charge_steps(node, state, request, limits):
         after, uploads = node.train(state, delivery, positions)
@@ -99,15 +107,17 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
     return Response(reply, write_state(request.run, after), losses)
 
 
-def _stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
+def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     """Read a node's state; version 0.4 also stored optimizer state that every round resets."""
     like, sim = node.init(), node.sim
     stored = len(records.array_records.get("kept", ()))
-    if stored <= len([*leaves((like.states, like.anchor))]) or not are_reset(sim.strategy):
+    if stored <= len([*leaves((like.states, like.anchor))]) or not is_optimizer_state_reset(
+        sim.strategy
+    ):
         return read_state(records, run, like)
-    states = all_with_buffers(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
+    states = fill_optimizer_states(like.states, sim.strategy, sim.start.cpu(), like.rounds.size)
     state = read_state(records, run, like._replace(states=states))
-    return state._replace(states=without_buffers(state.states))
+    return state._replace(states=drop_optimizer_state(state.states))
 
 
 def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
@@ -121,7 +131,7 @@ def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) ->
     return write_answer(payloads)
 
 
-def _vectors(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
+def _write_vector_reply(node: Node, train_request: TrainRequest, vectors: Tensor) -> RecordDict:
     plan = train_request.delivery.plan
     return write_answer(
         [

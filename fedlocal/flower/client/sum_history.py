@@ -8,17 +8,17 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.flower.client.private_site import adds_noise
+from fedlocal.flower.client.private_site import has_site_noise
 from fedlocal.flower.node import FRESH, Node
 from fedlocal.flower.records import TrainRequest
 from fedlocal.flower.refusals import Declined
 from fedlocal.flower.roster import Roster
-from fedlocal.flower.secure.lost_sites import reads_all_rows
+from fedlocal.flower.secure.lost_sites import has_full_batch_client
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.secret_files import SECRET
 
 # Folder in the node's folder, with a file for each run and for each roster's weights.
@@ -48,7 +48,7 @@ def record_round(
     else:
         record = {"start": _identify_start(node), "first": [*first], "sites": [*first]}
         record |= {"last": last, "last_with_others": FRESH}
-        if index == 0 and not adds_noise(node):
+        if index == 0 and not has_site_noise(node):
             _check_first_round(path.parent, record["start"], roster)
     if record["sites"] != [*roster.keys]:
         record |= {"sites": [*roster.keys], "last_with_others": record["last"]}
@@ -84,13 +84,13 @@ def _check_first_round(folder: Path, start: str, roster: Roster) -> None:
 
 def _identify_start(node: Node) -> str:
     """Return a digest of the seed of the batches, or with full batches of the initial weights."""
-    if reads_all_rows(node.sim, node.clients):
+    if has_full_batch_client(node.sim, node.clients):
         return params_sha256(node.sim.start.float())
     return sha256(str(node.sim.seed).encode()).hexdigest()
 
 
 def _load(path: Path) -> dict[str, Any]:
-    with parsing(path, "a record of masked sums"):
+    with explain_parse_errors(path, "a record of masked sums"):
         content = read_json(path)
         check_format(path, content["format"])
         return content

@@ -24,7 +24,7 @@ from secrets import token_bytes
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from fedlocal.utils.huge_pages import request_huge_pages
+from fedlocal.utils.huge_pages import build_huge_pages_env
 
 SOCKET, KEY, LOG = "socket", "key", "log"
 LONGEST = 103  # bytes that every system takes as the address of a socket in the file system
@@ -45,11 +45,11 @@ class Process(NamedTuple):
 
 def process(pid: int) -> Process | None:
     """Return the process with this id; None if it does not exist or is a zombie."""
-    fields = _stat(pid)
+    fields = _read_proc_stat(pid)
     return Process(pid, int(fields[19])) if fields and fields[0] not in "ZX" else None
 
 
-def alive(one: Process) -> bool:
+def is_process_alive(one: Process) -> bool:
     """Return whether the process with this id and start time is still running."""
     return process(one.pid) == one
 
@@ -59,7 +59,7 @@ def node_process() -> Process:
 
     Under `--isolation process` the SuperExec does not descend from the SuperNode.
     """
-    line = [(one, _words(one.pid)) for one in _lineage()]
+    line = [(one, _words(one.pid)) for one in _walk_ancestors()]
     for program in PROGRAMS:
         for one, words in line:
             # The interpreter, its options, the program.
@@ -69,12 +69,12 @@ def node_process() -> Process:
     return line[min(1, len(line) - 1)][0]
 
 
-def _lineage() -> Iterator[Process]:
+def _walk_ancestors() -> Iterator[Process]:
     """Yield this process, its parent, and so on."""
     pid = os.getpid()
     while (one := process(pid)) is not None:
         yield one
-        fields = _stat(pid)
+        fields = _read_proc_stat(pid)
         pid = int(fields[1]) if fields else 0
 
 
@@ -87,7 +87,7 @@ def _words(pid: int) -> list[str]:
     return [os.fsdecode(word) for word in words]
 
 
-def _stat(pid: int) -> list[str]:
+def _read_proc_stat(pid: int) -> list[str]:
     """Return the fields of /proc/PID/stat after the name, which may hold anything."""
     try:
         return (
@@ -151,8 +151,8 @@ def call(
     path = tuple(os.path.abspath(place) for place in sys.path)
     worker = Worker(node or node_process(), path, idle_seconds)
     request = pickle_in_parts((entry, args))
-    with _locked(_private(folder)):
-        with _connected(folder, worker) or _started(folder, worker) as connection:
+    with _lock_worker(_private(folder)):
+        with _connect_to_worker(folder, worker) or _start_worker(folder, worker) as connection:
             returned, value = _answer(connection, request, folder)
     if not returned:
         raise value
@@ -188,7 +188,7 @@ def receive_pickle(connection: Connection) -> Any:
 
 
 @contextmanager
-def log_shown(folder: Path | None) -> Iterator[None]:
+def echo_worker_log(folder: Path | None) -> Iterator[None]:
     """Print the output that the folder's worker logs during the block, once the block ends."""
     log = None if folder is None else folder / LOG
     before = log.stat().st_size if log is not None and log.is_file() else 0
@@ -218,7 +218,7 @@ def _private(folder: Path) -> Path:
 
 
 @contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def _lock_worker(folder: Path) -> Iterator[None]:
     """Hold the callers' lock, from the search for a worker to its answer."""
     from fcntl import LOCK_EX, flock  # not on every system, where `call` never comes here
 
@@ -230,7 +230,7 @@ def _locked(folder: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def _connected(folder: Path, worker: Worker) -> Connection | None:
+def _connect_to_worker(folder: Path, worker: Worker) -> Connection | None:
     """Return a connection to the worker, None if none with these start parameters runs."""
     try:
         connection = Client(str(folder / SOCKET), "AF_UNIX", authkey=(folder / KEY).read_bytes())
@@ -245,13 +245,13 @@ def _connected(folder: Path, worker: Worker) -> Connection | None:
         return None
 
 
-def _started(folder: Path, worker: Worker) -> Connection:
+def _start_worker(folder: Path, worker: Worker) -> Connection:
     (folder / KEY).unlink(missing_ok=True)
     (folder / SOCKET).unlink(missing_ok=True)
     with open(os.open(folder / KEY, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as key:
         key.write(token_bytes(32))
     _launch(folder, worker)
-    connection = _connected(folder, worker)
+    connection = _connect_to_worker(folder, worker)
     if connection is None:
         raise WorkerError(f"the worker did not start; {folder / LOG} says why")
     return connection
@@ -260,7 +260,7 @@ def _started(folder: Path, worker: Worker) -> Connection:
 def _launch(folder: Path, worker: Worker) -> None:
     """Start the process and wait until it listens or has ended."""
     module = "fedlocal.flower.client.worker_process"
-    env = os.environ | request_huge_pages() | {"PYTHONPATH": os.pathsep.join(worker.path)}
+    env = os.environ | build_huge_pages_env() | {"PYTHONPATH": os.pathsep.join(worker.path)}
     ready, tell = os.pipe()
     with open(ready, "rb") as answer:
         try:

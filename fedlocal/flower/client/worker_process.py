@@ -21,7 +21,7 @@ from fedlocal.flower.client.worker import (
     KEY,
     SOCKET,
     Process,
-    alive,
+    is_process_alive,
     pickle_in_parts,
     receive_pickle,
     send_pickle,
@@ -44,7 +44,7 @@ def main(folder: Path, ticket: bytes, ready: int) -> None:
             while _serve_next(listener, folder, ticket):
                 served.set()
     finally:
-        _remove(folder, key)
+        _remove_socket_and_key(folder, key)
 
 
 def _serve_next(listener: Listener, folder: Path, ticket: bytes) -> bool:
@@ -81,10 +81,10 @@ def _run_request(connection: Connection) -> list[bytes]:
         return pickle_in_parts((True, resolve_name(entry)(*args)))
     except Exception as error:
         note = f"in the worker:\n{format_exc()}"
-        return pickle_in_parts((False, _portable(error, note)))
+        return pickle_in_parts((False, _make_picklable(error, note)))
 
 
-def _portable(error: Exception, note: str) -> Exception:
+def _make_picklable(error: Exception, note: str) -> Exception:
     """Add a note to an exception; return it, or a RuntimeError if it cannot be pickled."""
     error.add_note(note)
     try:
@@ -100,17 +100,17 @@ def _watch(folder: Path, key: bytes, ticket: bytes, served: Event) -> None:
     """End the process, also during a call, when its node has ended or it has been idle."""
     node, _, idle_seconds, *_ = json.loads(ticket)
     since = monotonic()
-    while alive(Process(*node)):
+    while is_process_alive(Process(*node)):
         if served.wait(WATCH_SECONDS):
             served.clear()
             since = monotonic()
-        if monotonic() - since > idle_seconds and _nobody_calls(folder):
+        if monotonic() - since > idle_seconds and _try_lock_worker(folder):
             break
-    _remove(folder, key)
+    _remove_socket_and_key(folder, key)
     os._exit(0)
 
 
-def _nobody_calls(folder: Path) -> bool:
+def _try_lock_worker(folder: Path) -> bool:
     """Try to take the callers' lock until the process ends; return whether it was free."""
     # Windows has no fcntl, and imports this module to collect its doctests.
     from fcntl import LOCK_EX, LOCK_NB, flock
@@ -124,7 +124,7 @@ def _nobody_calls(folder: Path) -> bool:
         return False
 
 
-def _remove(folder: Path, key: bytes) -> None:
+def _remove_socket_and_key(folder: Path, key: bytes) -> None:
     """Remove the socket and the key, unless a successor owns them."""
     with suppress(FileNotFoundError):
         if (folder / KEY).read_bytes() == key:

@@ -14,7 +14,7 @@ _DAYS = 365
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Return the options, with the name of the command as `command`; exit if they are invalid."""
-    return _parser().parse_args(arguments)
+    return _build_parser().parse_args(arguments)
 
 
 class _Command(argparse.ArgumentParser):
@@ -49,7 +49,7 @@ def _port(text: str) -> int:
     return int(text)
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="fedlocal-deploy",
         description="Run federated learning on your own machines, with TLS and authentication.",
@@ -129,7 +129,7 @@ def _parser() -> argparse.ArgumentParser:
         help="let other machines start runs and add nodes too; Flower does not authenticate these"
         " requests",
     )
-    _add_common(link)
+    _add_service_flags(link)
 
     node = commands.add_parser("supernode", help="run a SuperNode")
     node.add_argument(
@@ -162,7 +162,7 @@ def _parser() -> argparse.ArgumentParser:
     node.add_argument(
         "--port", type=_port, help="port of the SuperNode's local interface (default: a free port)"
     )
-    _add_common(node)
+    _add_service_flags(node)
     node.add_argument("--stock", action="store_true", help="has no effect")
 
     submit = commands.add_parser("run", help="start or resume a run, and show its progress")
@@ -244,7 +244,7 @@ def _add_membership(commands: Any) -> None:
     )
 
 
-def _add_common(parser: argparse.ArgumentParser) -> None:
+def _add_service_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--insecure", action="store_true", help="disable TLS encryption and node authentication"
     )

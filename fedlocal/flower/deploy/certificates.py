@@ -35,9 +35,9 @@ def new_authority() -> Signed:
     """Create a certificate authority that can sign certificates, but no intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name("fedlocal deployment")
-    usage = _usage(key_cert_sign=True, crl_sign=True)
+    usage = _build_key_usage(key_cert_sign=True, crl_sign=True)
     unsigned = (
-        _unsigned(name, name, key, AUTHORITY_DAYS)
+        _prepare_certificate(name, name, key, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
     )
@@ -58,13 +58,13 @@ def server_certificate(authority: Signed, hosts: Sequence[str], days: int) -> Si
     left = (authority.certificate.not_valid_after_utc - datetime.now(UTC)).days
     if not 1 <= days <= left:
         raise ValueError(f"a certificate can last 1 to {left} days here, got {days}")
-    names = [_general_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
+    names = [_parse_host_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
     key = ec.generate_private_key(ec.SECP256R1())
     issuer = authority.certificate.subject
     unsigned = (
-        _unsigned(_name("SuperLink"), issuer, key, days)
+        _prepare_certificate(_name("SuperLink"), issuer, key, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(digital_signature=True), critical=True)
+        .add_extension(_build_key_usage(digital_signature=True), critical=True)
         .add_extension(
             x509.ExtendedKeyUsage([x509.oid.ExtendedKeyUsageOID.SERVER_AUTH]), critical=False
         )
@@ -151,7 +151,7 @@ def hosts_of(certificate: x509.Certificate) -> list[str]:
     return [str(name.value) for name in names]
 
 
-def _general_name(host: str) -> x509.GeneralName:
+def _parse_host_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
@@ -170,7 +170,7 @@ def _name(common: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.oid.NameOID.COMMON_NAME, common)])
 
 
-def _unsigned(
+def _prepare_certificate(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: int
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
@@ -187,7 +187,7 @@ def _unsigned(
     )
 
 
-def _usage(**allowed: bool) -> x509.KeyUsage:
+def _build_key_usage(**allowed: bool) -> x509.KeyUsage:
     uses = (
         "digital_signature content_commitment key_encipherment data_encipherment key_agreement"
         " key_cert_sign crl_sign encipher_only decipher_only"

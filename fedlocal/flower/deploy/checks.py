@@ -11,8 +11,8 @@ from fedlocal.flower.deploy.machine_settings import (
     KEYS,
     NodeSettings,
     Value,
-    host_and_port,
     require_file,
+    split_address,
 )
 from fedlocal.utils.checks import did_you_mean
 
@@ -31,7 +31,7 @@ def authority(path: Path) -> str:
     """Check that the authority's certificate is valid now."""
     return (
         "valid until"
-        f" {_valid_until(folders.load_certificate(path), path, 'create a new deployment')}"
+        f" {_check_validity(folders.load_certificate(path), path, 'create a new deployment')}"
     )
 
 
@@ -39,7 +39,7 @@ def server(folder: Path) -> str:
     """Check that the server's certificate is valid, signed by the authority, and fits its key."""
     file = folder / folders.SERVER
     certificate = folders.load_certificate(file)
-    until = _valid_until(certificate, file, "`fedlocal-deploy renew DIR` makes a new one")
+    until = _check_validity(certificate, file, "`fedlocal-deploy renew DIR` makes a new one")
     if not certificates.signed_by(certificate, folders.load_certificate(folder / folders.CA)):
         raise ValueError(
             f"{file} is not signed by {folders.CA}; copy both from the same deployment"
@@ -119,7 +119,7 @@ def unique_partitions(nodes: Sequence[NodeSettings]) -> str:
 
 def check_covered(folder: Path, node: NodeSettings) -> str:
     """Check that the certificate covers the name by which a node reaches the SuperLink."""
-    host, _ = host_and_port(node.superlink)
+    host, _ = split_address(node.superlink)
     hosts = certificates.hosts_of(folders.load_certificate(folder / folders.SERVER))
     if host not in hosts:
         raise ValueError(
@@ -151,7 +151,7 @@ def state(config: Mapping[str, Value]) -> str:
     return f"{path} can be written"
 
 
-def _valid_until(certificate: certificates.x509.Certificate, path: Path, way_out: str) -> str:
+def _check_validity(certificate: certificates.x509.Certificate, path: Path, way_out: str) -> str:
     """Return a certificate's expiry date; raise ValueError unless it is currently valid."""
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if not begin <= datetime.now(UTC) <= end:

@@ -19,10 +19,10 @@ from fedlocal.flower.deploy.describe import describe
 from fedlocal.flower.deploy.doctor import examine
 from fedlocal.flower.deploy.machine_settings import (
     Value,
-    absolute_paths,
+    choose_node_folders,
     load_node,
     load_port,
-    own_folders,
+    make_paths_absolute,
 )
 from fedlocal.flower.deploy.processes import Program, supervise
 from fedlocal.flower.deploy.submissions import load_submissions
@@ -159,8 +159,8 @@ def _supernode(options: argparse.Namespace) -> int:
     if options.stock:
         print("--stock has no effect: every SuperNode is Flower's own", file=sys.stderr)
     settings = load_node(folder)
-    config = {**settings.node_config, **_node_config(options)}
-    config = {**config, **{k: v for k, v in own_folders(folder).items() if k not in config}}
+    config = {**settings.node_config, **_read_node_flags(options)}
+    config = {**config, **{k: v for k, v in choose_node_folders(folder).items() if k not in config}}
     checks.partition(config)
     settings = replace(
         settings, superlink=options.superlink or settings.superlink, node_config=config
@@ -210,7 +210,7 @@ def _run(folder: Path, program: Program, beside: Program | None, dry_run: bool) 
     return code
 
 
-def _node_config(options: argparse.Namespace) -> dict[str, Value]:
+def _read_node_flags(options: argparse.Namespace) -> dict[str, Value]:
     """Return the node settings given by flags, which override the settings in the folder."""
     flags: dict[str, Value | None] = {
         "partition-id": options.partition_id,
@@ -219,7 +219,7 @@ def _node_config(options: argparse.Namespace) -> dict[str, Value]:
         "state": options.state,
     }
     given = {key: value for key, value in flags.items() if value is not None}
-    return absolute_paths(given | dict(options.set), Path.cwd())
+    return make_paths_absolute(given | dict(options.set), Path.cwd())
 
 
 if __name__ == "__main__":

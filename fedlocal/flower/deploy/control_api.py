@@ -15,7 +15,7 @@ from flwr.proto import control_pb2
 from flwr.supercore.control import ControlHttpClient
 
 from fedlocal.flower.deploy.superlink_and_supernode import CONNECTION, home_of
-from fedlocal.flower.isolation import without_proxy
+from fedlocal.flower.isolation import build_no_proxy_env
 from fedlocal.utils.reading import read_toml
 
 
@@ -98,7 +98,7 @@ class ControlApi:
         connection = read_toml(file).get("superlink", {}).get(CONNECTION) if file.exists() else None
         if connection is None:
             raise ConnectionError("the SuperLink has never been started")
-        os.environ.update(without_proxy())
+        os.environ.update(build_no_proxy_env())
         is_insecure = connection.get("insecure", False)
         client = ControlHttpClient.from_server_address(
             connection["address"], is_insecure, connection.get("root-certificates"), []

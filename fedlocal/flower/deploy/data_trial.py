@@ -12,7 +12,7 @@ from fedlocal.data.loaders.nodes.node_dataset import is_plain
 from fedlocal.data.loaders.nodes.site_function import (
     NO_FUNCTION,
     load_from_function,
-    split_function,
+    parse_function_path,
 )
 from fedlocal.data.loaders.vision.image_cache import UnequalSizes
 from fedlocal.data.tables.columns import listed
@@ -28,7 +28,7 @@ def try_data(data: str, classes: str | None, columns: str | None, is_pinned: boo
 
     `is_pinned` says whether the site has the rule `allow.preparation`.
     """
-    if split_function(data)[1]:
+    if parse_function_path(data)[1]:
         if is_pinned:
             raise ValueError(f"{data}: {NO_FUNCTION}")
         return _try_function(data)

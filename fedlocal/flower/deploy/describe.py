@@ -93,18 +93,18 @@ def describe(options: argparse.Namespace) -> int:
     ours, handler = logging.getLogger("fedlocal"), _Lines()
     ours.addHandler(handler)
     try:
-        text, notes = _described(options)
+        text, notes = _build_description(options)
     except ValueError as error:
-        raise ValueError(as_flags(str(error))) from error
+        raise ValueError(rewrite_as_flags(str(error))) from error
     finally:
         ours.removeHandler(handler)
     print(text, end="")
     for note in notes:
-        _tell(note)
+        _print_note(note)
     return 0
 
 
-def _described(options: argparse.Namespace) -> tuple[str, list[str]]:
+def _build_description(options: argparse.Namespace) -> tuple[str, list[str]]:
     # Only this command needs torch.
     from fedlocal.data.tables.machines import comparison, description, joining
 
@@ -113,7 +113,7 @@ def _described(options: argparse.Namespace) -> tuple[str, list[str]]:
     given: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
     if all(file.suffix == ".json" for file in files):
         for name in [name for name in OF_ONE if given.pop(name, None) is not None]:
-            _tell(f"--{name} has no effect here; pass it when you describe each table")
+            _print_note(f"--{name} has no effect here; pass it when you describe each table")
         told = {str(file): description.read_description(file) for file in files}
         made = joining.join(told, **given)
         return made.to_json(), [*made.lines(), *comparison.overview_of_all(told, made).lines()]
@@ -146,20 +146,20 @@ def _has_budget(file: Path) -> bool:
     return access(file, R_OK) and "allow.epsilon" in flatten(read_toml(file))
 
 
-def as_flags(line: str) -> str:
+def rewrite_as_flags(line: str) -> str:
     """Rewrite the run settings that a message recommends as flags of this command.
 
-    >>> as_flags("say 'dataset.missing=[age:-1]', or dataset.group=id")
+    >>> rewrite_as_flags("say 'dataset.missing=[age:-1]', or dataset.group=id")
     "say --missing 'age:-1', or --group id"
     """
     line = re.sub(r"""'dataset\.(drop|keep|missing|units)=\["?(.*?)"?]'""", r"--\1 '\2'", line)
     return re.sub(r"dataset\.(group|positive)=", r"--\1 ", line)
 
 
-def _tell(line: str) -> None:
-    print(visible(as_flags(line)), file=sys.stderr)
+def _print_note(line: str) -> None:
+    print(visible(rewrite_as_flags(line)), file=sys.stderr)
 
 
 class _Lines(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        _tell(record.getMessage())
+        _print_note(record.getMessage())

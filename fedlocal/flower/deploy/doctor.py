@@ -67,7 +67,7 @@ def examine(folder: Path, insecure: bool = False) -> list[Check]:
     if (folder / NODE_SETTINGS).exists():
         return _node(folder, insecure)
     if folders.node_folders(folder) or (folder / folders.CA_KEY).exists():
-        return _deployment(folder)
+        return _check_deployment(folder)
     raise FileNotFoundError(
         f"{folder} holds neither {SUPERLINK_SETTINGS} nor {NODE_SETTINGS} nor nodes/*/"
         f"{NODE_SETTINGS}; `fedlocal-deploy init DIR` makes such folders"
@@ -80,11 +80,11 @@ def _superlink(folder: Path, insecure: bool) -> list[Check]:
     found = [_check("programs", _installed), *_check_constraints(folder)]
     found += _check_service(find_superlink(folder))
     if not insecure:
-        found += _superlink_files(folder)
+        found += _check_superlink_files(folder)
     return [*found, _check("port", lambda: network_checks.port(load_port(folder), ca))]
 
 
-def _superlink_files(folder: Path) -> list[Check]:
+def _check_superlink_files(folder: Path) -> list[Check]:
     return [
         _check("authority", lambda: checks.authority(folder / folders.CA)),
         _check("certificate", lambda: checks.server(folder)),
@@ -104,8 +104,8 @@ def _node(folder: Path, insecure: bool) -> list[Check]:
         _check("programs", _installed),
         *_check_constraints(folder),
         *_check_service(find_supernode(folder)),
-        *([] if insecure else _node_files(folder)),
-        *_node_settings(settings, bool(rules and rules.limits.preparation)),
+        *([] if insecure else _check_node_files(folder)),
+        *_check_node_settings(settings, bool(rules and rules.limits.preparation)),
         Check("rules", True, str(rules or NO_RULES)),
         *([] if rules is None else _check_limits(rules, settings)),
         *_connection(settings.superlink, ca),
@@ -129,9 +129,11 @@ def _check_service(service: Service | None) -> list[Check]:
 
 def _check_limits(rules: Rules, settings: NodeSettings) -> list[Check]:
     limits = rules.limits
-    found = [_check("preparation", lambda: _describe_pinned(limits))] if limits.preparation else []
+    found = (
+        [_check("preparation", lambda: _describe_pinned_file(limits))] if limits.preparation else []
+    )
     if limits.epsilon:
-        return [*found, _check("budget", lambda: _describe_spent(limits))]
+        return [*found, _check("budget", lambda: _describe_spent_budget(limits))]
     risks = {
         "epsilon": "nothing bounds what runs reveal about a single row",
         "least_rows": "a score or a loss may be that of one row",
@@ -157,24 +159,27 @@ def _is_table(data: str) -> bool:
     return data.lower().endswith(SUFFIXES)
 
 
-def _describe_pinned(limits: Limits) -> str:
+def _describe_pinned_file(limits: Limits) -> str:
     # This imports torch.
-    from fedlocal.flower.limits.required_settings import read_pinned
+    from fedlocal.flower.limits.required_settings import read_pinned_preprocessing
 
-    return f"{limits.preparation}, with the target {read_pinned(limits).target_for().name}"
+    return (
+        f"{limits.preparation}, with the target"
+        f" {read_pinned_preprocessing(limits).target_for().name}"
+    )
 
 
-def _describe_spent(limits: Limits) -> str:
+def _describe_spent_budget(limits: Limits) -> str:
     from fedlocal.flower.limits.budget import describe_budget
-    from fedlocal.rounds.privacy.accounting import check_installed
+    from fedlocal.rounds.privacy.accounting import check_accountant_installed
 
     if is_windows():
         raise ValueError("a node needs Linux; on Windows run it in WSL 2")
-    check_installed()
+    check_accountant_installed()
     return describe_budget(limits)
 
 
-def _node_files(folder: Path) -> list[Check]:
+def _check_node_files(folder: Path) -> list[Check]:
     pinned = _check("roster", lambda: load_roster(folder / ROSTER).fingerprint)
     return [
         *([pinned] if (folder / ROSTER).exists() else []),
@@ -184,7 +189,7 @@ def _node_files(folder: Path) -> list[Check]:
     ]
 
 
-def _node_settings(settings: NodeSettings, is_pinned: bool) -> list[Check]:
+def _check_node_settings(settings: NodeSettings, is_pinned: bool) -> list[Check]:
     config = settings.node_config
     found = [
         _check("partition", lambda: checks.partition(config)),
@@ -214,12 +219,12 @@ def _connection(superlink: str, ca: Path | None) -> list[Check]:
     ]
 
 
-def _deployment(folder: Path) -> list[Check]:
+def _check_deployment(folder: Path) -> list[Check]:
     superlink = folder / folders.SUPERLINK
     nodes = folders.node_folders(folder)
     found = [
         _check("authority's key", lambda: checks.secret(folder / folders.CA_KEY)),
-        *_superlink_files(superlink),
+        *_check_superlink_files(superlink),
         *_check_constraints(superlink),
         *_check_service(find_superlink(superlink)),
     ]
@@ -229,13 +234,13 @@ def _deployment(folder: Path) -> list[Check]:
             _check("partitions", lambda: checks.unique_partitions([*map(load_node, nodes)]))
         )
     for node in nodes:
-        found.append(_check(f"node {node.name} name", _covered(superlink, node)))
-        of_node = [*_node_files(node), *_check_service(find_supernode(node))]
+        found.append(_check(f"node {node.name} name", _build_host_check(superlink, node)))
+        of_node = [*_check_node_files(node), *_check_service(find_supernode(node))]
         found += [Check(f"node {node.name} {c.name}", c.ok, c.text) for c in of_node]
     return found
 
 
-def _covered(superlink: Path, node: Path) -> Callable[[], str]:
+def _build_host_check(superlink: Path, node: Path) -> Callable[[], str]:
     return lambda: checks.check_covered(superlink, load_node(node))
 
 

@@ -80,7 +80,7 @@ def create_deployment(
     _write(folder / CA_KEY, certificates.key_pem(authority), secret=True)
     for holder in (folder, folder / SUPERLINK):
         _write(holder / CA, ca)
-    _write_server(folder / SUPERLINK, server)
+    _write_server_credentials(folder / SUPERLINK, server)
     named = {"names": [*names]} if names else {}
     _write(folder / SUPERLINK / SUPERLINK_SETTINGS, tomli_w.dumps({"port": port} | named))
     (folder / SUPERLINK / NODES).mkdir()
@@ -137,7 +137,7 @@ def renew(folder: Path, hosts: Sequence[str] | None, days: int) -> Path:
     superlink = folder / SUPERLINK
     if hosts is None:
         hosts = certificates.hosts_of(load_certificate(superlink / SERVER))
-    _write_server(superlink, certificates.server_certificate(authority, hosts, days))
+    _write_server_credentials(superlink, certificates.server_certificate(authority, hosts, days))
     return superlink
 
 
@@ -186,7 +186,7 @@ def node_folders(folder: Path) -> list[Path]:
     return sorted(found, key=lambda node: (len(node.name), node.name))
 
 
-def _write_server(superlink: Path, server: certificates.Signed) -> None:
+def _write_server_credentials(superlink: Path, server: certificates.Signed) -> None:
     # The key first: a certificate without its key would stop a SuperLink from starting.
     _write(superlink / SERVER_KEY, certificates.key_pem(server), secret=True)
     _write(superlink / SERVER, certificates.certificate_pem(server))

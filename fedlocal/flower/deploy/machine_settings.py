@@ -58,7 +58,7 @@ def load_node(node: Path) -> NodeSettings:
     superlink, config = table.get("superlink"), table.get("node-config")
     if (node / ROSTER).exists() and isinstance(config, dict):
         roster = load_roster(node / ROSTER)
-        superlink, config = superlink or roster.superlink, config | _place_in(roster, node)
+        superlink, config = superlink or roster.superlink, config | _locate_in_roster(roster, node)
     elif superlink is None and (node / REQUEST).exists():
         raise ValueError(
             f"{node} has pinned no roster; send {node / REQUEST} to the coordinator, and give the"
@@ -72,17 +72,17 @@ def load_node(node: Path) -> NodeSettings:
             f"{file}: node-config takes text, numbers, true and false; {odd[0]} is none of these"
             + ("; rules follow a line [allow]" if odd[0] in ("apps", "settings") else "")
         )
-    return NodeSettings(superlink, absolute_paths(config, node))
+    return NodeSettings(superlink, make_paths_absolute(config, node))
 
 
-def _place_in(roster: Roster, node: Path) -> dict[str, Value]:
+def _locate_in_roster(roster: Roster, node: Path) -> dict[str, Value]:
     """Return a site's name, and its partition in runs for which the server assigns none."""
     name, names = roster.name_of(load_private_key(node)), [*roster.keys]
     partition = {"partition-id": names.index(name), "num-partitions": len(names)}
     return {"site-name": name, "server-assigns": True, **partition}
 
 
-def own_folders(node: Path) -> dict[str, Value]:
+def choose_node_folders(node: Path) -> dict[str, Value]:
     """Return the default folders of a node's state, worker and models, within its own folder.
 
     A node whose path is too long for a socket has no worker.
@@ -93,7 +93,7 @@ def own_folders(node: Path) -> dict[str, Value]:
     return {**folders, "site-folder": abspath(node)}
 
 
-def absolute_paths(config: Mapping[str, Value], origin: Path) -> dict[str, Value]:
+def make_paths_absolute(config: Mapping[str, Value], origin: Path) -> dict[str, Value]:
     """Return the settings with absolute paths, since the app runs elsewhere."""
     return {
         key: abspath(origin / Path(value).expanduser())
@@ -108,7 +108,7 @@ def address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def host_and_port(superlink: str) -> tuple[str, int]:
+def split_address(superlink: str) -> tuple[str, int]:
     """Return the two parts of HOST:PORT; raise ValueError for other texts."""
     host, _, number = superlink.rpartition(":")
     if not host or not number.isdigit() or "/" in host:

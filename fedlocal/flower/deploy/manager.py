@@ -17,13 +17,13 @@ from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.control_api import ControlApi, FlowerRun
 from fedlocal.flower.deploy.membership import revoked_keys
 from fedlocal.flower.deploy.run_sites import list_run_sites
-from fedlocal.flower.deploy.status import last_row
+from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
     State,
     Submission,
     load_submissions,
-    place_of,
+    locate_submission,
     save_submission,
     warn_once,
 )
@@ -155,7 +155,7 @@ class Manager:
                 self._api.stop(run.run_id)
         if is_in_use(Path(submission.folder)):
             return
-        rounds = int(last_row(Path(submission.folder)).get("round", 0))
+        rounds = int(read_latest_metrics(Path(submission.folder)).get("round", 0))
         starts = 0 if rounds > submission.rounds else submission.starts
         if starts >= MOST_STARTS:
             reason = (
@@ -174,7 +174,7 @@ class Manager:
 
     def _submit(self, submission: Submission) -> int:
         """Start an attempt with `flwr run`; return its id, or raise RuntimeError."""
-        place = place_of(self._superlink, submission.folder)
+        place = locate_submission(self._superlink, submission.folder)
         config = {
             "overrides": shlex.join(submission.overrides),
             "folder": submission.folder,

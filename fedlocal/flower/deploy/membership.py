@@ -16,9 +16,9 @@ from fedlocal.flower.deploy.machine_settings import (
     NODE_SETTINGS,
     REQUEST,
     address,
-    host_and_port,
     load_port,
     require_file,
+    split_address,
 )
 from fedlocal.flower.deploy.submissions import load_submissions
 from fedlocal.flower.roster import (
@@ -27,7 +27,7 @@ from fedlocal.flower.roster import (
     Roster,
     check_names,
     fingerprint,
-    key_text,
+    format_public_key,
     load_private_key,
     load_roster,
     public_key,
@@ -35,7 +35,7 @@ from fedlocal.flower.roster import (
 )
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
 
 REVOKED, ROSTERS = "revoked", "rosters"
 
@@ -115,8 +115,8 @@ def pin_roster(site: Path, path: Path) -> Roster:
     name = roster.name_of(load_private_key(site))
     if (site / REQUEST).exists() and name != (asked := _read_request(site / REQUEST)[0]):
         raise ValueError(f"{path} has this site's key under the name {name}, and not {asked}")
-    with parsing(path, "a roster"):
-        host_and_port(roster.superlink)
+    with explain_parse_errors(path, "a roster"):
+        split_address(roster.superlink)
         certificates.x509.load_pem_x509_certificate(roster.authority.encode())
     write_atomically(site / folders.CA, roster.authority, 0o644)
     save_roster(roster, site / ROSTER)
@@ -124,13 +124,15 @@ def pin_roster(site: Path, path: Path) -> Roster:
 
 
 def _read_request(path: Path) -> tuple[str, str]:
-    with parsing(path, "a site's request", "`fedlocal-deploy request` writes such a file"):
+    with explain_parse_errors(
+        path, "a site's request", "`fedlocal-deploy request` writes such a file"
+    ):
         request = read_json(path)
         if not {"name", "key"} <= {*request}:
             raise ValueError("it lacks a name or a key")
         check_format(path, request["format"])
         check_names([request["name"]])
-        return request["name"], key_text(public_key(request["key"]))
+        return request["name"], format_public_key(public_key(request["key"]))
 
 
 def _keys(superlink: Path) -> dict[str, str]:
@@ -138,7 +140,9 @@ def _keys(superlink: Path) -> dict[str, str]:
     if (superlink / ROSTER).exists():
         return dict(load_roster(superlink / ROSTER).keys)
     files = (superlink / folders.NODES / f"{name}.pub" for name in folders.site_names(superlink))
-    return {file.stem: key_text(public_key(read_text(require_file(file)))) for file in files}
+    return {
+        file.stem: format_public_key(public_key(read_text(require_file(file)))) for file in files
+    }
 
 
 def _change_sites(superlink: Path, keys: Mapping[str, str]) -> Roster:

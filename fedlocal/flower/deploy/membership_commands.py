@@ -26,14 +26,16 @@ def request(options: Namespace) -> int:
 
 def admit(options: Namespace) -> int:
     """Add sites."""
-    return _announce(options.superlink, membership.admit_sites(options.superlink, options.requests))
+    return _announce_roster(
+        options.superlink, membership.admit_sites(options.superlink, options.requests)
+    )
 
 
 def revoke(options: Namespace) -> int:
     """Remove sites."""
     roster = membership.revoke_sites(options.superlink, options.names)
     print(f"revoked: {', '.join(options.names)}")
-    return _announce(options.superlink, roster)
+    return _announce_roster(options.superlink, roster)
 
 
 def pin(options: Namespace) -> int:
@@ -54,7 +56,7 @@ def pin(options: Namespace) -> int:
     return 0
 
 
-def _announce(superlink: Path, roster: Roster) -> int:
+def _announce_roster(superlink: Path, roster: Roster) -> int:
     """Tell the operator and a running SuperLink of the new roster."""
     _show(roster)
     print(visible(f"send {superlink / ROSTER} to every site, for `fedlocal-deploy pin`"))
@@ -78,11 +80,13 @@ def _announce(superlink: Path, roster: Roster) -> int:
 
 def _show_unfinished_runs(superlink: Path) -> None:
     # This imports Flower, which the commands of a site need not wait for.
-    from fedlocal.flower.deploy.run_sites import SiteRevoked, roster_advice
+    from fedlocal.flower.deploy.run_sites import SiteRevoked, advise_on_roster
 
     for submission in load_submissions(superlink):
         try:
-            if submission.state != "finished" and (advice := roster_advice(superlink, submission)):
+            if submission.state != "finished" and (
+                advice := advise_on_roster(superlink, submission)
+            ):
                 print(visible(advice))
         except SiteRevoked as error:
             print(visible(str(error)))

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
 from fedlocal.flower.deploy.folders import CA
-from fedlocal.flower.deploy.machine_settings import address, host_and_port, require_file
+from fedlocal.flower.deploy.machine_settings import address, require_file, split_address
 from fedlocal.flower.deploy.proxy import ABOUT, software
 
 # Flower refuses a signature of a node whose clock is 5 s ahead of the SuperLink's, or 305 s behind.
@@ -38,7 +38,7 @@ class About(NamedTuple):
     time: float
 
 
-def ask(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
+def query_superlink(host: str, port: int, ca: Path | None, timeout: float = 5.0) -> About:
     """Query a running SuperLink, through the HTTP proxy that a node would use.
 
     Args:
@@ -93,7 +93,7 @@ def port(listen_port: int, ca: Path | None) -> str:
     except OSError:
         pass
     try:
-        ask("127.0.0.1", listen_port, ca)
+        query_superlink("127.0.0.1", listen_port, ca)
     except (OSError, ValueError) as error:
         raise ValueError(
             f"{listen_port} is taken by another program ({error}); stop it, or choose another port"
@@ -104,7 +104,7 @@ def port(listen_port: int, ca: Path | None) -> str:
 
 def reachable(superlink: str, is_encrypted: bool = True) -> str:
     """Check that a program listens at the SuperLink's address, or at that of the HTTP proxy."""
-    host, number = host_and_port(superlink)
+    host, number = split_address(superlink)
     proxy = getproxies().get("https" if is_encrypted else "http") or getproxies().get("all")
     if proxy and host not in _DIRECT and not proxy_bypass(superlink):
         return f"the HTTP proxy {_reach_proxy(proxy)}, for {superlink}"
@@ -139,9 +139,9 @@ def _reach_proxy(proxy: str) -> str:
 
 def answer(superlink: str, ca: Path | None) -> About:
     """Return the SuperLink's description of itself."""
-    host, number = host_and_port(superlink)
+    host, number = split_address(superlink)
     try:
-        return ask(host, number, None if ca is None else require_file(ca))
+        return query_superlink(host, number, None if ca is None else require_file(ca))
     except ssl.SSLCertVerificationError as error:
         raise ValueError(
             f"{superlink} has no certificate for this name from {CA} next to node.toml"
@@ -165,7 +165,8 @@ def same_software(about: About) -> str:
     differ = [
         f"{name} {here[name]} here and {about.software.get(name)} there"
         for name in here
-        if _compared(name, here[name]) != _compared(name, about.software.get(name, ""))
+        if _normalize_version(name, here[name])
+        != _normalize_version(name, about.software.get(name, ""))
     ]
     if differ:
         raise ValueError(
@@ -184,7 +185,7 @@ def clock(about: About) -> str:
     return text
 
 
-def _compared(name: str, version: str) -> str:
+def _normalize_version(name: str, version: str) -> str:
     """Return a version without Python's patch level and torch's build."""
     if name == "python":
         return ".".join(version.split(".")[:2])

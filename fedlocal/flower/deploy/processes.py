@@ -112,12 +112,12 @@ def supervise(program: Program, beside: Program | None = None) -> int:
         Exit code for this process; 0 only if the program was asked to end.
     """
     running: list[Running] = []
-    with _passed_on(running) as received:
+    with _forward_signals(running) as received:
         try:
             running.append(start(program, new_mark()))
             if received:
                 running[0].process.send_signal(received[-1])
-            helped = beside is None or _helped(running[0], beside)
+            helped = beside is None or _run_helper(running[0], beside)
             code = running[0].process.wait()
         finally:
             for one in running:
@@ -130,7 +130,7 @@ def supervise(program: Program, beside: Program | None = None) -> int:
 
 
 @contextmanager
-def _passed_on(running: list[Running]) -> Iterator[list[int]]:
+def _forward_signals(running: list[Running]) -> Iterator[list[int]]:
     """Forward SIGTERM and SIGINT to the running programs; yield the list of received signals."""
     received: list[int] = []
 
@@ -147,7 +147,7 @@ def _passed_on(running: list[Running]) -> Iterator[list[int]]:
             signal.signal(number, handler)
 
 
-def _helped(running: Running, beside: Program) -> bool:
+def _run_helper(running: Running, beside: Program) -> bool:
     """Run the helper until either process ends; if it fails, stop the program and return False."""
     helper = start(beside, new_mark(running.mark))
     try:

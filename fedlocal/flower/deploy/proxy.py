@@ -49,7 +49,7 @@ def proxy(app: App, is_open: bool) -> App:
         if scope["type"] == "http" and path == ABOUT:
             about = {"software": software(), "time": time.time()}
             await _answer(send, 200, about)
-        elif scope["type"] == "lifespan" or is_open or _is_from_here(scope):
+        elif scope["type"] == "lifespan" or is_open or _is_local_connection(scope):
             await app(scope, receive, send)
         elif scope["type"] == "http" and FOR_NODES.fullmatch(scope["raw_path"]):
             await app(scope, receive, send)
@@ -61,7 +61,7 @@ def proxy(app: App, is_open: bool) -> App:
     return gated
 
 
-def _is_from_here(scope: Scope) -> bool:
+def _is_local_connection(scope: Scope) -> bool:
     """Return whether the connection came from this machine over loopback."""
     client, server = scope.get("client"), scope.get("server")
     if not client or not server or client[0] != server[0]:

@@ -68,11 +68,11 @@ def main() -> None:
     address, state, *flags = sys.argv[1:]
     threading.Thread(target=_end_with_parent, daemon=True).start()
     keep_freeing_messages(reuse=True)
-    server = _flags(flags)
+    server = _parse_superlink_flags(flags)
     url = f"http{'s' if server.ssl_certfile else ''}://{_LOOPBACK}:{server.port}"
     proxy = runpy.run_path(str(Path(__file__).with_name("proxy.py")))["proxy"]
     host, _, port = address.rpartition(":")
-    while not _listens(server.port):
+    while not _is_listening(server.port):
         time.sleep(0.05)
     folder = Path(server.database or "").parent
     uvicorn.run(
@@ -89,7 +89,7 @@ def main() -> None:
     )
 
 
-def _flags(given: list[str]) -> argparse.Namespace:
+def _parse_superlink_flags(given: list[str]) -> argparse.Namespace:
     """Parse the port, the database and the certificate among the flags of flower-superlink."""
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--port", type=int, required=True)
@@ -103,7 +103,7 @@ def _end_with_parent() -> None:
     os._exit(0)
 
 
-def _listens(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     try:
         socket.create_connection((_LOOPBACK, port)).close()
     except OSError:
@@ -145,7 +145,7 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
         if scope["type"] != "http":
             await send({"type": "websocket.close", "code": 1008})
             return
-        path, request = scope["raw_path"], _request(server, scope, receive)
+        path, request = scope["raw_path"], _build_upstream_request(server, scope, receive)
         try:
             answer = activate if _is_activation(scope) else partial(server.send, stream=True)
             response = await answer(request)
@@ -179,7 +179,9 @@ def _is_activation(scope: Scope) -> bool:
     return scope["raw_path"] == _ACTIVATE and is_short and b"transfer-encoding" not in headers
 
 
-def _request(server: httpx.AsyncClient, scope: Scope, receive: Receive) -> httpx.Request:
+def _build_upstream_request(
+    server: httpx.AsyncClient, scope: Scope, receive: Receive
+) -> httpx.Request:
     headers = _kept(scope["headers"])
     if scope["client"]:
         # For the SuperLink's log.

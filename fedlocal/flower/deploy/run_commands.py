@@ -13,14 +13,18 @@ from time import monotonic, sleep, strftime
 from fedlocal.flower.deploy.control_api import ControlApi
 from fedlocal.flower.deploy.machine_settings import NODE_SETTINGS, load_port
 from fedlocal.flower.deploy.node_status import format_node_status, read_node_status
-from fedlocal.flower.deploy.run_sites import roster_advice
-from fedlocal.flower.deploy.status import last_row, status_lines, status_of
+from fedlocal.flower.deploy.run_sites import advise_on_roster
+from fedlocal.flower.deploy.status import (
+    format_superlink_status,
+    read_latest_metrics,
+    read_superlink_status,
+)
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
     Submission,
     load_submission,
     load_submissions,
-    place_of,
+    locate_submission,
     save_submission,
 )
 from fedlocal.flower.deploy.submitted_app import store_app
@@ -60,8 +64,8 @@ def run(
     if before is None or not before.is_active:
         # Repeating a finished run only delivers its model, which does not need all sites.
         is_done = before and before.state == "finished" and before.overrides == wanted.overrides
-        if not is_done and (advice := roster_advice(superlink, wanted)):
-            _say(advice)
+        if not is_done and (advice := advise_on_roster(superlink, wanted)):
+            _print_escaped(advice)
         _submit(superlink, wanted, app)
     elif before.overrides != wanted.overrides:
         raise ValueError(
@@ -69,7 +73,9 @@ def run(
             " that run, or give another folder"
         )
     if detach:
-        _say(f"run {path} is submitted; `{_command('status', superlink)}` shows its progress")
+        _print_escaped(
+            f"run {path} is submitted; `{_format_command('status', superlink)}` shows its progress"
+        )
         return 0
     return 0 if _followed(superlink, path, with_log=True).state == "finished" else 1
 
@@ -80,8 +86,8 @@ def status(folder: Path, as_json: bool) -> int:
         lines = format_node_status(found := read_node_status(folder))
     else:
         load_port(folder)
-        lines = status_lines(found := status_of(folder, ControlApi(folder)))
-    _say(json.dumps(found, indent=2) if as_json else "\n".join(lines))
+        lines = format_superlink_status(found := read_superlink_status(folder, ControlApi(folder)))
+    _print_escaped(json.dumps(found, indent=2) if as_json else "\n".join(lines))
     return 0
 
 
@@ -97,23 +103,25 @@ def stop(superlink: Path, folder: Path | None = None) -> int:
         path = folder.expanduser().resolve()
         submissions = [one for one in submissions if Path(one.folder).resolve() == path]
         if not submissions:
-            command = _command("status", superlink)
+            command = _format_command("status", superlink)
             raise ValueError(f"no run was submitted with the folder {path}; see `{command}`")
     active = [one for one in submissions if one.is_active]
     waiting = [one for one in submissions if one.resumes]
     for submission in waiting:
         submission.resumes = False
         save_submission(superlink, submission)
-        _say(f"run {submission.folder} will not resume by itself")
+        _print_escaped(f"run {submission.folder} will not resume by itself")
     for submission in active:
         Path(submission.folder, STOP).touch()
     if not active and not waiting:
-        _say(f"run {folder} is not active" if folder else "no submitted run is active")
+        _print_escaped(f"run {folder} is not active" if folder else "no submitted run is active")
     if active and not is_in_use(superlink / SUBMITTED):
-        _say("the SuperLink is not running; when it starts, it only writes the models of its runs")
+        _print_escaped(
+            "the SuperLink is not running; when it starts, it only writes the models of its runs"
+        )
         return 0
     for submission in active:
-        _say(f"run {submission.folder} stops after the current round")
+        _print_escaped(f"run {submission.folder} stops after the current round")
     ended = [_followed(superlink, one.folder, with_log=False) for one in active]
     return int(any(one.state == "failed" for one in ended))
 
@@ -123,7 +131,7 @@ def _check_running(superlink: Path) -> None:
     end = monotonic() + STARTING_SECONDS
     while not is_in_use(superlink / SUBMITTED):
         if monotonic() > end:
-            command = _command("superlink", superlink)
+            command = _format_command("superlink", superlink)
             raise ValueError(f"the SuperLink is not running; start it with `{command}`")
         sleep(PAUSE_SECONDS)
 
@@ -132,7 +140,7 @@ def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
     folder = Path(submission.folder)
     if is_in_use(folder):
         raise ValueError(f"{folder} is in use by another run; wait for it, or give another folder")
-    store_app(app, place_of(superlink, submission.folder) / "app")
+    store_app(app, locate_submission(superlink, submission.folder) / "app")
     folder.mkdir(parents=True, exist_ok=True)
     (folder / STOP).unlink(missing_ok=True)
     save_submission(superlink, submission)
@@ -150,7 +158,7 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
                 news = "the SuperLink is not running; the run resumes when it starts"
             # Before the log, which blocks until the attempt ends.
             if submission.is_active and news and said != news:
-                _say(said := news)
+                _print_escaped(said := news)
             if with_log and submission.run_id:
                 with suppress(ConnectionError):
                     run_log.show(submission.run_id)
@@ -158,12 +166,14 @@ def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
                 break
             sleep(PAUSE_SECONDS)
     except KeyboardInterrupt:
-        _say(f"\nno longer waiting; `{_command('status', superlink)}` shows the run")
+        _print_escaped(
+            f"\nno longer waiting; `{_format_command('status', superlink)}` shows the run"
+        )
         sys.exit(INTERRUPTED)
-    done = last_row(Path(folder)).get("round")
+    done = read_latest_metrics(Path(folder)).get("round")
     after = f" after round {done}" if done else ""
     reason = "" if run_log.last_error.endswith(submission.message) else submission.message
-    _say(f"run {folder} has {submission.state}{after}{reason and f': {reason}'}")
+    _print_escaped(f"run {folder} has {submission.state}{after}{reason and f': {reason}'}")
     return submission
 
 
@@ -189,16 +199,16 @@ class _RunLog:
     def _print(self, line: str) -> None:
         if progress := _PROGRESS.match(line):
             if progress[2] is None or progress[2] != self._round:
-                _say(progress[1])
+                _print_escaped(progress[1])
             self._round = progress[2]
         elif not _NOISE.match(line):
-            _say(line)
+            _print_escaped(line)
             self.last_error = line if line.startswith("ERROR") else self.last_error
 
 
-def _command(name: str, superlink: Path) -> str:
+def _format_command(name: str, superlink: Path) -> str:
     return shlex.join(["fedlocal-deploy", name, str(superlink)])
 
 
-def _say(text: str) -> None:
+def _print_escaped(text: str) -> None:
     print("\n".join(map(visible, text.split("\n"))), flush=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedlocal.flower.deploy.folders import site_names
 from fedlocal.flower.deploy.membership import ROSTERS
-from fedlocal.flower.deploy.status import last_row
+from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.roster import FEWEST_SITES, ROSTER, load_roster
 from fedlocal.flower.sites import Site, load_sites, named
@@ -17,9 +17,9 @@ class SiteRevoked(ValueError):
     """A secure run cannot continue with the sites that it has left."""
 
 
-def sites_of(superlink: Path, folder: Path) -> list[str]:
+def list_original_sites(superlink: Path, folder: Path) -> list[str]:
     """Return a run's site names by partition; a run that has begun keeps its original sites."""
-    has_begun = last_row(folder) or (folder / "checkpoint").exists()
+    has_begun = read_latest_metrics(folder) or (folder / "checkpoint").exists()
     # The run itself reports a damaged file.
     with suppress(FileRefused):
         if has_begun and (sites := load_sites(folder)):
@@ -29,13 +29,13 @@ def sites_of(superlink: Path, folder: Path) -> list[str]:
 
 def list_run_sites(superlink: Path, submission: Submission) -> list[str]:
     """Return the sites for a run's configuration; a secure run continues without revoked ones."""
-    names = sites_of(superlink, Path(submission.folder))
+    names = list_original_sites(superlink, Path(submission.folder))
     if not _is_secure(submission) or not (superlink / ROSTER).exists():
         return names
-    return _list_remaining(superlink, names)
+    return _list_remaining_sites(superlink, names)
 
 
-def roster_advice(superlink: Path, submission: Submission) -> str:
+def advise_on_roster(superlink: Path, submission: Submission) -> str:
     """Return advice on the roster that a secure run needs; "" if the sites are unchanged.
 
     The nodes enforce their rosters. This function only tells the operator in advance.
@@ -43,7 +43,7 @@ def roster_advice(superlink: Path, submission: Submission) -> str:
     Raises:
         SiteRevoked: The run cannot continue with any roster.
     """
-    names = sites_of(superlink, Path(submission.folder))
+    names = list_original_sites(superlink, Path(submission.folder))
     if not _is_secure(submission) or names == site_names(superlink):
         return ""
     run, remaining = f"the secure run {submission.folder}", list_run_sites(superlink, submission)
@@ -70,7 +70,7 @@ def _is_secure(submission: Submission) -> bool:
     return settings.get("runtime.secure_aggregation", "").lower() == "true"
 
 
-def _list_remaining(superlink: Path, names: list[str]) -> list[str]:
+def _list_remaining_sites(superlink: Path, names: list[str]) -> list[str]:
     """Return the sites of a run that still have the keys of its roster."""
     present = load_roster(superlink / ROSTER).keys
     rosters = [keys for _, keys in _read_rosters(superlink) if [*keys] == names]

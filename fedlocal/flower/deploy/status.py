@@ -20,7 +20,7 @@ from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN
 SHOWN = ("_loss", "_accuracy", "_accuracy_mean", "_auroc", "_auroc_mean", "_r2", "epsilon")
 
 
-def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
+def read_superlink_status(superlink: Path, api: ControlApi) -> dict[str, Any]:
     """Return the active runs, or else the latest, and the sites, as JSON-serializable values."""
     submissions = load_submissions(superlink)
     shown = [one for one in submissions if one.is_active] or submissions[-1:]
@@ -52,7 +52,7 @@ def status_of(superlink: Path, api: ControlApi) -> dict[str, Any]:
     }
 
 
-def last_row(folder: Path) -> dict[str, float]:
+def read_latest_metrics(folder: Path) -> dict[str, float]:
     """Return the latest finite value of each metric of a run; {} before its first round."""
     values: dict[str, float] = {}
     with suppress(FileNotFoundError), (folder / METRICS_CSV).open(encoding="utf-8") as file:
@@ -65,8 +65,8 @@ def last_row(folder: Path) -> dict[str, float]:
     return values
 
 
-def status_lines(status: dict[str, Any]) -> Iterator[str]:
-    """Yield the result of `status_of` as text."""
+def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
+    """Yield the result of `read_superlink_status` as text."""
     if not status["superlink_is_running"]:
         yield "the SuperLink is not running, or is still starting"
     if status["restart_advice"]:
@@ -92,7 +92,7 @@ def status_lines(status: dict[str, Any]) -> Iterator[str]:
 def _run(submission: Submission) -> dict[str, Any]:
     """Return the status entry of one submitted run."""
     folder = Path(submission.folder)
-    metrics, origin = last_row(folder), folder / ORIGIN
+    metrics, origin = read_latest_metrics(folder), folder / ORIGIN
     sites = load_sites(folder) if submission.is_active else []
     return {
         "folder": submission.folder,

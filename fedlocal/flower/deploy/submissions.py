@@ -18,7 +18,7 @@ from typing import Literal
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 from fedlocal.utils.secret_files import SECRET
 
 SUBMITTED, FILE = "submitted", "submission.json"
@@ -60,7 +60,7 @@ class Submission:
         return self.state in ("queued", "running")
 
 
-def place_of(superlink: Path, folder: str) -> Path:
+def locate_submission(superlink: Path, folder: str) -> Path:
     """Return the folder that stores the submission of the run in `folder`."""
     return superlink / SUBMITTED / sha256(fsencode(folder)).hexdigest()[:16]
 
@@ -68,12 +68,12 @@ def place_of(superlink: Path, folder: str) -> Path:
 def save_submission(superlink: Path, submission: Submission) -> None:
     """Save a submission in its existing folder, privately: it may contain a secret seed."""
     text = json.dumps({"format": FORMAT} | asdict(submission), indent=1) + "\n"
-    write_atomically(place_of(superlink, submission.folder) / FILE, text, SECRET)
+    write_atomically(locate_submission(superlink, submission.folder) / FILE, text, SECRET)
 
 
 def load_submission(superlink: Path, folder: str) -> Submission | None:
     """Return the submission of a run folder; None if there is none that can be read."""
-    return _read(place_of(superlink, folder) / FILE)
+    return _read(locate_submission(superlink, folder) / FILE)
 
 
 def load_submissions(superlink: Path) -> list[Submission]:
@@ -86,7 +86,7 @@ def _read(path: Path) -> Submission | None:
     if not path.exists():
         return None
     try:
-        with parsing(path, "a submitted run", "submit the run again"):
+        with explain_parse_errors(path, "a submitted run", "submit the run again"):
             content = read_json(path)
             check_format(path, content.pop("format"))
             return Submission(**content)

@@ -29,9 +29,9 @@ def store_app(source: Path | None, into: Path) -> None:
         FileNotFoundError: The source is not a folder.
         ValueError: It is too large, or its pyproject.toml is invalid.
     """
-    files = [] if source is None else _checked_files(source)
+    files = [] if source is None else _collect_app_files(source)
     own = None if source is None else source / PROJECT
-    project = _project(read_toml(own) if own is not None and own.exists() else {})
+    project = _complete_pyproject(read_toml(own) if own is not None and own.exists() else {})
     shutil.rmtree(into, ignore_errors=True)
     into.mkdir(parents=True)
     for file in files:
@@ -41,7 +41,7 @@ def store_app(source: Path | None, into: Path) -> None:
     (into / PROJECT).write_text(tomli_w.dumps(project), encoding="utf-8")
 
 
-def _project(given: dict[str, Any]) -> dict[str, Any]:
+def _complete_pyproject(given: dict[str, Any]) -> dict[str, Any]:
     """Complete a pyproject.toml with what Flower and the manager need."""
     defaults = {"name": "fedlocal-run", "version": "1.0.0", "description": "A run of fedlocal"}
     project = defaults | {"license": "Apache-2.0"} | given.get("project", {})
@@ -52,7 +52,7 @@ def _project(given: dict[str, Any]) -> dict[str, Any]:
     return given | {"project": project, "tool": tool | {"flwr": {"app": app}}}
 
 
-def _checked_files(source: Path) -> list[Path]:
+def _collect_app_files(source: Path) -> list[Path]:
     if not source.is_dir():
         raise FileNotFoundError(f"--app {source}: there is no such folder")
     files, size = list[Path](), 0

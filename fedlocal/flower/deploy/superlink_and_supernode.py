@@ -14,9 +14,9 @@ from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy.allow.rules import load_rules
 from fedlocal.flower.deploy.machine_settings import NodeSettings, Value, address
 from fedlocal.flower.deploy.processes import Program
-from fedlocal.flower.isolation import QUIET, free_port, without_proxy
+from fedlocal.flower.isolation import QUIET, build_no_proxy_env, free_port
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.huge_pages import request_huge_pages
+from fedlocal.utils.huge_pages import build_huge_pages_env
 from fedlocal.utils.reading import read_toml
 
 # The connection's name for `flwr run APP NAME`.
@@ -54,8 +54,10 @@ def superlink_program(
     proxy = "--open-proxy" if is_open else "--proxy"
     return Program(
         [
-            *_script("watchdog.py", proxy, address(listen, port), flower("flower-superlink")),
-            *(["--insecure"] if insecure else _protection(folder)),
+            *_build_script_command(
+                "watchdog.py", proxy, address(listen, port), flower("flower-superlink")
+            ),
+            *(["--insecure"] if insecure else _build_security_flags(folder)),
             "--disable-runtime-dependency-installation",
             *("--database", str(folder / STATE), "--host", "127.0.0.1", "--port", str(free_port())),
         ],
@@ -65,10 +67,10 @@ def superlink_program(
 
 def register_program(folder: Path, port: int, listen: str, keys: Sequence[Path]) -> Program:
     """Return the program that registers the nodes' public keys at the SuperLink."""
-    superlink = (_loopback(listen), str(port), flower("flwr"), CONNECTION)
+    superlink = (_choose_loopback(listen), str(port), flower("flwr"), CONNECTION)
     files = (str(key.absolute()) for key in keys)
     return Program(
-        _script("register_keys.py", *superlink, *files),
+        _build_script_command("register_keys.py", *superlink, *files),
         environment(home_of(folder)),
     )
 
@@ -94,10 +96,10 @@ def supernode_program(
     ]
     return Program(
         [
-            *_script("watchdog.py", flower("flower-supernode")),
+            *_build_script_command("watchdog.py", flower("flower-supernode")),
             *(["--insecure"] if insecure else protection),
             *("--superlink", settings.superlink, "--host", "127.0.0.1", "--port", str(port)),
-            *("--node-config", config_text(settings.node_config)),
+            *("--node-config", format_flower_config(settings.node_config)),
             *("--isolation", "process", "--launcher"),
             *([] if load_rules(folder) is None else [str(folder)]),
         ],
@@ -112,7 +114,7 @@ def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = F
         ValueError: The existing file is not valid TOML.
     """
     file = home_of(folder) / "config.toml"
-    connection: dict[str, Value] = {"address": address(_loopback(listen), port)}
+    connection: dict[str, Value] = {"address": address(_choose_loopback(listen), port)}
     if insecure:
         connection["insecure"] = True
     else:
@@ -124,13 +126,13 @@ def write_connection(folder: Path, port: int, listen: str, *, insecure: bool = F
     write_atomically(file, tomli_w.dumps(content))
 
 
-def config_text(config: Mapping[str, Value]) -> str:
+def format_flower_config(config: Mapping[str, Value]) -> str:
     """Format keys and values as Flower's command line takes them: KEY=VALUE KEY=VALUE.
 
     Raises:
         ValueError: A value cannot be written on the command line, or a key is invalid.
 
-    >>> config_text({"partition-id": 0, "data": "/srv/my data", "gpu": True})
+    >>> format_flower_config({"partition-id": 0, "data": "/srv/my data", "gpu": True})
     "partition-id=0 data='/srv/my data' gpu=true"
     """
     return " ".join(f"{_key(key)}={_value(value)}" for key, value in config.items())
@@ -142,8 +144,8 @@ def environment(home: Path) -> dict[str, str]:
         "FLWR_HOME": str(home),
         "PATH": f"{_SCRIPTS}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
         **{key: os.environ.get(key, value) for key, value in QUIET.items()},
-        **without_proxy(),
-        **request_huge_pages(),
+        **build_no_proxy_env(),
+        **build_huge_pages_env(),
     }
 
 
@@ -169,12 +171,12 @@ def shown(program: Program) -> str:
     return f"{' '.join(words)} {shlex.join(program.command)}"
 
 
-def _loopback(listen: str) -> str:
+def _choose_loopback(listen: str) -> str:
     """Return the loopback address at which a program that listens on `listen` is reached."""
     return "::1" if listen == "::" else "127.0.0.1"
 
 
-def _protection(folder: Path) -> list[str]:
+def _build_security_flags(folder: Path) -> list[str]:
     return [
         *("--ssl-certfile", str(folder / folders.SERVER)),
         *("--ssl-keyfile", str(folder / folders.SERVER_KEY)),
@@ -183,7 +185,7 @@ def _protection(folder: Path) -> list[str]:
     ]
 
 
-def _script(name: str, *arguments: str) -> list[str]:
+def _build_script_command(name: str, *arguments: str) -> list[str]:
     # -P: files next to the script must not hide Python's own modules.
     return [sys.executable, "-P", str(_HERE / name), *arguments]
 

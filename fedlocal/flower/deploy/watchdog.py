@@ -111,7 +111,7 @@ def _end_with_launcher(launcher: subprocess.Popen[bytes]) -> None:
 def _end_with_helpers(proxy: subprocess.Popen[bytes] | None) -> None:
     known: dict[int, bool] = {}
     # An ended SuperExec is a zombie until it is waited for, and then absent.
-    while all((known := dict.fromkeys(known, False) | _superexecs()).values()):
+    while all((known := dict.fromkeys(known, False) | _poll_superexecs()).values()):
         if proxy is not None and proxy.poll() is not None:
             print("the proxy has ended, and no node can connect without it", file=sys.stderr)
             _exit(1)
@@ -131,7 +131,7 @@ def _end_with_parent() -> None:
     _exit(1)
 
 
-def _superexecs() -> dict[int, bool]:
+def _poll_superexecs() -> dict[int, bool]:
     """Return whether each SuperExec that this process has started still runs, by id."""
     found = {}
     for child in psutil.Process().children():

@@ -20,7 +20,7 @@ from fedlocal.flower.limits.settings import Limits
 from fedlocal.flower.refusals import BudgetSpent, Declined
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import FileRefused, parsing, read_json
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 from fedlocal.utils.secret_files import SECRET
 
 RECORD = "budget.json"
@@ -150,7 +150,7 @@ def _load_record(limits: Limits) -> Record:
             raise FileRefused(f"the budget record {path} is missing; {_RESTORE}")
         order = choose_order(limits.epsilon, limits.delta)
         return {"format": FORMAT, "order": order, "requests": 0, "charges": []}
-    with parsing(path, "a budget record", _RESTORE):
+    with explain_parse_errors(path, "a budget record", _RESTORE):
         record = read_json(path)
         check_format(path, record["format"])
         if record.pop("checksum") != _compute_checksum(record):

@@ -11,9 +11,9 @@ from omegaconf import DictConfig, OmegaConf
 from fedlocal.config.compose import Composed
 from fedlocal.data.clients.batch_sizes import get_client_size, is_per_client
 from fedlocal.data.tables.public import Public
-from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.flower.limits.settings import REQUIREMENT, Limits
-from fedlocal.flower.refusals import Declined, kept_at_site
+from fedlocal.flower.refusals import Declined, log_and_redact_error
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
@@ -26,9 +26,9 @@ _PREPROCESSING = ("group", "missing", "units", "positive", "indicators")
 _BOUNDS = {">=": operator.ge, "<=": operator.le}
 
 
-def check_required(composed: Composed, limits: Limits) -> None:
+def check_required_settings(composed: Composed, limits: Limits) -> None:
     """Raise Declined unless the run's settings, including its defaults, are as required."""
-    for key in dict.fromkeys(key for key, _, _ in _parse(limits) if key != NOISE):
+    for key in dict.fromkeys(key for key, _, _ in _parse_requirements(limits) if key != NOISE):
         value = composed.choices.get(key, OmegaConf.select(composed.cfg, key))
         # `check_batch_sizes` judges a list, once the site's clients are known.
         if not (key == "batch_size" and is_per_client(value)):
@@ -44,7 +44,7 @@ def check_batch_sizes(sim: AnySimulation, clients: IntArray, limits: Limits) -> 
         check_value("batch_size", size or 0, limits)
 
 
-def check_requested(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
+def check_requested_values(sim: AnySimulation, plan: RoundPlan, limits: Limits) -> None:
     """Check the values of a training request, which other settings or the server may have set."""
     if not limits.require or len(plan.members) == 0:
         return
@@ -74,7 +74,7 @@ def _check_exchanges(count: int, limits: Limits) -> None:
 
 def check_value(key: str, value: Any, limits: Limits) -> None:
     """Raise Declined if a key's value does not meet a requirement."""
-    for _, relation, wanted in (one for one in _parse(limits) if one[0] == key):
+    for _, relation, wanted in (one for one in _parse_requirements(limits) if one[0] == key):
         if relation == "=":
             holds = value == OmegaConf.from_dotlist([f"value={wanted}"]).value or value == wanted
         else:
@@ -97,22 +97,24 @@ def check_preparation(dataset: DictConfig, limits: Limits) -> None:
         if not (dataset[key] is None or dataset[key] == [] or _is_off(key, dataset[key])):
             raise Declined(f"{rule} takes the preprocessing from its own file; omit dataset.{key}")
     try:
-        pinned = read_pinned(limits)
+        pinned = read_pinned_preprocessing(limits)
     except (ValueError, OSError) as error:
-        raise Declined(f"the file of {rule} cannot be used: {kept_at_site(error)}") from error
+        raise Declined(
+            f"the file of {rule} cannot be used: {log_and_redact_error(error)}"
+        ) from error
     if pinned.learnt:
         # The file is a columns.json, which the handshake compares with the server's.
         if dataset.preparation is not None:
             raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.columns")
         return
-    given = dataset.preparation and replace(read_public(dataset.preparation), name=pinned.name)
+    given = dataset.preparation and replace(read_public_file(dataset.preparation), name=pinned.name)
     if given != pinned:
         raise Declined(f"{rule} needs a copy of the site's pinned file as dataset.preparation")
 
 
-def read_pinned(limits: Limits) -> Public:
+def read_pinned_preprocessing(limits: Limits) -> Public:
     """Read the site's preprocessing file; raise ValueError or OSError if it cannot be used."""
-    pinned = read_public(limits.preparation)
+    pinned = read_public_file(limits.preparation)
     pinned.target_for()
     if limits.epsilon and pinned.learnt:
         raise ValueError(
@@ -127,6 +129,6 @@ def _is_off(key: str, value: object) -> bool:
     return key == "indicators" and value is False
 
 
-def _parse(limits: Limits) -> Iterator[tuple[str, ...]]:
+def _parse_requirements(limits: Limits) -> Iterator[tuple[str, ...]]:
     """Yield the key, relation and value of each requirement."""
     return (found.groups() for text in limits.require if (found := REQUIREMENT.fullmatch(text)))

@@ -18,7 +18,7 @@ def _move_home(home: str) -> None:
     os.environ["HOME"] = os.environ["USERPROFILE"] = home
 
 
-def _hand_over() -> None:
+def _run_shadowed_module() -> None:
     """Run the `sitecustomize` that this one hides, if there is one."""
     here = os.path.dirname(__file__)
     spec = PathFinder.find_spec(__name__, [entry for entry in sys.path if entry != here])
@@ -30,4 +30,4 @@ def _hand_over() -> None:
 if __name__ == "sitecustomize":
     if any(word.endswith(DASHBOARD) for word in sys.orig_argv):
         _move_home(os.environ["RAY_TMPDIR"])
-    _hand_over()
+    _run_shadowed_module()

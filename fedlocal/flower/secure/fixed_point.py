@@ -34,7 +34,7 @@ def encode(values: FloatArray, words: int) -> Words:
     if words == 1:
         return np.rint(values * 2.0**FRACTION_BITS).astype(np.int64).view(np.uint64)[None]
     low, high = np.modf(np.abs(values) * 2.0 ** (2 * FRACTION_BITS - 64))
-    return _negated(np.stack([np.rint(low * 2.0**64), high]).astype(np.uint64), values < 0)
+    return _negate_where(np.stack([np.rint(low * 2.0**64), high]).astype(np.uint64), values < 0)
 
 
 def decode(numbers: Words) -> FloatArray:
@@ -46,7 +46,7 @@ def decode(numbers: Words) -> FloatArray:
     if len(numbers) == 1:
         return numbers[0].view(np.int64) * 2.0**-FRACTION_BITS
     is_negative = numbers[1].view(np.int64) < 0
-    low, high = _negated(numbers, is_negative)
+    low, high = _negate_where(numbers, is_negative)
     return np.where(is_negative, -1, 1) * (high * 2.0**64 + low) * 2.0 ** (-2 * FRACTION_BITS)
 
 
@@ -64,7 +64,7 @@ def subtract(total: Words, term: Words) -> None:
     total -= term
 
 
-def _negated(numbers: Words, where: NDArray[np.bool_]) -> Words:
+def _negate_where(numbers: Words, where: NDArray[np.bool_]) -> Words:
     negative = np.zeros_like(numbers)
     subtract(negative, numbers)
     return np.where(where, negative, numbers)

@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 import numpy as np
 
-from fedlocal.flower.node import partitions_of
+from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
 
@@ -20,10 +20,10 @@ def list_remaining_clients(num_clients: int, num_sites: int, lost: Collection[in
     >>> list_remaining_clients(5, 4, [0]).tolist()
     [2, 3, 4]
     """
-    return np.flatnonzero(~np.isin(partitions_of(num_clients, num_sites), [*lost]))
+    return np.flatnonzero(~np.isin(map_clients_to_partitions(num_clients, num_sites), [*lost]))
 
 
-def reads_all_rows(sim: Simulation, clients: IntArray) -> bool:
+def has_full_batch_client(sim: Simulation, clients: IntArray) -> bool:
     """Return whether any client uses all its rows at once, and so repeats its batch each round."""
     strategy = sim.strategy
     is_full = bool((sim.widths[clients] >= sim.clients.sizes[clients]).any())

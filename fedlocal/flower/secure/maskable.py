@@ -7,18 +7,23 @@ import torch
 
 from fedlocal.flower.roster import FEWEST_SITES
 from fedlocal.flower.secure.lost_sites import explain_repeated_batches
-from fedlocal.flower.secure.only_sums import OnlySum, as_answers, refusal, round_weights
-from fedlocal.flower.secure.summands import OF_ROUND, of_uploads
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.flower.secure.only_sums import (
+    OnlySum,
+    build_summed_answers,
+    compute_round_weights,
+    refusal,
+)
+from fedlocal.flower.secure.summands import OF_ROUND, build_upload_summands
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
-from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.faults import Failures
-from fedlocal.rounds.extensions.guard import guard_of
+from fedlocal.rounds.extensions.guard import get_guard
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.memory_needs import single_update_readers
-from fedlocal.rounds.messages.formats import link_noise
-from fedlocal.rounds.server import received_of, server_round
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.messages.formats import draw_link_noise
+from fedlocal.rounds.server import build_received_updates, server_round
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import Identity
@@ -31,7 +36,7 @@ _PARTIAL = "two sums over different sites can reveal a site's update"
 
 def check_maskable(sim: Simulation) -> None:
     """Raise ConfigError, with the reason, if the run cannot use secure aggregation."""
-    for reason in _obstacles(sim):
+    for reason in _list_obstacles(sim):
         raise refusal(f"{reason}. docs/secure-aggregation.md lists the supported methods")
     _try_server_step(sim)
 
@@ -49,7 +54,7 @@ def check_sites(sim: Simulation, count: int, min_nodes: int | None) -> None:
         raise refusal(f"runtime.min_nodes={min_nodes} can leave sites out, and {_PARTIAL}")
 
 
-def _obstacles(sim: Simulation) -> Iterator[str]:
+def _list_obstacles(sim: Simulation) -> Iterator[str]:
     strategy, mixing = sim.strategy, f"mixing={type(sim.strategy.mixing).__name__}"
     if strategy.timing is Timing.ASYNCHRONOUS:
         yield "an asynchronous method applies each client's update separately"
@@ -67,16 +72,16 @@ def _obstacles(sim: Simulation) -> Iterator[str]:
         yield f"uplink={type(strategy.uplink).__name__} compresses updates, but masks are dense"
     if sim.hooks.reads_losses:
         yield f"{mixing} reads each client's loss"
-    if has_own_models(sim):
+    if has_per_client_models(sim):
         yield "the evaluation reads each client's model"
-    if guard_of(sim).factor is not None:
+    if get_guard(sim).factor is not None:
         yield "guard.factor reads the norm of each client's update"
     partial = {
         f"participation={sim.participation:g}": sim.participation < 1,
         "sampling": type(strategy.sampling) is not UniformSampling,
         "faults": sim.find(Failures),
         "availability": sim.find(AvailabilityFilter),
-        "deadline": deadline_of(sim).seconds,
+        "deadline": get_deadline(sim).seconds,
         "a quorum": sim.find(AtQuorum),
     }
     for setting in filter(partial.get, partial):
@@ -85,16 +90,18 @@ def _obstacles(sim: Simulation) -> Iterator[str]:
 
 def _try_server_step(sim: Simulation) -> None:
     """Run a server step on zero sums; raise ConfigError if the step needs more than the sums."""
-    state, strategy, start = initial_state(sim), sim.strategy, sim.start
+    state, strategy, start = init_run_state(sim), sim.strategy, sim.start
     plan = plan_round(sim, state)
-    weights, server = round_weights(sim, state, plan), state.server
+    weights, server = compute_round_weights(sim, state, plan), state.server
     if strategy.correction.needs_gradient_exchange:
         gradients = OnlySum(torch.zeros_like(start), weights[OF_ROUND])
         strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]
     nobody = np.zeros(len(sim.clients), np.bool_)
-    answers = as_answers(sim, plan.members, of_uploads(sim).filled(0.0, start), weights, nobody)
-    received = received_of(sim, state, plan, answers)
+    answers = build_summed_answers(
+        sim, plan.members, build_upload_summands(sim).filled(0.0, start), weights, nobody
+    )
+    received = build_received_updates(sim, state, plan, answers)
     assert received is not None
     ids = torch.as_tensor(plan.members, device=start.device)
-    noise = link_noise(strategy.downlink, Purpose.DOWNLINK, np.arange(1), 0, sim.seed, start)
+    noise = draw_link_noise(strategy.downlink, Purpose.DOWNLINK, np.arange(1), 0, sim.seed, start)
     server_round(strategy, server, received.uploads, ids, received.noise, noise, received.info)

@@ -37,12 +37,12 @@ class Terms(NamedTuple):
         return b"".join([*self.offers, self.weights.astype(_WEIGHT).tobytes()])
 
 
-def terms_nbytes(num_sites: int, num_clients: int) -> int:
+def count_terms_bytes(num_sites: int, num_clients: int) -> int:
     """Return the length of a run's terms."""
     return num_sites * OFFER_BYTES + 2 * num_clients * _WEIGHT.itemsize
 
 
-def with_terms(content: RecordDict, terms: Terms) -> RecordDict:
+def add_terms(content: RecordDict, terms: Terms) -> RecordDict:
     """Add the terms to a request; return the request."""
     content[TERMS] = ConfigRecord({TERMS: terms.to_bytes()})
     return content
@@ -51,7 +51,7 @@ def with_terms(content: RecordDict, terms: Terms) -> RecordDict:
 def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> Terms:
     """Read the terms in a request; raise Refused unless they cover all sites and clients."""
     data, end = content.config_records.get(TERMS, {}).get(TERMS), num_sites * OFFER_BYTES
-    if not isinstance(data, bytes) or len(data) != terms_nbytes(num_sites, num_clients):
+    if not isinstance(data, bytes) or len(data) != count_terms_bytes(num_sites, num_clients):
         raise Refused(f"it takes part only in masked sums over all {num_sites} sites")
     weights = np.frombuffer(data[end:], _WEIGHT).reshape(2, num_clients)
     if not ((weights > 0).all() and np.allclose(weights.sum(1), 1)):
@@ -64,7 +64,7 @@ def write_offer_request(run_spec: RunSpec, run: str) -> RecordDict:
     return RecordDict({**write_handshake(run_spec, run), NEW_OFFER: ConfigRecord()})
 
 
-def reply_nbytes(shapes: Shapes) -> int:
+def count_reply_bytes(shapes: Shapes) -> int:
     """Return the length of a masked reply."""
     return sum(words * n for words, n in shapes) * WORD.itemsize + OFFER_BYTES + CHECKSUM_BYTES
 
@@ -72,7 +72,7 @@ def reply_nbytes(shapes: Shapes) -> int:
 def write_masked(parts: Sequence[Words], offer: bytes, terms: bytes = b"") -> RecordDict:
     """Return a reply with masked numbers, and with the site's offer for the next sum."""
     pieces = [*(np.ascontiguousarray(part, WORD).reshape(-1).data for part in parts), offer]
-    return write_answer([b"".join([*pieces, _checksum(terms, *pieces)])])
+    return write_answer([b"".join([*pieces, _compute_checksum(terms, *pieces)])])
 
 
 def read_masked(
@@ -84,9 +84,9 @@ def read_masked(
         ValueError: The reply has another length, is damaged, or answers other terms.
     """
     (data,) = read_answer(content, 1)
-    if len(data) != reply_nbytes(shapes):
-        raise ValueError(f"{reply_nbytes(shapes)} bytes were expected, got {len(data)}")
-    if data[-CHECKSUM_BYTES:] != _checksum(terms, memoryview(data)[:-CHECKSUM_BYTES]):
+    if len(data) != count_reply_bytes(shapes):
+        raise ValueError(f"{count_reply_bytes(shapes)} bytes were expected, got {len(data)}")
+    if data[-CHECKSUM_BYTES:] != _compute_checksum(terms, memoryview(data)[:-CHECKSUM_BYTES]):
         raise ValueError(f"{CHANGED}, or answers another request")
     parts, at = [], 0
     for words, n in shapes:
@@ -95,7 +95,7 @@ def read_masked(
     return parts, data[at:-CHECKSUM_BYTES]
 
 
-def _checksum(*pieces: bytes | memoryview) -> bytes:
+def _compute_checksum(*pieces: bytes | memoryview) -> bytes:
     value = 0
     for piece in pieces:
         value = crc32(piece, value)

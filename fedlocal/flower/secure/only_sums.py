@@ -9,7 +9,7 @@ from fedlocal.config.errors import ConfigError
 from fedlocal.flower.secure.summands import OF_METHOD, OF_ROUND
 from fedlocal.rounds.messages.summed import SummedMessages
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
-from fedlocal.rounds.server import round_info
+from fedlocal.rounds.server import build_round_info
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import sum_weights
 from fedlocal.utils.arrays import IntArray
@@ -54,7 +54,7 @@ class OnlySum(RunningSums):
         return self.weighted(torch.full_like(self._weights, 1 / len(self)))
 
 
-def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
+def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     """Return the round's aggregation weights, [2, K]: `Terms.weights` before normalization.
 
     Raises:
@@ -63,7 +63,7 @@ def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     left_out = f"round {plan.round_index + 1} leaves out a client, and every sum must cover all"
     if len(plan.members) < plan.available:
         raise refusal(left_out)
-    info = round_info(sim, state, plan, plan.members, lazy=True)
+    info = build_round_info(sim, state, plan, plan.members, lazy=True)
     ids = torch.as_tensor(plan.members, device=sim.start.device)
     wanted = sum_weights(sim.strategy, state.server._replace(buffers=()), ids, info)
     # A round with a learning rate of 0 may have weights that are all 0.
@@ -81,7 +81,7 @@ def round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     return weights
 
 
-def as_answers(
+def build_summed_answers(
     sim: Simulation, members: IntArray, means: Tree, weights: Tensor, failed: NDArray[np.bool_]
 ) -> Answers:
     """Return the answers of the members [S], given the means of `summands.of_uploads`.

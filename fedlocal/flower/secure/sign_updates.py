@@ -12,7 +12,7 @@ _PROBED_STEPS = 2
 _TOLERANCE = 0.02
 
 
-def gives_signs(sim: Simulation, plan: RoundPlan) -> bool:
+def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
     """Return whether a member's steps with a reset optimizer ignore the gradients' magnitudes."""
     rates = sim.step_sizes(plan)[sim.personal_steps : plan.steps.min()]
     if sim.strategy.sends_gradients or not rates.any():

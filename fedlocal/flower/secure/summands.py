@@ -91,14 +91,14 @@ class Summands:
         return tree_map(lambda one: start.new_full((), value).expand(one.shape), self.sample)
 
 
-def summed_part(sim: Simulation, upload: Upload) -> Tree:
-    """Return the tensors of an upload in the order of `of_uploads`."""
+def select_summed_tensors(sim: Simulation, upload: Upload) -> Tree:
+    """Return the tensors of an upload in the order of `build_upload_summands`."""
     (change,) = leaves(upload.message)
-    square = length(change).square() if _sums_squares(sim) else ()
+    square = length(change).square() if _has_squared_norm(sim) else ()
     return change, square, upload.correction, upload.inner, upload.buffers, upload.loss
 
 
-def of_uploads(sim: Simulation) -> Summands:
+def build_upload_summands(sim: Simulation) -> Summands:
     """Return the format of the sum of a round's uploads."""
     _, (inner, correction, buffers, *_) = sim.messages.upload.sample
     # Optimizers divide by gradients and by the roots of their states, and variances and losses may
@@ -106,7 +106,7 @@ def of_uploads(sim: Simulation) -> Summands:
     words = 2 if sim.start.dtype == torch.float64 or sim.strategy.sends_gradients else 1
     return _of(
         (sim.start, words, OF_METHOD),
-        (sim.start.new_zeros(()) if _sums_squares(sim) else (), 2, OF_METHOD),
+        (sim.start.new_zeros(()) if _has_squared_norm(sim) else (), 2, OF_METHOD),
         (correction, 2, OF_METHOD),
         (inner, 2, OF_METHOD),
         (buffers, 2, OF_ROUND),
@@ -114,12 +114,12 @@ def of_uploads(sim: Simulation) -> Summands:
     )
 
 
-def of_gradients(sim: Simulation) -> Summands:
+def build_gradient_summands(sim: Simulation) -> Summands:
     """Return the format of the sum of full gradients."""
     return _of((sim.start, 2, OF_ROUND))
 
 
-def _sums_squares(sim: Simulation) -> bool:
+def _has_squared_norm(sim: Simulation) -> bool:
     return opted_in(sim.strategy.mixing, "mix", ReadsMeanSquare) is not None
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.flower.node import partitions_of
+from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site
 from fedlocal.methods.simulation import AnySimulation
@@ -25,16 +25,16 @@ def round_ranges(
     records: Sequence[RoundRecord], num_clients: int, num_sites: int
 ) -> list[list[list[int]]]:
     """Return for each site the [first, last] ranges of the rounds in which it took part."""
-    site_of = partitions_of(num_clients, num_sites)
+    site_of = map_clients_to_partitions(num_clients, num_sites)
     rounds: list[list[int]] = [[] for _ in range(num_sites)]
     for number, record in enumerate(records, start=1):
         answered = record.clients[(record.steps > 0) | (record.uplink_bytes > 0)]
         for site in np.unique(site_of[answered]).tolist():
             rounds[site].append(number)
-    return [[*_stretches(own)] for own in rounds]
+    return [[*_group_consecutive(own)] for own in rounds]
 
 
-def site_entries(
+def summarize_sites(
     sites: Sequence[Site], records: Sequence[RoundRecord], num_clients: int
 ) -> list[dict[str, Any]]:
     """Return the entry `sites` of a run's summary."""
@@ -51,8 +51,8 @@ def site_entries(
     ]
 
 
-def attendance_lines(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
-    """Yield the lines of the closing message for the `site_entries` of a run."""
+def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
+    """Yield the lines of the closing message for the `summarize_sites` of a run."""
     if all(entry["rounds"] == rounds for entry in entries):
         yield f"every site took part in {f'all {rounds} rounds' if rounds > 1 else 'the round'}"
         return
@@ -66,7 +66,9 @@ def attendance_lines(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator
 def count_updates(records: Sequence[RoundRecord], num_clients: int, num_sites: int) -> list[int]:
     """Return the number of each site's updates in an asynchronous run."""
     senders = np.concatenate([record.clients for record in records])
-    return np.bincount(partitions_of(num_clients, num_sites)[senders], minlength=num_sites).tolist()
+    return np.bincount(
+        map_clients_to_partitions(num_clients, num_sites)[senders], minlength=num_sites
+    ).tolist()
 
 
 def report_attendance(
@@ -75,7 +77,9 @@ def report_attendance(
     """Report each site's rounds, or in an asynchronous run its share of the updates."""
     sites = registry.sites
     if not isinstance(sim, Simulation) or has_cohorts(sim):
-        for line in attendance_lines(site_entries(sites, records, len(sim.clients)), len(records)):
+        for line in format_attendance(
+            summarize_sites(sites, records, len(sim.clients)), len(records)
+        ):
             registry.report(line)
         return
     counts = count_updates(records, len(sim.clients), len(sites))
@@ -86,10 +90,10 @@ def report_attendance(
             log.warning("the model has no update of site %s, and has not seen its data", site.name)
 
 
-def _stretches(numbers: Sequence[int]) -> Iterator[list[int]]:
+def _group_consecutive(numbers: Sequence[int]) -> Iterator[list[int]]:
     """Yield [first, last] for each run of consecutive numbers.
 
-    >>> [*_stretches([1, 2, 3, 7])]
+    >>> [*_group_consecutive([1, 2, 3, 7])]
     [[1, 3], [7, 7]]
     """
     for _, group in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0]):

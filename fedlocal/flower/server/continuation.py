@@ -2,7 +2,11 @@
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.roster import FEWEST_SITES
-from fedlocal.flower.secure.lost_sites import FULL_BATCHES, list_remaining_clients, reads_all_rows
+from fedlocal.flower.secure.lost_sites import (
+    FULL_BATCHES,
+    has_full_batch_client,
+    list_remaining_clients,
+)
 from fedlocal.flower.server.masked_rounds import read_lost_sites
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import named
@@ -32,7 +36,7 @@ def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState)
     lost, count = named(registry.sites[p] for p in new), len(registry.sites)
     if count - len(registry.lost) < FEWEST_SITES:
         raise ConfigError(f"the run has lost {lost}, and masks need {FEWEST_SITES} sites")
-    if reads_all_rows(sim, list_remaining_clients(len(sim.clients), count, registry.lost)):
+    if has_full_batch_client(sim, list_remaining_clients(len(sim.clients), count, registry.lost)):
         raise ConfigError(f"the run has lost {lost}: {FULL_BATCHES}")
     log.warning(
         "the run continues without %s: it skips round %d and resets any control variates. The sums"

@@ -6,7 +6,7 @@ from typing import Any
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.vectors.shared_rows import distinct_rows
+from fedlocal.vectors.shared_rows import get_distinct_rows
 from fedlocal.vectors.trees import leaves
 
 
@@ -41,7 +41,7 @@ class EvaluationCache:
 
 def _identify_state(state: RunState, sites: Sequence[Site]) -> Hashable:
     """Return a key of all that the answers depend on; a state's checkpoint has the same key."""
-    broadcast = distinct_rows((state.server.anchor, state.server.buffers))
+    broadcast = get_distinct_rows((state.server.anchor, state.server.buffers))
     return (
         state.round_index,
         state.clients.counted.tobytes(),

@@ -12,29 +12,29 @@ import numpy as np
 from fedlocal.flower.server.round_requests import Read
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.memory_needs import single_update_readers
-from fedlocal.rounds.messages.formats import link_noise
+from fedlocal.rounds.messages.formats import draw_link_noise
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload
-from fedlocal.rounds.runtime_interface import longest_first
+from fedlocal.rounds.runtime_interface import order_longest_first
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.spill_files import spill_rows
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.memory import LARGEST_BLOCK, return_freed
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.running_sums import is_large, rows_per_block
+from fedlocal.vectors.running_sums import count_rows_per_block, is_large
 from fedlocal.vectors.trees import expand, stack, take, tree_map
 
 
-def are_summed(sim: Simulation, count: int) -> bool:
+def should_sum_uploads(sim: Simulation, count: int) -> bool:
     """Return whether `count` uploads are aggregated as running sums instead of being stacked."""
     return (
         is_large(count, len(sim.start)) and has_cohorts(sim) and not sim.once(single_update_readers)
     )
 
 
-def spill_uploads(sim: Simulation, read: Read, folder: Path | None) -> Read:
+def create_offloading_reader(sim: Simulation, read: Read, folder: Path | None) -> Read:
     """Return a reader that offloads a large model's uploads to files in the folder, if any."""
-    if folder is None or rows_per_block(len(sim.start)) > 1:
+    if folder is None or count_rows_per_block(len(sim.start)) > 1:
         return read
 
     def read_and_spill(client: int, data: bytes) -> Upload:
@@ -59,10 +59,10 @@ def sum_uploads(
     members, like = plan.members[np.isin(plan.members, [*uploads])], sim.start
     choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))
     sums = UploadSums(sim, state, plan, members, choice)
-    for places in longest_first(plan.steps_of(members))[:, None]:
+    for places in order_longest_first(plan.steps_of(members))[:, None]:
         ids = members[places]
         upload = tree_map(lambda t: t.to(like.device)[None], uploads.pop(ids[0]))
-        noise = link_noise(
+        noise = draw_link_noise(
             sim.strategy.uplink, Purpose.UPLINK, ids, plan.round_index, sim.seed, like
         )
         sums.put(places, (upload, noise))

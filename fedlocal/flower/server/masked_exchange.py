@@ -7,16 +7,16 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.refusals import LOST, OUT_OF_RANGE, cause_of, read_refusal
+from fedlocal.flower.refusals import LOST, OUT_OF_RANGE, read_refusal, read_refusal_cause
 from fedlocal.flower.secure.fixed_point import Words, add
 from fedlocal.flower.secure.messages import (
     Shapes,
     Terms,
+    add_terms,
     read_masked,
-    with_terms,
     write_offer_request,
 )
-from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask
+from fedlocal.flower.server.quorum import ATTEMPTS, LONGEST_RETRY, Wait, Write, ask_sites
 from fedlocal.flower.server.round_requests import Request
 from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.utils.arrays import FloatArray
@@ -76,7 +76,7 @@ class MaskedExchange:
         """Ask the sites that have no unused offer; return those that still have none."""
         asked = {p: one for p, one in requests.items() if p not in self._offers}
         content = write_offer_request(self.registry.run_spec, self.registry.token)
-        replies = ask(self.registry, "train", asked, dict.fromkeys(asked, content))
+        replies = ask_sites(self.registry, "train", asked, dict.fromkeys(asked, content))
         for partition, reply in replies.items():
             self._read(partition, reply)
         return requests.keys() - self._offers.keys()
@@ -86,8 +86,8 @@ class MaskedExchange:
     ) -> list[Words]:
         """Attempt one sum, consuming the offers; it is valid if every site sends a new offer."""
         terms = Terms([self._offers.pop(p) for p in sorted(requests)], weights)
-        contents = {p: with_terms(content, terms) for p, content in write(requests).items()}
-        replies = ask(self.registry, "train", requests, contents)
+        contents = {p: add_terms(content, terms) for p, content in write(requests).items()}
+        replies = ask_sites(self.registry, "train", requests, contents)
         self.registry.check_data_faults(requests, replies)
         sums = [np.zeros(shape, np.uint64) for shape in shapes]
         for partition, reply in replies.items():
@@ -97,7 +97,7 @@ class MaskedExchange:
         if len(self._offers) == len(requests) and sums[-1].any():
             log.warning("the masks do not cancel, so the sum is discarded")
             self._offers.clear()
-        failed = {p for p, reply in replies.items() if cause_of(reply) == OUT_OF_RANGE}
+        failed = {p for p, reply in replies.items() if read_refusal_cause(reply) == OUT_OF_RANGE}
         if failed and failed | self._offers.keys() == requests.keys():
             raise OutOfRange(sorted(failed))
         return sums

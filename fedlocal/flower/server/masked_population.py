@@ -10,16 +10,16 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.flower.node import partitions_of
-from fedlocal.flower.secure.only_sums import as_answers, round_weights
-from fedlocal.flower.secure.summands import Summands, of_gradients, of_uploads
+from fedlocal.flower.node import map_clients_to_partitions
+from fedlocal.flower.secure.only_sums import build_summed_answers, compute_round_weights
+from fedlocal.flower.secure.summands import Summands, build_gradient_summands, build_upload_summands
 from fedlocal.flower.server.masked_exchange import MaskedExchange, OutOfRange
 from fedlocal.flower.server.masked_rounds import MaskedRounds
-from fedlocal.flower.server.remote_population import FlowerNodes, count_uploads
+from fedlocal.flower.server.remote_population import FlowerNodes, commit_uploads
 from fedlocal.flower.server.round_requests import RemoteClients, round_requests
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.extensions.guard import Guarded, guard_of
+from fedlocal.rounds.extensions.guard import Guarded, get_guard
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -27,10 +27,10 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree
 
 
-def with_masks(sim: Simulation, registry: SiteRegistry) -> Simulation:
+def add_secure_aggregation(sim: Simulation, registry: SiteRegistry) -> Simulation:
     """Return a run that has passed `check_maskable`, with secure aggregation over these sites."""
     others = [each for each in sim.extensions if not isinstance(each, Guarded)]
-    extensions = MaskedRounds(guard_of(sim), registry.sites, registry.lost), *others
+    extensions = MaskedRounds(get_guard(sim), registry.sites, registry.lost), *others
     return replace(sim, population=MaskedNodes(registry), extensions=extensions)
 
 
@@ -43,19 +43,19 @@ class MaskedNodes(FlowerNodes):
     ) -> tuple[RemoteClients, Answers]:
         if len(plan.members) == 0:
             # The round that is skipped after the loss of a site.
-            return count_uploads(sim, state.clients, plan, {}, plan.members)
-        weights = round_weights(sim, state, plan)
-        means, failed = self._means(sim, state, plan, of_uploads(sim), weights)
+            return commit_uploads(sim, state.clients, plan, {}, plan.members)
+        weights = compute_round_weights(sim, state, plan)
+        means, failed = self._means(sim, state, plan, build_upload_summands(sim), weights)
         counted = np.full(len(sim.clients), plan.round_index)
         remote = state.clients._replace(machines=self.registry.machines(), counted=counted)
-        return remote, as_answers(sim, plan.members, means, weights, failed)
+        return remote, build_summed_answers(sim, plan.members, means, weights, failed)
 
     def gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
         """Return the weighted mean gradient in place of each member's gradient."""
-        plan, weights = plan._replace(gradients_only=True), round_weights(sim, state, plan)
-        (mean,), failed = self._means(sim, state, plan, of_gradients(sim), weights)
+        plan, weights = plan._replace(gradients_only=True), compute_round_weights(sim, state, plan)
+        (mean,), failed = self._means(sim, state, plan, build_gradient_summands(sim), weights)
         if failed.any():
             # The run ends, and names the clients whose rows are not finite.
             mean = torch.where(torch.from_numpy(failed), nan, 0.0).to(mean)[:, None]
@@ -84,5 +84,5 @@ class MaskedNodes(FlowerNodes):
             means, failed = summands.means(sums, sim.start), []
         except OutOfRange as error:
             means, failed = summands.filled(nan, sim.start), error.partitions
-        partitions = partitions_of(len(sim.clients), len(self.registry.sites))
+        partitions = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))
         return means, np.isin(partitions[plan.members], failed)

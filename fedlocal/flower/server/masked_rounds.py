@@ -5,16 +5,16 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from fedlocal.flower.node import partitions_of
+from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.flower.secure.fixed_point import largest
 from fedlocal.flower.secure.lost_sites import list_remaining_clients
-from fedlocal.flower.secure.messages import reply_nbytes, terms_nbytes
-from fedlocal.flower.secure.summands import of_gradients, of_uploads
+from fedlocal.flower.secure.messages import count_reply_bytes, count_terms_bytes
+from fedlocal.flower.secure.summands import build_gradient_summands, build_upload_summands
 from fedlocal.flower.sites import Site, named
 from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.extensions.guard import Guarded, is_finite, reason
-from fedlocal.rounds.messages.summed import finite_reports
-from fedlocal.rounds.region_rows import initial_server
+from fedlocal.rounds.messages.summed import has_finite_reports
+from fedlocal.rounds.region_rows import init_compact_server
 from fedlocal.rounds.run_state import NO_CLIENTS, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
@@ -54,9 +54,13 @@ class MaskedRounds(Guarded):
             now = now._replace(received=now.received._replace(info=info))
         members, sites = now.plan.members, len(self.sites) - len(self.lost)
         exchanges = sim.strategy.correction.needs_gradient_exchange
-        sums = [of_uploads(sim), of_gradients(sim)] if exchanges else [of_uploads(sim)]
-        up = self._shares(sim, sum(reply_nbytes(one.shapes) for one in sums))[members]
-        terms = self._shares(sim, len(sums) * terms_nbytes(sites, len(members)))[members]
+        sums = (
+            [build_upload_summands(sim), build_gradient_summands(sim)]
+            if exchanges
+            else [build_upload_summands(sim)]
+        )
+        up = self._shares(sim, sum(count_reply_bytes(one.shapes) for one in sums))[members]
+        terms = self._shares(sim, len(sums) * count_terms_bytes(sites, len(members)))[members]
         down = now.record.downlink_bytes + terms
         return now._replace(record=now.record._replace(uplink_bytes=up, downlink_bytes=down))
 
@@ -69,7 +73,9 @@ class MaskedRounds(Guarded):
         server = state.server
         if any(True for _ in leaves(sim.fresh_client().correction)):
             # FedDyn keeps the mean of the clients' variables in its outer optimizer.
-            fresh = initial_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
+            fresh = init_compact_server(
+                sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers
+            )
             outer = sim.strategy.outer.init(server.anchor)
             server = server._replace(correction=fresh.correction, outer=outer)
         extensions = {**dict(state.extensions), _LOST: tuple(sorted(self.lost))}
@@ -79,10 +85,10 @@ class MaskedRounds(Guarded):
         """Return the reason why the round has diverged; "" if it has not."""
         if now.answers.uploads is None:
             return ""
-        failed = ~finite_reports(now.answers.uploads).numpy()
+        failed = ~has_finite_reports(now.answers.uploads).numpy()
         # Without a sum the run cannot continue, even if the guard is off.
         if failed.any():
-            owners = partitions_of(len(sim.clients), len(self.sites))
+            owners = map_clients_to_partitions(len(sim.clients), len(self.sites))
             partitions = np.unique(owners[now.answers.members[failed]]).tolist()
             return (
                 f"a number at {named(self.sites[p] for p in partitions)} is not finite, or too"
@@ -94,5 +100,5 @@ class MaskedRounds(Guarded):
 
     def _shares(self, sim: Simulation, nbytes: int) -> IntArray:
         """Divide the bytes of each site's one message among its clients, [K]."""
-        counts = np.bincount(partitions_of(len(sim.clients), len(self.sites)))
+        counts = np.bincount(map_clients_to_partitions(len(sim.clients), len(self.sites)))
         return np.concatenate([(nbytes + np.arange(n)) // n for n in counts])

@@ -9,12 +9,12 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedlocal.flower.method_payloads import NOTHING, read_set_scores, read_update, write_payload
-from fedlocal.flower.node import FRESH, Delivery, partitions_of
+from fedlocal.flower.node import FRESH, Delivery, map_clients_to_partitions
 from fedlocal.flower.records import TrainRequest, write_train_request
 from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.remote_population import RemoteSites
-from fedlocal.flower.server.round_requests import RemoteClients, Request, state_expected_data
-from fedlocal.flower.server.site_data import DataChanged, unadopted
+from fedlocal.flower.server.round_requests import RemoteClients, Request, add_expected_data
+from fedlocal.flower.server.site_data import DataChanged, list_changed_sites
 from fedlocal.methods.batch_positions import read_positions
 from fedlocal.methods.packing import Packed, view
 from fedlocal.methods.simulation import (
@@ -87,7 +87,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
     ) -> dict[int, Request]:
         """Return the requests to these clients' sites, by partition; without steps, to evaluate."""
         members, requests = np.array(sorted(ids), dtype=np.int64), {}
-        places = partitions_of(len(sim.clients), len(self.registry.sites))[members]
+        places = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))[members]
         for partition in np.unique(places).tolist():
             own = members[places == partition]
             # The steps only place the round in the schedule; 0 marks an evaluation.
@@ -125,7 +125,7 @@ class MethodNodes(RemoteSites, MethodPopulation):
                 TrainRequest(remote.run, self.registry.run_spec, delivery),
                 positions=None if positions is None else positions[members],
             )
-            contents[partition] = state_expected_data(content, self.registry.sites[partition])
+            contents[partition] = add_expected_data(content, self.registry.sites[partition])
         return contents
 
     def _write_with_data(
@@ -136,6 +136,6 @@ class MethodNodes(RemoteSites, MethodPopulation):
         positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
         """Write the requests; raise DataChanged if a site has other data."""
-        if unadopted(self.registry):
+        if list_changed_sites(self.registry):
             raise DataChanged
         return self.write_requests(state, messages, requests, positions)

@@ -9,8 +9,8 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from fedlocal.flower.method_payloads import NOTHING
-from fedlocal.flower.node import FRESH, Delivery, clients_of
-from fedlocal.flower.node_models import closing_records, write_global_model
+from fedlocal.flower.node import FRESH, Delivery, list_partition_clients
+from fedlocal.flower.node_models import write_closing_records, write_global_model
 from fedlocal.flower.records import RunSpec, TrainRequest, write_train_request
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.quorum import Write, gather
@@ -20,10 +20,10 @@ from fedlocal.flower.sites import named
 from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation, MethodState
 from fedlocal.rounds.evaluations.evaluated_model import (
+    can_client_models_differ,
     consensus,
-    evaluation_plan,
-    has_own_models,
-    have_own_rows,
+    has_per_client_models,
+    plan_evaluation,
 )
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
@@ -55,7 +55,7 @@ def deliver_models(
     """
     sites, done = registry.sites, state.round_index
     clients = {
-        partition: clients_of(len(sim.clients), partition, len(sites))
+        partition: list_partition_clients(len(sim.clients), partition, len(sites))
         for partition, site in enumerate(sites)
         if site.keeps_models and site.model_round != done
     }
@@ -64,17 +64,17 @@ def deliver_models(
         return True
     guarantee = None if sim.account is None else get_guarantee(sim.account.report(done))
     ids = np.concatenate([*clients.values()])
-    closing = closing_records(name, is_finished, guarantee)
+    closing = write_closing_records(name, is_finished, guarantee)
     if isinstance(sim, MethodSimulation):
         is_personal = sim.keeps_models
         requests, write_requests = _prepare_method_requests(sim, state, ids.tolist())
     else:
         is_personal = is_personalized(sim, state)
-        requests = round_requests(sim, state.clients, evaluation_plan(state, ids))
+        requests = round_requests(sim, state.clients, plan_evaluation(state, ids))
         if is_personal:
             write_requests = partial(request_contents, sim, state, registry.run_spec, sites=sites)
         else:
-            params = _global_model(sim, state, folder)
+            params = _load_global_model(sim, state, folder)
             closing.update(write_global_model(sim, params, state.server.buffers, done))
             write_requests = partial(_write_without_broadcast, state, registry.run_spec)
 
@@ -127,13 +127,13 @@ def _prepare_method_requests(
 
 def is_personalized(sim: Simulation, state: RunState) -> bool:
     """Return whether each client is meant to use a personalized model."""
-    is_separate = have_own_rows(sim, state) and sim.hooks.suits_clients
+    is_separate = can_client_models_differ(sim, state) and sim.hooks.suits_clients
     return sim.has_personal or sim.strategy.companion is not None or is_separate
 
 
-def _global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor:
+def _load_global_model(sim: Simulation, state: RunState, folder: Path) -> Tensor:
     """Return the global model [P]; a mean of the clients' models is not collected again."""
     file = folder / MODEL
-    if has_own_models(sim) and file.exists():
+    if has_per_client_models(sim) and file.exists():
         return sim.objective.spec.flat(load_file(file, str(sim.start.device)), sim.start)
     return consensus(sim, state)

@@ -21,7 +21,7 @@ def resolve_aliases(overrides: str) -> str:
     return overrides if stored == given else shlex.join(stored)
 
 
-def with_preparation(overrides: str) -> str:
+def inline_preprocessing(overrides: str) -> str:
     """Return overrides that inline the public preprocessing file, which the nodes do not have.
 
     Nodes without local data read all files of a run at the same paths as the server.

@@ -17,13 +17,13 @@ from fedlocal.slots.mixing.on_graph import EncodedOnGraph
 
 def describe_simulated_savings(sim: Simulation) -> str:
     """Return one line on what a deployment sends beyond the ledger, or waits for; "" if nothing."""
-    savings = ", ".join([*_list_bytes(sim), *_list_waits(sim)])
+    savings = ", ".join([*_list_traffic_savings(sim), *_list_time_savings(sim)])
     if not savings:
         return ""
     return f"in a deployment, these savings exist only on the simulated clock: {savings}"
 
 
-def _list_bytes(sim: Simulation) -> Iterator[str]:
+def _list_traffic_savings(sim: Simulation) -> Iterator[str]:
     mixing = sim.strategy.mixing
     links = mixing.links(0, len(sim.clients))
     counts_messages = type(mixing).message_counts is not Mixing.message_counts
@@ -42,7 +42,7 @@ def _list_bytes(sim: Simulation) -> Iterator[str]:
         yield "rounds without messages (models pass the server in every round)"
 
 
-def _list_waits(sim: Simulation) -> Iterator[str]:
+def _list_time_savings(sim: Simulation) -> Iterator[str]:
     if not has_cohorts(sim) and not has_real_order(sim):
         yield "asynchrony (sites wait for the simulated order; see runtime.arrivals=real)"
     if sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay:

@@ -3,13 +3,13 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from fedlocal.data.tables.machines.agreement import check_alike
+from fedlocal.data.tables.machines.agreement import check_machines_agree
 from fedlocal.flower.handshake import Greeting, Objection
 from fedlocal.flower.site_scoring import read_decision
 from fedlocal.flower.sites import Site
 
 
-def objection_to(
+def find_objection(
     greeting: Greeting,
     sites: Sequence[Site],
     greetings: Mapping[int, Greeting],
@@ -52,7 +52,7 @@ def objection_to(
     outlines = {name: text for name, text in outlines.items() if text}
     try:
         read_decision(machine.outline)
-        check_alike({"the server": outline} | outlines | {own: machine.outline})
+        check_machines_agree({"the server": outline} | outlines | {own: machine.outline})
     except ValueError as error:
         return Objection(str(error), is_lasting=True)
     return None
@@ -70,7 +70,7 @@ def sort_by_agreement(greetings: Sequence[Greeting]) -> list[Greeting]:
 
 def _are_alike(outline: str, other: str) -> bool:
     try:
-        check_alike({"one": outline, "other": other})
+        check_machines_agree({"one": outline, "other": other})
     except ValueError:
         return False
     return True

@@ -10,7 +10,7 @@ from flwr.app import RecordDict
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.processes import MARK
-from fedlocal.flower.eager_steps import follow_node
+from fedlocal.flower.eager_steps import adopt_node_trace_status
 from fedlocal.flower.inline_payloads import inline_payloads, restore_payloads
 from fedlocal.flower.refusals import (
     CHANGES,
@@ -18,11 +18,11 @@ from fedlocal.flower.refusals import (
     NOT_COMPUTED,
     SPENT,
     BudgetSpent,
-    cause_of,
     read_refusal,
+    read_refusal_cause,
 )
 from fedlocal.flower.secure.messages import NEW_OFFER
-from fedlocal.flower.server.round_requests import Read, Request, read_values, settle
+from fedlocal.flower.server.round_requests import Read, Request, process_replies, read_values
 from fedlocal.flower.server.site_registry import LONGEST_PAUSE, SiteRegistry
 from fedlocal.flower.sites import named
 from fedlocal.flower.transport import stream_replies
@@ -31,7 +31,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.trace_status import TraceStatus
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.escaping import visible
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
 from fedlocal.vectors.running_sums import LARGEST_STACK
@@ -94,9 +94,11 @@ def gather(
         present = registry.present()
         registry.check_data_faults(watched, {}, len(counted) - needed)
         asked = {p: request for p, request in pending.items() if p in present}
-        reader = _ReplyReader(read, _count_replies_at_once(sim), {})
-        replies = ask(registry, kind, asked, write(asked), reader, tracing)
-        settled = settle(sim, asked, replies, read, registry.sites, may_reset, reader.values)
+        reader = _ReplyReader(read, _count_parallel_downloads(sim), {})
+        replies = ask_sites(registry, kind, asked, write(asked), reader, tracing)
+        settled = process_replies(
+            sim, asked, replies, read, registry.sites, may_reset, reader.values
+        )
         registry.check_data_faults(watched, replies, len(counted) - needed)
         refusals |= replies
         values |= settled.values
@@ -106,7 +108,9 @@ def gather(
             registry.sites[partition].note_answer()
         # These sites gave a fixable cause, so they are retried even if enough others answered.
         mended = {
-            p for p, again in settled.again.items() if _is_mended(asked[p], again, replies.get(p))
+            p
+            for p, again in settled.again.items()
+            if _can_retry_succeed(asked[p], again, replies.get(p))
         }
         pending = {p: one for p, one in (pending | settled.again).items() if p not in answered}
         if len(answered & counted) >= needed:
@@ -124,7 +128,7 @@ def gather(
     return values, reached
 
 
-def _count_replies_at_once(sim: AnySimulation) -> int | None:
+def _count_parallel_downloads(sim: AnySimulation) -> int | None:
     return max(1, LARGEST_STACK // len(sim.start)) if isinstance(sim, Simulation) else None
 
 
@@ -148,13 +152,13 @@ class Wait:
             self._awaited = missing
             registry.mark_awaited(missing)
             registry.save()
-            needed = count_of(self._needed, "site")
+            needed = format_count(self._needed, "site")
             log.warning("the round needs %s, and waits for %s", needed, named(sites))
         registry.wait(self._seconds)
         self._seconds = min(2 * self._seconds, longest)
 
 
-def ask(
+def ask_sites(
     registry: SiteRegistry,
     kind: str,
     asked: dict[int, Request],
@@ -179,10 +183,10 @@ def ask(
     ):
         # If this site refuses, the others do not pay for a round that cannot count.
         others = {p: one for p, one in asked.items() if p != first}
-        replies = ask(registry, kind, {first: asked[first]}, contents, reader, tracing)
+        replies = ask_sites(registry, kind, {first: asked[first]}, contents, reader, tracing)
         # Its budget has been raised, or its reply is lost.
         del record.steps_left[first]
-        return replies | ask(registry, kind, others, contents, reader, tracing)
+        return replies | ask_sites(registry, kind, others, contents, reader, tracing)
     if record is not None:
         record.charge(plans)
     partitions = {registry.node_of(p): p for p in asked}
@@ -203,7 +207,7 @@ def ask(
         partition = partitions[node]
         restore_payloads(content)
         if tracing is not None:
-            follow_node(tracing, content, registry.sites[partition].name)
+            adopt_node_trace_status(tracing, content, registry.sites[partition].name)
         if reader is None or read_refusal(content):
             replies[partition] = content
         else:
@@ -213,10 +217,12 @@ def ask(
             for arrays in content.array_records.values():
                 arrays.clear()
     for partition, content in replies.items():
-        if cause_of(content) in CHANGES:
+        if read_refusal_cause(content) in CHANGES:
             registry.dismiss(partition)
     if record is not None:
-        record.refund({p: plans[p] for p, one in replies.items() if cause_of(one) in NOT_COMPUTED})
+        record.refund(
+            {p: plans[p] for p, one in replies.items() if read_refusal_cause(one) in NOT_COMPUTED}
+        )
     # The bytes of this exchange count even if its round is never completed.
     registry.save()
     check_declined(registry, replies)
@@ -241,8 +247,8 @@ def check_declined(registry: SiteRegistry, replies: dict[int, RecordDict]) -> No
             raise BudgetSpent(reason) if has_budget else ConfigError(reason)
 
 
-def _is_mended(before: Request, again: Request, reply: RecordDict | None) -> bool:
+def _can_retry_succeed(before: Request, again: Request, reply: RecordDict | None) -> bool:
     """Return whether the next request to a site can succeed where the last one failed."""
     is_other = (before.whole, before.afresh) != (again.whole, again.afresh)
-    has_changed = reply is not None and cause_of(reply) in CHANGES
+    has_changed = reply is not None and read_refusal_cause(reply) in CHANGES
     return is_other or (has_changed and again.attempts < ATTEMPTS)

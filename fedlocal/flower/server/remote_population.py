@@ -12,33 +12,41 @@ from flwr.app import RecordDict
 from rich.filesize import decimal
 from torch import Tensor
 
-from fedlocal.flower.node import FRESH, partitions_of
+from fedlocal.flower.node import FRESH, map_clients_to_partitions
 from fedlocal.flower.records import read_score
-from fedlocal.flower.server.attendance import site_entries
+from fedlocal.flower.server.attendance import summarize_sites
 from fedlocal.flower.server.evaluation_cache import EvaluationCache
-from fedlocal.flower.server.large_uploads import are_summed, spill_uploads, sum_uploads
+from fedlocal.flower.server.large_uploads import (
+    create_offloading_reader,
+    should_sum_uploads,
+    sum_uploads,
+)
 from fedlocal.flower.server.quorum import gather
 from fedlocal.flower.server.round_requests import (
     Read,
     RemoteClients,
     Request,
-    model_reader,
+    create_model_reader,
+    create_upload_reader,
     request_contents,
     round_requests,
-    upload_reader,
 )
-from fedlocal.flower.server.site_data import DataChanged, unadopted
+from fedlocal.flower.server.site_data import DataChanged, list_changed_sites
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import are_numbered
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.client_columns import is_optional_score, list_client_metrics, metrics_of
+from fedlocal.rounds.client_columns import (
+    is_optional_score,
+    list_client_metrics,
+    list_metric_directions,
+)
 from fedlocal.rounds.clock.arrivals import is_live
-from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.exchanged_bytes import CountsEvaluations, summarize_count
+from fedlocal.rounds.exchanged_bytes import CountsEvaluations, summarize_byte_count
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.messages.formats import link_noise
+from fedlocal.rounds.messages.formats import draw_link_noise
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.sites import OnSites
@@ -114,7 +122,9 @@ class RemoteSites(OnSites, CountsEvaluations):
 
     def _summary(self, sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
         sites = self.registry.sites
-        entries: dict[str, Any] = {"sites": site_entries(sites, ledger.records, len(sim.clients))}
+        entries: dict[str, Any] = {
+            "sites": summarize_sites(sites, ledger.records, len(sim.clients))
+        }
         if sim.clients.here is not None and not all(site.examples for site in sites):
             weights = zip(sites, sim.clients.counts.tolist(), strict=True)
             entries["client_weights"] = [
@@ -124,12 +134,12 @@ class RemoteSites(OnSites, CountsEvaluations):
             entries["clock_decided"] = "the data of a site changed during the run"
         if self.registry.folder is not None:
             count = self.registry.exchanged
-            entries |= summarize_count(count.total, count.first_round)
+            entries |= summarize_byte_count(count.total, count.first_round)
         return entries
 
     def _site_names(self, sim: AnySimulation) -> tuple[str, ...] | None:
         sites = self.registry.sites
-        places = partitions_of(len(sim.clients), len(sites)).tolist()
+        places = map_clients_to_partitions(len(sim.clients), len(sites)).tolist()
         return None if are_numbered(sites) else tuple(sites[place].name for place in places)
 
 
@@ -147,15 +157,15 @@ class FlowerNodes(RemoteSites):
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[RemoteClients, Answers]:
         """See `Population.train`."""
-        read = upload_reader(sim, plan)
-        if are_summed(sim, len(plan.members)):
-            read = spill_uploads(sim, read, self.registry.folder)
+        read = create_upload_reader(sim, plan)
+        if should_sum_uploads(sim, len(plan.members)):
+            read = create_offloading_reader(sim, read, self.registry.folder)
         uploads, reached = self.request_training(sim, state, plan, read)
         remote = state.clients._replace(machines=self.registry.machines())
-        if not are_summed(sim, len(uploads)):
-            return count_uploads(sim, remote, plan, uploads, reached)
+        if not should_sum_uploads(sim, len(uploads)):
+            return commit_uploads(sim, remote, plan, uploads, reached)
         answers = sum_uploads(sim, state, plan, uploads, reached)
-        return _count_round(remote, plan, answers.members), answers
+        return _commit_round(remote, plan, answers.members), answers
 
     def revert(self, clients: RemoteClients, before: RemoteClients, ids: IntArray) -> RemoteClients:
         """See `Population.revert`. The next request names the round from which a node resumes."""
@@ -171,24 +181,24 @@ class FlowerNodes(RemoteSites):
         A client that does not answer is not asked to train either.
         """
         plan = plan._replace(gradients_only=True)
-        found, _ = self.request_training(sim, state, plan, model_reader(sim, plan))
+        found, _ = self.request_training(sim, state, plan, create_model_reader(sim, plan))
         members = plan.members[np.isin(plan.members, list(found))]
         none = sim.start.new_zeros(0, len(sim.start))
         return members, torch.stack([found[int(c)] for c in members]) if found else none
 
     def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
-        """See `Population.losses`. `check_messages` has refused samplings that need them."""
+        """See `Population.losses`. `check_flower_messages` has refused samplings that need them."""
         raise NotImplementedError
 
     def models(self, sim: Simulation, state: RunState) -> Tensor:
         """See `Population.models`. The ledger does not count these transfers."""
         everyone = np.arange(len(sim.clients))
-        if not has_own_models(sim):
+        if not has_per_client_models(sim):
             # Clients without personal state start from the broadcast.
             ids = torch.from_numpy(everyone).to(sim.start.device)
             return broadcast_rows(state.server.anchor, ids)
-        plan = evaluation_plan(state, everyone)
-        read = model_reader(sim, plan)
+        plan = plan_evaluation(state, everyone)
+        read = create_model_reader(sim, plan)
         models = self._evaluate(sim, state, plan, read, least=None)
         return torch.stack([models[int(c)] for c in everyone])
 
@@ -201,12 +211,12 @@ class FlowerNodes(RemoteSites):
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """See `Population.scores`. The clients' test examples stay on their nodes."""
-        names = list_client_metrics(sim, metrics_of(sim))
+        names = list_client_metrics(sim, list_metric_directions(sim))
 
         def read(client: int, data: bytes) -> ClientScore:
             return read_score(data, names, lambda name: is_optional_score(sim, name))
 
-        plan = evaluation_plan(state, ids, scores=True)
+        plan = plan_evaluation(state, ids, scores=True)
         scores = self._evaluate(sim, state, plan, read, self.min_nodes)
         return {int(client): scores[client] for client in ids if client in scores}
 
@@ -252,7 +262,7 @@ class FlowerNodes(RemoteSites):
     ) -> dict[int, RecordDict]:
         """Write the requests; raise DataChanged if a site has joined or has other data."""
         registry = self.registry
-        if unadopted(registry):
+        if list_changed_sites(registry):
             raise DataChanged
         return request_contents(sim, state, registry.run_spec, requests, registry.sites)
 
@@ -261,10 +271,10 @@ def needs_all_sites(sim: AnySimulation) -> bool:
     """Return whether the rounds or their evaluations need every client."""
     if not isinstance(sim, Simulation) or is_live(sim.clock):
         return False
-    return sim.strategy.needs_everyone or has_own_models(sim)
+    return sim.strategy.needs_everyone or has_per_client_models(sim)
 
 
-def count_uploads(
+def commit_uploads(
     sim: Simulation,
     remote: RemoteClients,
     plan: RoundPlan,
@@ -276,13 +286,13 @@ def count_uploads(
     rows = [tree_map(lambda t: t.to(sim.start.device), uploads[int(c)]) for c in members]
     stacked = stack(rows) if rows else None
     # The nodes drew the same noise from the seed.
-    noise = link_noise(
+    noise = draw_link_noise(
         sim.strategy.uplink, Purpose.UPLINK, members, plan.round_index, sim.seed, sim.start
     )
-    return _count_round(remote, plan, members), Answers(members, reached, stacked, noise)
+    return _commit_round(remote, plan, members), Answers(members, reached, stacked, noise)
 
 
-def _count_round(remote: RemoteClients, plan: RoundPlan, members: IntArray) -> RemoteClients:
+def _commit_round(remote: RemoteClients, plan: RoundPlan, members: IntArray) -> RemoteClients:
     counted = remote.counted.copy()
     counted[members] = plan.round_index
     return remote._replace(counted=counted)

@@ -9,8 +9,8 @@ from flwr.app import RecordDict
 from torch import Tensor
 
 from fedlocal.flower.eager_steps import mark_eager
-from fedlocal.flower.node import FRESH, Delivery, clients_of
-from fedlocal.flower.node_data import DATA, expected_data
+from fedlocal.flower.node import FRESH, Delivery, list_partition_clients
+from fedlocal.flower.node_data import DATA, write_expected_data
 from fedlocal.flower.noise_reports import write_expected_noise
 from fedlocal.flower.records import (
     BROADCAST,
@@ -70,7 +70,7 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
     """Return the request to each partition's node; none for nodes without a sampled client."""
     requests = {}
     for partition in range(len(remote.machines)):
-        here = clients_of(len(sim.clients), partition, len(remote.machines))
+        here = list_partition_clients(len(sim.clients), partition, len(remote.machines))
         invited, members = np.isin(plan.invited, here), np.isin(plan.members, here)
         current = plan.current[invited]
         part = plan._replace(
@@ -122,18 +122,18 @@ def request_contents(
         if isinstance(sim.account, SiteAccount):
             write_expected_noise(content, sim.account.sites[partition][1])
         mark_eager(content, sim.tracing)
-        contents[partition] = state_expected_data(content, sites[partition])
+        contents[partition] = add_expected_data(content, sites[partition])
     return contents
 
 
-def state_expected_data(content: RecordDict, site: Site) -> RecordDict:
+def add_expected_data(content: RecordDict, site: Site) -> RecordDict:
     """Add to a request which local data the run uses at a site, if any; return the content."""
     if site.examples:
-        content[DATA] = expected_data(site.examples, site.data_version)
+        content[DATA] = write_expected_data(site.examples, site.data_version)
     return content
 
 
-def upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
+def create_upload_reader(sim: Simulation, plan: RoundPlan) -> Read:
     """Return the reader of the members' uploads."""
 
     def read(client: int, data: bytes) -> Upload:
@@ -152,7 +152,7 @@ def create_payload_reader(sim: Simulation, plan: RoundPlan) -> Read:
     return read
 
 
-def model_reader(sim: Simulation, plan: RoundPlan) -> Read:
+def create_model_reader(sim: Simulation, plan: RoundPlan) -> Read:
     """Return the reader of the members' models or gradients."""
 
     def read(client: int, data: bytes) -> Tensor:
@@ -172,7 +172,7 @@ class Settled(NamedTuple):
     again: dict[int, Request]
 
 
-def settle(
+def process_replies(
     sim: AnySimulation,
     pending: dict[int, Request],
     replies: dict[int, RecordDict],
@@ -236,7 +236,7 @@ def _outcome(
         if cause == STALE and not request.whole:
             again = request._replace(whole=True)
         elif cause == LOST and may_reset and not request.afresh:
-            again = _afresh(sim, request, text, site)
+            again = _request_state_reset(sim, request, text, site)
         return Outcome({}, False, again)
     return _accept_values(request, read_values(request.plan, content, read, site))
 
@@ -270,7 +270,7 @@ def _round(plan: RoundPlan) -> str:
     return f"round {plan.round_index + (not is_evaluation)}"
 
 
-def _afresh(sim: AnySimulation, request: Request, text: str, site: str) -> Request:
+def _request_state_reset(sim: AnySimulation, request: Request, text: str, site: str) -> Request:
     """Return a request that resets the clients' states, if the strategy allows it.
 
     A lost residual or momentum buffer costs some progress; a drift, a control variate or a model

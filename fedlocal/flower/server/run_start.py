@@ -13,19 +13,19 @@ from fedlocal.flower.records import RunSpec
 from fedlocal.flower.run_parts import describe_parts, digest_shared_run
 from fedlocal.flower.runtime import check_clients_per_node, is_masked
 from fedlocal.flower.secure.maskable import check_maskable, check_sites
-from fedlocal.flower.server.node_overrides import with_preparation
+from fedlocal.flower.server.node_overrides import inline_preprocessing
 from fedlocal.flower.server.remote_population import needs_all_sites
 from fedlocal.flower.server.round_requests import RemoteClients
-from fedlocal.flower.server.site_data import adopt_data, compare_sites, needs_all_counts
+from fedlocal.flower.server.site_data import adopt_data, compare_sites, explain_need_for_counts
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Site, load_payload_count, load_sites, named
 from fedlocal.jobs.provenance import load_origin
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock.arrivals import is_live
-from fedlocal.rounds.empty_columns import check_measured, empty_columns
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models
+from fedlocal.rounds.empty_columns import check_columns_measured, list_empty_columns
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models
 from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.messages.payload import check_messages
+from fedlocal.rounds.messages.payload import check_flower_messages
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
@@ -47,23 +47,23 @@ def create_registry(
     """
     sim = job.simulation
     if isinstance(sim, Simulation):
-        _check_slots(sim, is_masked(job))
-    run_spec = RunSpec(with_preparation(overrides), digest_shared_run(sim))
+        _check_strategy_run(sim, is_masked(job))
+    run_spec = RunSpec(inline_preprocessing(overrides), digest_shared_run(sim))
     own = add_schema(outline(job.preparation), job.schema)
     return SiteRegistry(
         grid, run_spec, timeout_seconds, patience_seconds, outline=own, parts=describe_parts(sim)
     )
 
 
-def _check_slots(sim: Simulation, has_masks: bool) -> None:
+def _check_strategy_run(sim: Simulation, has_masks: bool) -> None:
     if has_masks:
         check_maskable(sim)
-    check_messages(sim)
-    check_measured(sim, away=True)
+    check_flower_messages(sim)
+    check_columns_measured(sim, away=True)
     if sim.has_personal:
         log.warning(
             "the columns %s stay empty: personalized parts of the model never leave their machines",
-            ", ".join(empty_columns(sim, away=True)),
+            ", ".join(list_empty_columns(sim, away=True)),
         )
 
 
@@ -98,7 +98,7 @@ def restore_sites(registry: SiteRegistry, folder: Path) -> int:
     return done
 
 
-def meet_sites(
+def wait_for_sites(
     job: Job, registry: SiteRegistry, min_nodes: int | None, is_finished: bool = False
 ) -> None:
     """Wait for the sites that a run needs to start, or to resume if the registry has its sites.
@@ -110,7 +110,7 @@ def meet_sites(
     sim, is_new = job.simulation, not registry.sites
     needs_all = needs_all_sites(sim) or is_masked(job)
     min_nodes = None if registry.lost else min_nodes
-    reason = needs_all_counts(sim) if is_new else ""
+    reason = explain_need_for_counts(sim) if is_new else ""
     if reason and min_nodes is not None:
         log.warning("the run starts only with all sites, because %s", reason)
 
@@ -156,7 +156,7 @@ def _check_min_nodes(sim: AnySimulation, min_nodes: int | None, count: int) -> N
 
 def has_models_on_nodes(sim: AnySimulation) -> bool:
     """Return whether the clients keep the models that the run evaluates."""
-    return sim.keeps_models if isinstance(sim, MethodSimulation) else has_own_models(sim)
+    return sim.keeps_models if isinstance(sim, MethodSimulation) else has_per_client_models(sim)
 
 
 def warn_of_limits(job: Job) -> None:

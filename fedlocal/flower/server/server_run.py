@@ -16,7 +16,7 @@ from fedlocal.config.compose import Composed, compose, describe_run
 from fedlocal.config.errors import ConfigError
 from fedlocal.config.scoring import build_scoring
 from fedlocal.config.stored_split import keep_split
-from fedlocal.config.unused_settings import with_lengths
+from fedlocal.config.unused_settings import fill_step_counts
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.refusals import BudgetSpent
 from fedlocal.flower.roster import FEWEST_SITES
@@ -27,7 +27,7 @@ from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.attendance import report_attendance
 from fedlocal.flower.server.continuation import check_continuation, mark_lost_sites
 from fedlocal.flower.server.evaluation_cache import EvaluationCache
-from fedlocal.flower.server.masked_population import with_masks
+from fedlocal.flower.server.masked_population import add_secure_aggregation
 from fedlocal.flower.server.method_population import MethodNodes
 from fedlocal.flower.server.model_delivery import deliver_models, is_personalized
 from fedlocal.flower.server.node_overrides import resolve_aliases
@@ -37,8 +37,8 @@ from fedlocal.flower.server.run_start import (
     check_same_arrivals,
     create_registry,
     has_models_on_nodes,
-    meet_sites,
     restore_sites,
+    wait_for_sites,
     warn_of_limits,
 )
 from fedlocal.flower.server.site_data import (
@@ -65,7 +65,7 @@ from fedlocal.rounds.exchanged_bytes import EXCHANGED_BYTES
 from fedlocal.rounds.extensions.base import has_cohorts
 from fedlocal.rounds.ledger import load_ledger
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.progress import Progress, with_whole_stacks
+from fedlocal.rounds.progress import Progress, expand_shared_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.checkpoint import (
     Checkpoint,
@@ -73,11 +73,11 @@ from fedlocal.runs.checkpoints.checkpoint import (
     load_checkpoint,
     save_checkpoint,
 )
-from fedlocal.runs.checkpoints.private_resume import as_resumed
+from fedlocal.runs.checkpoints.private_resume import build_resumed_simulation
 from fedlocal.runs.method_trainer import create_trainer
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence, replace_summary
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.tracking.stdout import Echo
 from fedlocal.utils.checksums import renew_checksums
 from fedlocal.utils.reading import read_json
@@ -106,7 +106,7 @@ class RunLocation:
     is_simulated: bool
 
 
-def serve(grid: Grid, line: str, place: RunLocation) -> bool:
+def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
     """Run a line of overrides on the nodes of a grid; return False if the operator stopped it.
 
     Raises:
@@ -167,7 +167,7 @@ class _ServerRun:
             append_event(registry.folder, f"run {registry.token[:8]} {start}")
         if is_masked(self.job):
             self._leave_out_lost_sites(is_finished)
-        meet_sites(self.job, registry, self.min_nodes, is_finished)
+        wait_for_sites(self.job, registry, self.min_nodes, is_finished)
         if not is_finished:
             # Before a private run is charged for a restart.
             check_changes(self.job, registry, done)
@@ -240,7 +240,7 @@ class _ServerRun:
             log.warning(
                 "no global model is written: it is a mean over all sites, and one is absent"
             )
-            if not is_personalized(job.slots, with_whole_stacks(progress).state):
+            if not is_personalized(job.slots, expand_shared_rows(progress).state):
                 return
         self._deliver(job, saved, is_finished=False)
 
@@ -292,7 +292,7 @@ class _ServerRun:
     def _create_origin(self, cfg: DictConfig) -> tuple[Origin, Collection[str]]:
         """Return the origin of the run, and the settings that it does not read."""
         described = self._about(cfg)
-        unread = with_lengths(described["used"], self.job.simulation)
+        unread = fill_step_counts(described["used"], self.job.simulation)
         return origin_of(described["overrides"], described["config"]), unread
 
     def _count_requests(self, sim: Simulation, cfg: DictConfig) -> Simulation:
@@ -327,7 +327,7 @@ class _ServerRun:
         else:
             sim = self._count_requests(sim, cfg) if isinstance(sim.account, SiteAccount) else sim
             sim = replace(sim, population=self._create_nodes(sim, least))
-            sim = with_masks(sim, self.registry) if is_masked(job) else sim
+            sim = add_secure_aggregation(sim, self.registry) if is_masked(job) else sim
         if has_models_on_nodes(sim):
             sim = replace(sim, keep_best=None)
         job = replace(
@@ -377,14 +377,14 @@ class _ServerRun:
 
     def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
         sim, state = job.simulation, saved.progress.state
-        sim = as_resumed(sim, saved.progress) if isinstance(sim, Simulation) else sim
+        sim = build_resumed_simulation(sim, saved.progress) if isinstance(sim, Simulation) else sim
         folder, name = self.place.folder, self.place.name
         return deliver_models(sim, self.registry, state, folder, name, is_finished)
 
 
 def _build_result(sim: AnySimulation, progress: Progress) -> Result:
     """Return the result of a stopped run, without asking the sites for scores."""
-    progress = with_whole_stacks(progress._replace(best=None))
+    progress = expand_shared_rows(progress._replace(best=None))
     if isinstance(sim, Simulation):
-        return result_of(as_resumed(sim, progress), progress, evaluate=False)
+        return build_run_result(build_resumed_simulation(sim, progress), progress, evaluate=False)
     return create_trainer(sim).build_result(progress)

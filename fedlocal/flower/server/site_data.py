@@ -23,7 +23,7 @@ from fedlocal.flower.sites import Site, are_numbered
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.privacy.sites import SiteAccount
-from fedlocal.rounds.region_rows import initial_server
+from fedlocal.rounds.region_rows import init_compact_server
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import leaves
 
@@ -34,7 +34,7 @@ class DataChanged(Exception):
     """A site has joined or has other data, so the run must be built again."""
 
 
-def unadopted(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
+def list_changed_sites(registry: SiteRegistry) -> list[tuple[Site, Greeting]]:
     """Return the connected sites whose data or split may not be those that the run uses."""
     pairs = ((registry.sites[p], greeting) for p, greeting in sorted(registry.greetings.items()))
     return [
@@ -49,7 +49,7 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
 
     `done` is the number of completed rounds.
     """
-    changed = [(site, now) for site, now in unadopted(registry) if site.examples]
+    changed = [(site, now) for site, now in list_changed_sites(registry) if site.examples]
     if not changed:
         return
     for site, now in changed:
@@ -74,7 +74,7 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
             )
     else:
         return
-    changes = "; ".join(_change(site, now) for site, now in changed)
+    changes = "; ".join(_describe_site_change(site, now) for site, now in changed)
     raise ConfigError(
         f"{changes}. {reason}, so the run stops. Restore the data and repeat the command to"
         " resume, or start a new run in another folder with another seed"
@@ -83,11 +83,13 @@ def check_changes(job: Job, registry: SiteRegistry, done: int) -> None:
 
 def adopt_data(registry: SiteRegistry, done: int) -> None:
     """Switch the run to the sites' current data, after `done` rounds."""
-    for site, greeting in unadopted(registry):
+    for site, greeting in list_changed_sites(registry):
         rows = greeting.machine.examples
         change = {"after_round": done, "rows_before": site.examples, "rows_after": rows}
         if site.examples:
-            log.warning("%s; the run continues with the new data", _change(site, greeting))
+            log.warning(
+                "%s; the run continues with the new data", _describe_site_change(site, greeting)
+            )
             # A server that was killed before its next checkpoint sees the change again.
             site.data_changes += [] if change in site.data_changes else [change]
         elif done:
@@ -106,7 +108,7 @@ def compare_sites(registry: SiteRegistry) -> None:
     warn_of_differences({"the server": registry.outline} | outlines)
 
 
-def needs_all_counts(sim: AnySimulation) -> str:
+def explain_need_for_counts(sim: AnySimulation) -> str:
     """Return why a run cannot start before it knows every site's row count; "" if it can."""
     if sim.clients.here is None:
         return ""
@@ -135,7 +137,7 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
         ConfigError: There are more or fewer sites with data than clients.
     """
     if any(site.examples for site in sites):
-        cfg = _with_counts(cfg, sites)
+        cfg = _add_row_counts(cfg, sites)
         job = _name_image_classes(build(cfg), sites)
         if isinstance(job.simulation.account, SiteAccount):
             job = replace(job, simulation=adopt_site_noise(job.slots, cfg, sites))
@@ -160,7 +162,7 @@ def _with_clients(sim: AnySimulation, clients: Clients) -> AnySimulation:
     return replace(sim, clients=clients)
 
 
-def _with_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
+def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
     if len(sites) != cfg.K:
         raise ConfigError(
             f"{len(sites)} SuperNodes hold local data, and each is one client; give"
@@ -193,13 +195,13 @@ def _has_state_from_data(sim: AnySimulation) -> bool:
     client, count = sim.fresh_client(), len(sim.clients)
     if any(True for _ in leaves((client.correction, client.mixing, client.uplink))):
         return True
-    server = initial_server(sim.strategy, sim.start, count, sim.averaged_buffers)
+    server = init_compact_server(sim.strategy, sim.start, count, sim.averaged_buffers)
     tables = leaves((server.correction, server.mixing))
     return any(
         isinstance(one, ClientTable) or one.shape == (count, len(sim.start)) for one in tables
     )
 
 
-def _change(site: Site, greeting: Greeting) -> str:
+def _describe_site_change(site: Site, greeting: Greeting) -> str:
     change = describe_change(site.examples, greeting.machine.examples)
     return f"the data of site {site.name} have changed: {change}"

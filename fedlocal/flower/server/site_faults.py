@@ -5,7 +5,13 @@ from collections.abc import Collection, Mapping
 
 from flwr.app import RecordDict
 
-from fedlocal.flower.refusals import BROKEN, CANNOT_READ, DIFFERENT, cause_of, read_refusal
+from fedlocal.flower.refusals import (
+    BROKEN,
+    CANNOT_READ,
+    DIFFERENT,
+    read_refusal,
+    read_refusal_cause,
+)
 from fedlocal.flower.server.left_out import LeftOut
 from fedlocal.flower.transport import NodesMissing
 from fedlocal.utils.escaping import visible
@@ -54,7 +60,7 @@ class SiteFaults:
             if self.counts_refusals_once and self._last_refusals.get(name) is refusal:
                 continue
             self._last_refusals[name] = refusal
-            has_failed = name not in answered and cause_of(refusal) in (BROKEN, DIFFERENT)
+            has_failed = name not in answered and read_refusal_cause(refusal) in (BROKEN, DIFFERENT)
             if has_failed and not self.are_tolerated:
                 self._failed_rounds[name, gradients_only] += 1
                 if self._failed_rounds[name, gradients_only] >= MOST_FAILED_ROUNDS:

@@ -29,7 +29,7 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
         elif done and not (stored := read_outline(site.outline)).get("has_images"):
             site.outline = json.dumps(stored | {"has_images": True}) if is_resumed else site.outline
             corrected.append(site)
-    if "scaling" in cfg.model or not _rescales_folders(job):
+    if "scaling" in cfg.model or not _has_other_image_scaling(job):
         return
     if corrected:
         log.warning(
@@ -46,7 +46,7 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
         )
 
 
-def _rescales_folders(job: Job) -> bool:
+def _has_other_image_scaling(job: Job) -> bool:
     """Return whether the model expects an input scaling other than ImageNet's."""
     sim = job.simulation
     model = sim.model if isinstance(sim, MethodSimulation) else sim.objective.model

@@ -9,14 +9,14 @@ import numpy as np
 from omegaconf import DictConfig
 
 from fedlocal.config.errors import ConfigError, instantiate_group
-from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.flower.handshake import Greeting
 from fedlocal.flower.noise_reports import MOST_RAISE, read_noise_report
 from fedlocal.flower.sites import Site
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.budget import within_budget
-from fedlocal.rounds.privacy.leakage import add_privacy_costs, say_learnt
+from fedlocal.rounds.privacy.budget import limit_rounds_to_budget
+from fedlocal.rounds.privacy.leakage import add_privacy_costs, warn_of_privacy_costs
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.escaping import visible
@@ -38,16 +38,16 @@ def adopt_site_noise(sim: Simulation, cfg: DictConfig, sites: Sequence[Site]) ->
         largest = max(one.noise for _, one in noises)
         sim = replace(sim, account=replace(account, sites=noises, noise=largest))
         if cfg.goal.metric == EPSILON:
-            sim = within_budget(replace(sim, goal=instantiate_group("goal", cfg.goal)))
+            sim = limit_rounds_to_budget(replace(sim, goal=instantiate_group("goal", cfg.goal)))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     given = cfg.dataset.get("preparation")
-    if given and not cfg.dataset.learnt and read_public(given).learnt:
+    if given and not cfg.dataset.learnt and read_public_file(given).learnt:
         # A site recognizes the statistics of its own table only by the file's name.
         advice = "there is no privacy cost if they come from the rows of other people"
         cost = PrivacyCost("the statistics in dataset.preparation", None, advice)
         sim = add_privacy_costs(sim, [cost])
-    say_learnt(sim)
+    warn_of_privacy_costs(sim)
     return sim
 
 

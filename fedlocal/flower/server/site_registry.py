@@ -30,10 +30,10 @@ from fedlocal.flower.server.left_out import (
     describe_refusals,
     match_to_sites,
 )
-from fedlocal.flower.server.objections import objection_to, sort_by_agreement
+from fedlocal.flower.server.objections import find_objection, sort_by_agreement
 from fedlocal.flower.server.open_handshakes import OpenHandshakes
 from fedlocal.flower.server.site_faults import SiteFaults
-from fedlocal.flower.server.split_checks import warn_of_earlier_split
+from fedlocal.flower.server.split_checks import warn_of_legacy_split
 from fedlocal.flower.server.step_record import StepRecord
 from fedlocal.flower.sites import (
     CONTINUED,
@@ -47,7 +47,7 @@ from fedlocal.flower.sites import (
 from fedlocal.flower.transport import Machine, NodesMissing, exchange
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.folder_lock import is_in_use
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import STOP, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
@@ -250,7 +250,7 @@ class SiteRegistry:
         reasons = describe_refusals(self._left_out)
         refusals = f"; it is refused by {reasons}" if reasons else ""
         return NodesMissing(
-            f"the run needs {count_of(needed, 'site')}, and has had no usable answer from"
+            f"the run needs {format_count(needed, 'site')}, and has had no usable answer from"
             f" {named(missing)} for {self.patience_seconds:g} s (runtime.patience_seconds)"
             f"{refusals}. {RESUMABLE}"
         )
@@ -331,7 +331,7 @@ class SiteRegistry:
                 self._leave_out(node, objection, replies.get(node))
         for greeting in sort_by_agreement(greetings):
             known = self.sites, self.greetings, self.outline, self._claims is None
-            if (objection := objection_to(greeting, *known)) is None:
+            if (objection := find_objection(greeting, *known)) is None:
                 self._admit(greeting)
                 self._compare_code(greeting.name, replies[greeting.machine.node])
             else:
@@ -356,7 +356,7 @@ class SiteRegistry:
         site.outline = site.outline or machine.outline
         self.node_names[machine.node] = greeting.name
         site.keeps_models = greeting.keeps_models
-        warn_of_earlier_split(site, greeting)
+        warn_of_legacy_split(site, greeting)
         site.note_answer()
 
     def _compare_code(self, name: str, reply: RecordDict) -> None:

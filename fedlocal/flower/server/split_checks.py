@@ -57,7 +57,7 @@ def explain_unknown_split(site: Site, greeting: Greeting) -> str:
     return ""
 
 
-def warn_of_earlier_split(site: Site, greeting: Greeting) -> None:
+def warn_of_legacy_split(site: Site, greeting: Greeting) -> None:
     """Warn if a run of version 0.7 or earlier may have trained on a site's held-out rows."""
     status = read_split_status(greeting.machine.outline)
     is_earlier = site.examples and status and read_split_status(site.outline) != RECORDED

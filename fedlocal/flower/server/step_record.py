@@ -20,16 +20,16 @@ from fedlocal.flower.server.site_noise import apply_noises, fit_noise_to_budgets
 from fedlocal.flower.sites import Site
 from fedlocal.report.runs import read_rows
 from fedlocal.rounds.privacy.accounting import Account
-from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, RestartedAccount, restarted
+from fedlocal.rounds.privacy.restarts import RESTARTS, Restart, RestartedAccount, apply_restarts
 from fedlocal.rounds.privacy.sites import RequestedSteps, SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.checkpoints.private_resume import restarts_of
+from fedlocal.runs.checkpoints.private_resume import list_restarts
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import REQUESTED_STEPS, SUMMARY
 from fedlocal.utils.run_warnings import get_logger
 
@@ -70,7 +70,7 @@ class StepRecord:
 
     def load(self) -> None:
         """Read the file; raise FileRefused if it is damaged."""
-        with parsing(self.path, "the requested steps of a private run"):
+        with explain_parse_errors(self.path, "the requested steps of a private run"):
             content = read_json(self.path)
             check_format(self.path, content["format"])
             steps = np.array(content["steps"], np.int64).reshape(len(self._account.sites))
@@ -93,7 +93,7 @@ class StepRecord:
     def reconstruct(self, restarts: Sequence[Restart], last_round: int) -> None:
         """Count the steps of a run that version 0.5 began, which has no such file."""
         plain = Account(**{one.name: getattr(self._account, one.name) for one in fields(Account)})
-        account = restarted(replace(self.sim, account=plain), restarts).account
+        account = apply_restarts(replace(self.sim, account=plain), restarts).account
         is_restarted = isinstance(account, RestartedAccount)
         count = account.releases if is_restarted else self._account.planned.after
         self._requested = RequestedSteps(count(last_round), last_round)
@@ -180,7 +180,9 @@ def open_step_record(
         was_attempted: Whether an earlier command has started the same run in the folder.
     """
     record, is_finished = StepRecord(sim, folder / REQUESTED_STEPS), (folder / SUMMARY).exists()
-    done, restarts = (0, []) if progress is None else (len(progress.history), restarts_of(progress))
+    done, restarts = (
+        (0, []) if progress is None else (len(progress.history), list_restarts(progress))
+    )
     if is_finished:
         report = read_json(folder / SUMMARY).get("privacy") or {}
         done, restarts = len(read_rows(folder)), [Restart(**x) for x in report.get(RESTARTS, ())]

@@ -20,7 +20,7 @@ IMPORTED = ("fedlocal", "flwr", "numpy", "partitions", "sklearn", "strategies", 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command; exit with code 2 and one line for user errors."""
-    options = _parser().parse_args(arguments)
+    options = _build_parser().parse_args(arguments)
     try:
         options.run(options)
     except (ValueError, OSError, ImportError) as error:
@@ -105,7 +105,7 @@ def _load(reference: str) -> Any:
     return getattr(import_module(module), name)
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="fedlocal-app", description=__doc__)
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     new = commands.add_parser("new", help="create a new app: task.py, apps.py and pyproject.toml")

@@ -12,7 +12,7 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
-from fedlocal.flower.user_app.optimiser import check_optimiser, no_other_point, requires
+from fedlocal.flower.user_app.optimiser import check_optimizer, no_other_point, requires
 from fedlocal.rounds.run_state import RoundStart
 from fedlocal.slots import Guarantee, View
 from fedlocal.slots.correction.base import NoCorrection
@@ -189,7 +189,7 @@ class CorrectedSteps:
         infinite = getattr(optimiser, "found_inf", None)
         if infinite is not None and float(infinite):
             return
-        check_optimiser(self._method, optimiser, not self.taken.knows(optimiser))
+        check_optimizer(self._method, optimiser, not self.taken.knows(optimiser))
         self._counted = self._counted or min(held)
         if self._counted in held:
             self.taken.add(optimiser)

@@ -54,7 +54,7 @@ class Task(NamedTuple):
             found = {k.removeprefix(start): v for k, v in config.items() if k.startswith(start)}
             if found:
                 task = _read(cls, found)
-                if task.controls != arrays_digest(content.array_records.get(CONTROLS)):
+                if task.controls != digest_arrays(content.array_records.get(CONTROLS)):
                     raise ValueError(CHANGED)
                 return task
         raise ValueError(
@@ -114,7 +114,7 @@ def _read(kind: type[Record], values: Mapping[str, Any]) -> Record:
     return kind(**{key: values[key] for key in kind._fields})
 
 
-def arrays_digest(record: ArrayRecord | None) -> str:
+def digest_arrays(record: ArrayRecord | None) -> str:
     """Return the digest of all arrays, "" without any."""
     if not record:
         return ""
@@ -133,23 +133,25 @@ def read_tree(record: ArrayRecord | None, like: Tree) -> Tree:
     return tree_map(lambda _: next(tensors), like)
 
 
-def tree_record(tree: Tree) -> ArrayRecord:
+def write_tree(tree: Tree) -> ArrayRecord:
     """Return the tensors of a tree as a record, in their order."""
     arrays = {f"{i:04}": Array(leaf.detach().cpu().numpy()) for i, leaf in enumerate(leaves(tree))}
     return ArrayRecord(arrays)
 
 
-def keep_state(context: Context, task: Task, before: ClientState, after: ClientState) -> None:
+def store_client_state(
+    context: Context, task: Task, before: ClientState, after: ClientState
+) -> None:
     """Store the client's states before and after a round, since the reply may be lost.
 
     Each run of a strategy has its own, since a ServerApp may use several in turn.
     """
     key = f"{STATE}-{task.run}"
-    context.state[key] = tree_record((before, after))
+    context.state[key] = write_tree((before, after))
     context.state[f"{key}-round"] = ConfigRecord({"round": task.round_index})
 
 
-def kept_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
+def load_client_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
     """Return the client's state after its last round that the server counted.
 
     Raises:
@@ -174,7 +176,7 @@ def kept_state(context: Context, task: Task, fresh: ClientState) -> ClientState:
     return after if about["round"] == task.counted else before
 
 
-def common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
+def select_common_metrics(metrics: list[RecordDict]) -> list[RecordDict]:
     """Select the metrics that most clients report, from the clients that report all of them.
 
     A mean over clients some of which do not report a metric would be wrong.

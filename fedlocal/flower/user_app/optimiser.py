@@ -11,14 +11,14 @@ from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradi
 from fedlocal.slots import Guarantee, Timing
 from fedlocal.slots.compress import Identity
 from fedlocal.slots.compress.shifted import Shifted
-from fedlocal.slots.correction.after_step import corrects_after_step
-from fedlocal.slots.correction.example_weights import weighs_examples
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.correction.after_step import has_post_step_shift
+from fedlocal.slots.correction.example_weights import is_example_weighted
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.inner.base import SGD
 from fedlocal.slots.mixing.base import Mixing
-from fedlocal.slots.mixing.batch_weights import weighs_batches
-from fedlocal.slots.mixing.own_controls import has_own
+from fedlocal.slots.mixing.batch_weights import is_batch_weighted
+from fedlocal.slots.mixing.own_controls import has_per_client_part
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.trees import leaves
@@ -27,7 +27,7 @@ from fedlocal.vectors.trees import leaves
 PLAIN = SGD(1.0, "reset")
 
 
-def check_method(method: Strategy) -> None:
+def check_loop_strategy(method: Strategy) -> None:
     """Raise ValueError if a strategy does not support a user's training loop."""
     if not isinstance(method, Strategy):
         raise ValueError(
@@ -46,7 +46,7 @@ def check_method(method: Strategy) -> None:
             f"{method.mixing} needs the loss over all examples of a client; use fedlocal's"
             " ClientApp (fedlocal.flower.client_app)"
         )
-    if weighs_batches(method.mixing):
+    if is_batch_weighted(method.mixing):
         raise ValueError(
             "weights=batch_size needs the batch sizes, which your loop does not report; use"
             " weights=examples, or fedlocal's ClientApp (fedlocal.flower.client_app)"
@@ -83,12 +83,12 @@ def check_method(method: Strategy) -> None:
             f"{correction} needs gradients over all examples of a client; use fedlocal's ClientApp"
             " (fedlocal.flower.client_app)"
         )
-    if corrects_after_step(correction):
+    if has_post_step_shift(correction):
         raise ValueError(
             f"{correction} moves the model after each step, and in your loop fedlocal corrects only"
             " gradients; use form='paper', or fedlocal's ClientApp (fedlocal.flower.client_app)"
         )
-    if weighs_examples(correction):
+    if is_example_weighted(correction):
         raise ValueError(
             f"{correction} needs the numbers of examples of all clients, which the server of your"
             " app does not know; use weights='uniform', or fedlocal's ServerApp"
@@ -110,7 +110,7 @@ def check_method(method: Strategy) -> None:
             f"{method.mixing} does not have the synchronous rounds that a Flower strategy runs;"
             " use the `fedlocal` command"
         )
-    if not find_custom(correction) and not find_custom(method.mixing):
+    if not find_custom_components(correction) and not find_custom_components(method.mixing):
         # Built-in components take a vector of any length, so they are refused before any round.
         check_states(method, torch.zeros(1))
     period = method.period
@@ -125,7 +125,7 @@ def check_method(method: Strategy) -> None:
 def check_states(method: Strategy, x: Tensor) -> None:
     """Raise ValueError if a user's app cannot hold the strategy's states for the model x [P]."""
     correction = method.correction
-    if has_own(correction.control(x)):
+    if has_per_client_part(correction.control(x)):
         raise ValueError(
             f"{correction} sends each client its own control variate, and your app sends the same"
             " one to all clients; use fedlocal's ServerApp and ClientApp"
@@ -140,13 +140,13 @@ def check_states(method: Strategy, x: Tensor) -> None:
         )
 
 
-def digest_of(method: Strategy) -> str:
+def digest_strategy(method: Strategy) -> str:
     """Digest a strategy without its period and optimizer; server and clients must agree on it."""
     agreed = replace(method, inner=PLAIN, period=ConstantPeriod(1))
     return sha256(repr(agreed).encode()).hexdigest()
 
 
-def sends_models(method: Strategy, x: Tensor) -> bool:
+def can_send_state_dict(method: Strategy, x: Tensor) -> bool:
     """Return whether clients may send their state dict, as Flower's mods expect.
 
     Clients may do so if the model is sent without compression, and only the server needs the
@@ -160,7 +160,7 @@ def requires(method: Strategy, guarantee: Guarantee) -> bool:
     return any(guarantee in part.requires for _, part in method.components())
 
 
-def check_optimiser(method: Strategy, optimiser: Optimizer, is_new: bool) -> None:
+def check_optimizer(method: Strategy, optimiser: Optimizer, is_new: bool) -> None:
     """Raise ValueError if the strategy cannot use the optimizer's next step.
 
     Args:

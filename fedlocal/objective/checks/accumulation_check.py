@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.lazy.sources import Source
-from fedlocal.data.target_check import blocks_of
+from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.checks.micro_batch_check import (
     NO_MEAN,
     PERTURBATION,
     check_micro_batches,
-    refuse_accumulation,
-    warn_of_other_draws,
+    make_accumulation_error,
+    warn_of_different_draws,
 )
 from fedlocal.objective.checks.rowwise_check import KEY
 from fedlocal.objective.checks.tolerances import are_close, differ_by_rounding
@@ -39,13 +39,13 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
     """
     parts = objective.accumulate
     if reason := why_not_accumulated(objective, x, own, rows):
-        raise refuse_accumulation(parts, reason)
+        raise make_accumulation_error(parts, reason)
     if objective.task is not None:
         source = Source(objective.x, objective.y, objective.scale)
         read = partial(source.read, rows.numpy(force=True))
         check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
     elif objective.random[0]:
-        warn_of_other_draws(parts, is_checked=not objective.random[1])
+        warn_of_different_draws(parts, is_checked=not objective.random[1])
 
 
 def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
@@ -74,7 +74,9 @@ def _smooths_zero_weight_targets(objective: Objective) -> bool:
     settings = getattr(loss, "keywords", {})
     if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
         return False
-    return any(((target_weights(loss, part) == 0) & (part >= 0)).any() for part in blocks_of(y))
+    return any(
+        ((target_weights(loss, part) == 0) & (part >= 0)).any() for part in iterate_target_blocks(y)
+    )
 
 
 @comparable()

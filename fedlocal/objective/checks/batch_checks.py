@@ -18,9 +18,9 @@ from fedlocal.objective.checks.target_checks import check_all_targets
 from fedlocal.objective.checks.trial_examples import (
     NUM_TRIAL_EXAMPLES,
     TrialSizes,
+    count_trial_examples,
     draw_stand_ins,
-    first_examples,
-    trial_size,
+    select_first_examples,
     trim_examples,
 )
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory, run_check
@@ -54,7 +54,7 @@ def inspect_training(
     here = clients.present
     widths = clients.widths(batch_size)[here]
     rows = (
-        first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
+        select_first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
         if len(here)
         else np.zeros(NUM_TRIAL_EXAMPLES, int)
     )
@@ -83,7 +83,7 @@ def inspect_training(
             )
     if len(here) and widths.min() < len(rows):
         smallest = here[widths.argmin()]
-        rows = first_examples(clients, smallest, widths.min())
+        rows = select_first_examples(clients, smallest, widths.min())
         small = DryRun(set_train_mode(model, still), loss, *pool(rows[: sizes.gradient]), task)
         run_check(
             "of the smallest batch",
@@ -185,7 +185,7 @@ def inspect_context_loss(
 
 def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -> None:
     """Raise ValueError, with the set's name, unless the model and the loss accept its examples."""
-    count = trial_size(objective.accumulate, objective.evaluated)
+    count = count_trial_examples(objective.accumulate, objective.evaluated)
     run_check(
         f"of the set {name}", partial(_try_test_examples, objective, x, y, name), count, least=2
     )

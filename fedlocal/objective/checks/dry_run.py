@@ -187,7 +187,7 @@ class DryRun:
         return value
 
 
-def check_pairing(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> None:
+def check_loss_broadcasting(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> None:
     """Raise ValueError if the loss broadcasts outputs [B, 1] and targets [B] to a square [B, B]."""
     shapes = {tuple(output.shape), tuple(targets.shape)}
     one_column = output.dim() != targets.dim() and len({s[:1] for s in shapes}) == 1
@@ -252,7 +252,7 @@ def deep_copy(
     except (RuntimeError, TypeError) as error:
         name = _find_non_leaf_attribute(model)
         if name is None:
-            raise ValueError(f"the model cannot be copied: {_first_line(error)}") from error
+            raise ValueError(f"the model cannot be copied: {_get_first_line(error)}") from error
         raise ValueError(
             f"the model cannot be copied with the attribute {name}, which was computed from its"
             " parameters: remove the attribute, or detach it; torch.nn.utils.parametrizations has a"
@@ -287,9 +287,9 @@ def explain_failure(
             for at, n in frames
             if at.f_code is code
         ]
-        reason = "".join(lines[:1]) + kind + _first_line(error)
+        reason = "".join(lines[:1]) + kind + _get_first_line(error)
         raise ValueError(f"{beginning}: {reason}{advice(reason)}") from error
 
 
-def _first_line(error: BaseException) -> str:
+def _get_first_line(error: BaseException) -> str:
     return (str(error).splitlines() or [""])[0]

@@ -23,7 +23,7 @@ from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.widening import call_widened
-from fedlocal.vectors.trees import Tree, assign, tree_map
+from fedlocal.vectors.trees import Tree, load_flat_vector, tree_map
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
@@ -119,10 +119,10 @@ def _copy_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.
     """Return a copy of the model with these shared parameters [P] and other parts."""
     model = deep_copy(objective.model)
     layout = objective.layout
-    assign(model, x, layout.shared)
+    load_flat_vector(model, x, layout.shared)
     for spec, part in ((layout.personal, parts.personal), (layout.buffers, parts.buffers)):
         if part != ():
-            assign(model, part, spec)
+            load_flat_vector(model, part, spec)
     return model
 
 

@@ -15,7 +15,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
 from fedlocal.objective.checks.trial_memory import raise_if_out_of_memory
-from fedlocal.objective.layout import WORDS, matching_names
+from fedlocal.objective.layout import WORDS, match_pattern
 from fedlocal.objective.network.model import first_names, select_parameters
 from fedlocal.objective.options import ModelOptions
 from fedlocal.utils.run_warnings import get_logger
@@ -36,10 +36,10 @@ def check_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
         options: The options with the `frozen` and `personal` patterns.
     """
     model = dry_runs[0].model
-    find_heads = cache(lambda: [name for one in dry_runs for name in _output_parameters(one)])
+    find_heads = cache(lambda: [name for one in dry_runs for name in _find_head_parameters(one)])
     for key, patterns in (("frozen", options.frozen), ("personal", options.personal)):
         for word in filter(WORDS.__contains__, patterns):
-            if not matching_names(word, first_names(model)):
+            if not match_pattern(word, first_names(model)):
                 _check_keyword(model, key, patterns, word, find_heads)
 
 
@@ -53,12 +53,12 @@ def _check_keyword(
     selected = {*select_parameters(model, key, patterns)}
     # A frozen parameter is not exchanged, whether it is personal or not.
     trained = {n for n, p in model.named_parameters() if p.requires_grad or key == "frozen"}
-    described = _norm_parameters(model) if word == "norm_layers" else find_heads()
+    described = _find_norm_parameters(model) if word == "norm_layers" else find_heads()
     belongs = word != "first_layers"
     wrong = [name for name in described if name in trained and (name in selected) != belongs]
     if not wrong:
         return
-    layers, last = _list_layers(wrong), _list_layers(WORDS["last_layer"](model))
+    layers, last = _format_layer_names(wrong), _format_layer_names(WORDS["last_layer"](model))
     problems = {
         "last_layer": f"selects {last}, the module that was registered last, but not {layers},"
         " which the model's output comes from",
@@ -72,7 +72,7 @@ def _check_keyword(
     )
 
 
-def _output_parameters(dry_run: DryRun) -> list[str]:
+def _find_head_parameters(dry_run: DryRun) -> list[str]:
     """Return the parameters that reach the output without passing through another layer."""
     model = deep_copy(dry_run.model).eval()
     for parameter in model.parameters():
@@ -99,7 +99,7 @@ def _detach_inputs(
     return tuple(map(detach, args)), {name: detach(value) for name, value in kwargs.items()}
 
 
-def _norm_parameters(model: nn.Module) -> list[str]:
+def _find_norm_parameters(model: nn.Module) -> list[str]:
     """Return the parameters of all layers whose class is named like a normalization."""
     return [
         name
@@ -108,7 +108,7 @@ def _norm_parameters(model: nn.Module) -> list[str]:
     ]
 
 
-def _list_layers(parameters: Iterable[str]) -> str:
+def _format_layer_names(parameters: Iterable[str]) -> str:
     """List the parameters' modules; a parameter of the root module is listed by its own name."""
     names = [*dict.fromkeys(name.rpartition(".")[0] or name for name in parameters)]
     more = f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else ""

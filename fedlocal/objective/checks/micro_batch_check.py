@@ -16,8 +16,8 @@ from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.loss_means import MeanTracker
-from fedlocal.objective.steps.micro_batches import REMEDY, backward_in_parts
-from fedlocal.objective.widening import call_widened, widen
+from fedlocal.objective.steps.micro_batches import REMEDY, backward_in_micro_batches
+from fedlocal.objective.widening import call_widened, widen_to_float32
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.global_rng import seed_globals
 from fedlocal.vectors.trial_noise import draw_noise
@@ -33,7 +33,7 @@ NO_MEAN = (
 )
 
 
-def refuse_accumulation(parts: int, reason: str) -> ValueError:
+def make_accumulation_error(parts: int, reason: str) -> ValueError:
     """Return the error for micro-batches that would change the step."""
     return ValueError(
         f"accumulate={parts} cannot reproduce the full-batch step with gradient accumulation:"
@@ -41,7 +41,7 @@ def refuse_accumulation(parts: int, reason: str) -> ValueError:
     )
 
 
-def warn_of_other_draws(parts: int, is_checked: bool) -> None:
+def warn_of_different_draws(parts: int, is_checked: bool) -> None:
     """Warn that micro-batches draw different random numbers than the whole batch would."""
     unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
     log.warning(
@@ -99,9 +99,9 @@ class _Trial:
 
     def compute_gradient(self, parts: int) -> Tensor:
         self.model.zero_grad()
-        backward_in_parts(self.compute_loss, self.read(), parts, self.trained)
+        backward_in_micro_batches(self.compute_loss, self.read(), parts, self.trained)
         grads = (torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self.trained)
-        return torch.cat([widen(one).flatten() for one in grads])
+        return torch.cat([widen_to_float32(one).flatten() for one in grads])
 
 
 def _check_trial(trial: _Trial, parts: int) -> None:
@@ -113,7 +113,7 @@ def _check_trial(trial: _Trial, parts: int) -> None:
     for name, buffer in trial.model.named_buffers():
         old = before.get(name, buffer)
         if not (is_resized(old, buffer) or are_identical(old, buffer)):
-            raise refuse_accumulation(parts, f"each micro-batch would change {name}{REMEDY}")
+            raise make_accumulation_error(parts, f"each micro-batch would change {name}{REMEDY}")
     if is_random:
         trial.model.eval()
         # In eval mode, 8-bit layers round their inputs, and cuDNN's RNNs have no backward pass.
@@ -124,9 +124,9 @@ def _check_trial(trial: _Trial, parts: int) -> None:
                 layer.train().dropout = 0.0
     is_checked = not (is_random and trial.is_random())
     if is_checked and not _gradients_agree(trial):
-        raise refuse_accumulation(parts, NO_MEAN + REMEDY)
+        raise make_accumulation_error(parts, NO_MEAN + REMEDY)
     if is_random:
-        warn_of_other_draws(parts, is_checked)
+        warn_of_different_draws(parts, is_checked)
     if not trial.shows_mean():
         log.warning(
             "accumulate=%d cannot see by which number the loss divides, and weights micro-batches"

@@ -19,7 +19,7 @@ from fedlocal.objective.checks.dry_run import (
     NOT_IN_PLACE,
     DryRun,
     Trial,
-    check_pairing,
+    check_loss_broadcasting,
     deep_copy,
     explain_failure,
 )
@@ -27,14 +27,14 @@ from fedlocal.objective.checks.trial_memory import suppress_failure
 from fedlocal.objective.checks.varying_sums import varies_by_rounding
 from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.forward import Task
-from fedlocal.objective.network.frozen import compute_checksums, find_changed, find_frozen
+from fedlocal.objective.network.frozen import compute_checksums, find_changed_parameter, find_frozen
 from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.random_ops import is_keyed
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
 from fedlocal.objective.widening import call_widened
-from fedlocal.utils.determinism import cudnn_mode
+from fedlocal.utils.determinism import use_cudnn_mode
 
 # Number of inspections in which a global random state has to change before the model is refused.
 # Other threads, such as Flower's connections, may also draw from the global generators.
@@ -97,12 +97,12 @@ def inspect(
 
 def _try_detect_traits(dry_run: DryRun) -> tuple[Traits | ValueError, str]:
     """Return the traits or the error, and the name of a global RNG that was used, or ""."""
-    before = _global_states()
+    before = _pickle_global_rng_states()
     try:
         outcome = _detect_traits(dry_run)
     except ValueError as error:
         outcome = error
-    after = _global_states()
+    after = _pickle_global_rng_states()
     return outcome, next((name for name in before if before[name] != after[name]), "")
 
 
@@ -118,14 +118,14 @@ def _detect_traits(dry_run: DryRun) -> Traits:
             "the loss does not depend on the model's trained parameters: its output is"
             " detached, rounded, or made by argmax; nothing would be trained"
         )
-    _check_leaves(trained, first.loss)
+    _check_graph_leaves(trained, first.loss)
     with (
         seed_generators(torch.tensor(KEY, device=inputs.device)),
         DrawingOperations(inputs.device) as later,
     ):
-        _check_dense(trained.gradients(first.loss))
+        _check_dense_gradients(trained.gradients(first.loss))
     if dry_run.task is None:
-        check_pairing(loss, first.output.detach(), dry_run.targets)
+        check_loss_broadcasting(loss, first.output.detach(), dry_run.targets)
     changed = _find_changed_buffers(trained.model, before)
     _check_repeatable(trained, before)
     del before  # as large as the model
@@ -153,7 +153,7 @@ def _try_evaluation(dry_run: DryRun) -> Trial:
 
 # TF32 would turn the last bit of a varying sum into an error in the tenth bit.
 @comparable()
-@cudnn_mode(deterministic=True)
+@use_cudnn_mode(deterministic=True)
 def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
     """Raise ValueError unless equal calls have equal outcomes, whatever is called in between.
 
@@ -190,7 +190,7 @@ def _repeat_trial(dry_run: DryRun, before: dict[str, Tensor]) -> Trial:
     return Trial(output.detach(), loss.detach(), drawn)
 
 
-def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
+def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
     """Raise ValueError if the loss depends on a trainable tensor outside the copied parameters.
 
     Tensors that `forward` creates are allowed; a second call identifies them by creating new ones.
@@ -214,7 +214,7 @@ def _check_leaves(dry_run: DryRun, loss: Tensor) -> None:
             )
 
 
-def _check_dense(gradients: dict[str, Tensor | None]) -> None:
+def _check_dense_gradients(gradients: dict[str, Tensor | None]) -> None:
     for name, gradient in gradients.items():
         if gradient is not None and gradient.is_sparse:
             raise ValueError(
@@ -241,7 +241,7 @@ def _find_graph_leaves(value: Tensor) -> list[Tensor]:
 
 def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
     """Raise ValueError if a call of the model has changed a frozen parameter."""
-    if name := find_changed(model, checksums):
+    if name := find_changed_parameter(model, checksums):
         raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
 
 
@@ -270,7 +270,7 @@ def _clone_tensors(model: nn.Module) -> dict[str, Tensor]:
     return {name: t.detach().clone() for name, t in every.items() if name not in frozen}
 
 
-def _global_states() -> dict[str, bytes]:
+def _pickle_global_rng_states() -> dict[str, bytes]:
     """Return the pickled global random states of Python and NumPy, by name."""
     states = {"Python's random": random.getstate(), "numpy.random": np.random.get_state()}
     return {name: pickle.dumps(state) for name, state in states.items()}

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.data.target_check import contains
-from fedlocal.objective.accuracy import ignored_target
+from fedlocal.data.target_check import has_target_value
+from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.checks.tolerances import are_close
 from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.gradients import Batch, LocalParts
@@ -54,13 +54,15 @@ PERTURBATION = 0.1
 KEY = 7
 
 
-def is_mean(loss: Any, targets: Tensor) -> bool:
+def is_mean_over_examples(loss: Any, targets: Tensor) -> bool:
     """Return whether a loss is known to be the mean of its values on single examples.
 
     >>> targets = torch.tensor([0, 1])
-    >>> is_mean(nn.CrossEntropyLoss(), targets), is_mean(lambda o, t: o.mean(), targets)
-    (True, False)
-    >>> is_mean(nn.CrossEntropyLoss(ignore_index=1), targets)
+    >>> is_mean_over_examples(nn.CrossEntropyLoss(), targets)
+    True
+    >>> is_mean_over_examples(lambda o, t: o.mean(), targets)
+    False
+    >>> is_mean_over_examples(nn.CrossEntropyLoss(ignore_index=1), targets)
     False
     """
     if isinstance(loss, nn.Module):
@@ -70,8 +72,8 @@ def is_mean(loss: Any, targets: Tensor) -> bool:
             return False
     elif not any(loss is function for function in FUNCTIONS):
         return False
-    ignored = ignored_target(loss)
-    return not contains(targets, IGNORED if ignored is None else ignored)
+    ignored = get_ignore_index(loss)
+    return not has_target_value(targets, IGNORED if ignored is None else ignored)
 
 
 @comparable()
@@ -104,7 +106,7 @@ def padding_is_exact(
     ):
         return False
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None
-    if adds_ignored or not is_mean(objective.loss, objective.y):
+    if adds_ignored or not is_mean_over_examples(objective.loss, objective.y):
         return False
     held = np.arange(len(objective.x)) if examples is None else examples
     real, width = min(widths), max(widths)

@@ -4,7 +4,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedlocal.data.target_check import check_indices, check_targets
-from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.checks.dry_run import DryRun
 from fedlocal.objective.criteria import Criterion
 from fedlocal.objective.losses import cross_entropy
@@ -30,12 +30,12 @@ def check_known_targets(loss: Loss, output: Tensor, targets: Tensor) -> None:
         loss.fit(output, targets)
     elif loss is cross_entropy:
         check_targets(output.shape, targets)
-    elif _takes_indices(loss):
-        ignored = ignored_target(loss)
+    elif _is_torch_class_loss(loss):
+        ignored = get_ignore_index(loss)
         check_indices(output.shape, targets, -100 if ignored is None else ignored)
 
 
-def _takes_indices(loss: Loss) -> bool:
+def _is_torch_class_loss(loss: Loss) -> bool:
     """Return whether the loss is one of torch's for class indices."""
     functions = (F.cross_entropy, F.nll_loss)
-    return isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or function_of(loss) in functions
+    return isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) or unwrap_partial(loss) in functions

@@ -13,7 +13,7 @@ from fedlocal.objective.checks.rowwise_check import WIDTHS
 from fedlocal.objective.checks.trial_memory import limit_forward_trial, limit_gradient_trial
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.memory_options import describe_memory_options
-from fedlocal.objective.network.variables import select_foreign
+from fedlocal.objective.network.variables import select_third_party
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.arrays import IntArray
 
@@ -43,14 +43,14 @@ class TrialSizes(NamedTuple):
     least: int
 
 
-def choose_sizes(
+def choose_trial_sizes(
     model: nn.Module, loss: Any, batch: int, accumulate: int, has_task: bool
 ) -> TrialSizes:
     """Return the sizes for a run with this largest batch; `loss` is None for the default."""
-    is_known = loss is None or not select_foreign([loss])
-    count = trial_size(accumulate, model, batch if is_known else NUM_TRIAL_EXAMPLES)
+    is_known = loss is None or not select_third_party([loss])
+    count = count_trial_examples(accumulate, model, batch if is_known else NUM_TRIAL_EXAMPLES)
     if has_task:
-        count = min(trial_size(accumulate, model), batch)
+        count = min(count_trial_examples(accumulate, model), batch)
     size = min(count, limit_gradient_trial(batch))
     covered = size if is_known and has_only_known_code(model) else count
     return TrialSizes(count, size, covered, 1 if batch <= accumulate else 2)
@@ -66,7 +66,7 @@ def trim_examples(
     return inputs[:, :length].contiguous(), targets[:, :length].contiguous()
 
 
-def trial_size(accumulate: int, model: nn.Module, batch: int = NUM_TRIAL_EXAMPLES) -> int:
+def count_trial_examples(accumulate: int, model: nn.Module, batch: int = NUM_TRIAL_EXAMPLES) -> int:
     """Return the number of examples in a dry run, given the run's largest batch."""
     if accumulate > 1 or describe_memory_options(model):
         return _FEWEST_TRIAL_EXAMPLES
@@ -83,7 +83,7 @@ def spread_examples(clients: Clients, count: int) -> IntArray:
     return held[np.linspace(0, len(held) - 1, count).astype(int)]
 
 
-def first_examples(clients: Clients, client: int, count: int) -> IntArray:
+def select_first_examples(clients: Clients, client: int, count: int) -> IntArray:
     """Return the first `count` examples of a client, without a copy of all of them."""
     return np.concatenate([chunk[:count] for chunk in clients.chunks[client]])[:count]
 

@@ -21,7 +21,7 @@ from fedlocal.objective.checks.trial_memory import (
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.keyed_random import Keyed
 from fedlocal.objective.randomness.seeded_random import seed_generators
-from fedlocal.objective.steps.target_weights import padding_target
+from fedlocal.objective.steps.target_weights import find_padding_target
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.utils.run_warnings import get_logger
 
@@ -50,7 +50,7 @@ def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming |
         y: All targets, likewise.
     """
     are_tokens = x.dim() == 2 and x.shape == y.shape and x.dtype in (torch.int32, torch.int64)
-    ignored = padding_target(loss, y) if are_tokens else None
+    ignored = find_padding_target(loss, y) if are_tokens else None
     if ignored is None or x.shape[1] <= LENGTHS[0]:
         return None
 
@@ -79,17 +79,17 @@ def reads_padding(
         trimming: The result of `trimming_of`.
         sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
     """
-    found = torch.cat([_padding_tokens(x, y, trimming.ignored) for x, y in sets])
+    found = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in sets])
     if not len(found):
         return False
     padding, counts = found.unique(return_counts=True)
     length = trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
     tokens = _draw_tokens(model, found.new_empty(2, length))
-    return run_check(_SUBJECT, lambda _: _reads_ending(model, tokens, ending), fallback=True)
+    return run_check(_SUBJECT, lambda _: _depends_on_ending(model, tokens, ending), fallback=True)
 
 
-def _reads_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
+def _depends_on_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
     with suppress_failure():
@@ -99,7 +99,7 @@ def _reads_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
     return True
 
 
-def _padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
+def _find_padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
     """Return the last token of each sequence whose last target is ignored."""
     if isinstance(x, LazyWindows):
         rows = torch.arange(min(len(x), _SEARCHED_WINDOWS), device=x.device)
@@ -125,14 +125,14 @@ def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
     The sequences end with the likely padding tokens: 0, and the `padding_idx` of the largest
     embedding. A model may count these tokens, and random sequences would rarely contain them.
     """
-    layers = sorted(_embeddings(model), key=lambda layer: layer.num_embeddings)
+    layers = sorted(_list_embeddings(model), key=lambda layer: layer.num_embeddings)
     count = max(2, layers[0].num_embeddings) if layers else 2
     tokens = torch.randint(count, (2, like.shape[1]), generator=torch.Generator().manual_seed(KEY))
     tokens[0, -1], tokens[1, -1] = 0, (layers[-1].padding_idx or 0) if layers else 0
     return tokens.to(like.device, like.dtype)
 
 
-def _embeddings(model: nn.Module) -> list[nn.Embedding]:
+def _list_embeddings(model: nn.Module) -> list[nn.Embedding]:
     return [layer for layer in model.modules() if isinstance(layer, nn.Embedding)]
 
 
@@ -162,7 +162,9 @@ def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
     add an auxiliary loss of all positions in the backward pass, which then gives a gradient even
     if no output counts. That test needs no tolerance, however small the auxiliary loss is.
     """
-    if any(layer.scale_grad_by_freq and layer.weight.requires_grad for layer in _embeddings(model)):
+    if any(
+        layer.scale_grad_by_freq and layer.weight.requires_grad for layer in _list_embeddings(model)
+    ):
         return True
     model.zero_grad()
     # Activation checkpointing draws random numbers in the backward pass.

@@ -19,7 +19,7 @@ from fedlocal.objective.layout import is_resized
 from fedlocal.objective.network.attributes import list_assigned, omit_metric_state, read_attributes
 from fedlocal.objective.network.evaluation_state import has_only_known_code
 from fedlocal.objective.network.forward import call_model
-from fedlocal.objective.network.writes import Writes, are_identical, strip_items
+from fedlocal.objective.network.writes import Writes, are_identical, strip_subscripts
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.widening import call_widened
 
@@ -89,7 +89,7 @@ def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> 
         attributes=attributes,
         unused=tuple(sorted(trial.unused)),
         is_conditional=is_conditional,
-        exempt={*buffers, *attributes, *map(strip_items, judged)},
+        exempt={*buffers, *attributes, *map(strip_subscripts, judged)},
     )
 
 

@@ -35,7 +35,7 @@ def read_attributes(model: nn.Module) -> dict[str, Any]:
     >>> read_attributes(model)
     {'0.seen': 1, '0.seen[0]': 7}
     """
-    return {path: _summarize(value) for path, value in _walk_model(model)}
+    return {path: _summarize_value(value) for path, value in _walk_model(model)}
 
 
 def list_assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
@@ -80,14 +80,14 @@ def restore_attributes(model: nn.Module) -> Iterator[None]:
     finally:
         for holder, items in saved:
             if [*map(id, _list_items(holder))] != [*map(id, items)]:
-                _refill(holder, items)
+                _refill_container(holder, items)
 
 
 def _list_items(holder: Any) -> list[Any]:
     return [*holder, *holder.values()] if isinstance(holder, dict) else [*holder]
 
 
-def _refill(holder: Any, items: list[Any]) -> None:
+def _refill_container(holder: Any, items: list[Any]) -> None:
     holder.clear()
     if isinstance(holder, dict):
         holder.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
@@ -103,10 +103,10 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
             for name, value in vars(owner).items():
                 if name not in _OF_EVERY_MODULE and not name.startswith("__"):
                     path = f"{place}.{name}".removeprefix(".")
-                    yield from islice(_walk(path, value, seen, _LEVELS), _ITEMS)
+                    yield from islice(_walk_value(path, value, seen, _LEVELS), _ITEMS)
 
 
-def _walk(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:
+def _walk_value(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:
     yield path, value
     if id(value) in seen or levels == 0:
         return
@@ -123,7 +123,7 @@ def _walk(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[
     else:
         return
     for inner, item in parts:
-        yield from _walk(inner, item, seen, levels - 1)
+        yield from _walk_value(inner, item, seen, levels - 1)
 
 
 def _has_attributes(value: Any) -> bool:
@@ -134,7 +134,7 @@ def _has_attributes(value: Any) -> bool:
     return is_custom or isinstance(value, nn.Module | SimpleNamespace)
 
 
-def _summarize(value: Any) -> Any:
+def _summarize_value(value: Any) -> Any:
     if isinstance(value, Tensor | int | float | str | np.number):
         return value
     if isinstance(value, np.ndarray):

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from fedlocal.data.lazy.collated import LAST_READ, CollatedInputs
-from fedlocal.objective.widening import MIXED_RESULTS, is_own_loss
+from fedlocal.objective.widening import MIXED_RESULTS, is_precomputed_loss
 from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.global_rng import follow_torch_seed
 
@@ -49,7 +49,7 @@ class Task:
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
         """Return the output and the targets; a scalar loss is an output with empty targets."""
         output, targets = self._call(model, batch)
-        if self.check is not None and not is_own_loss(output, targets):
+        if self.check is not None and not is_precomputed_loss(output, targets):
             try:
                 self.check(output, targets)
             except ValueError as error:

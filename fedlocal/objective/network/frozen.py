@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from fedlocal.objective.network.quantized import alias_quantized, is_quantized
-from fedlocal.utils.device import device_memory
+from fedlocal.utils.device import get_gpu_memory_budget
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.torch_private import OperationMode, writes
 
@@ -64,7 +64,9 @@ def can_copy(parameters: Collection[Tensor]) -> bool:
     )
     if device is None:
         return True
-    return 2 * nbytes <= (free_memory() if device.type == "cpu" else device_memory(device) - nbytes)
+    return 2 * nbytes <= (
+        free_memory() if device.type == "cpu" else get_gpu_memory_budget(device) - nbytes
+    )
 
 
 def _can_share(parameter: nn.Parameter) -> bool:
@@ -92,7 +94,7 @@ def compute_checksums(model: nn.Module) -> dict[str, int]:
     return {name: sum_bits(parameter.detach()) for name, parameter in find_frozen(model).items()}
 
 
-def find_changed(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
+def find_changed_parameter(model: nn.Module, checksums: Mapping[str, int]) -> str | None:
     """Return the name of a frozen parameter whose checksum has changed; None if there is none."""
     now = compute_checksums(model)
     return next((name for name in checksums if now.get(name) != checksums[name]), None)
@@ -116,7 +118,7 @@ class WriteBarrier(OperationMode):
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self._spans = {name: _find_span(one) for name, one in find_frozen(model).items()}
+        self._spans = {name: _get_address_range(one) for name, one in find_frozen(model).items()}
         self.changed: list[str] = []
 
     def __torch_dispatch__(
@@ -142,6 +144,6 @@ class WriteBarrier(OperationMode):
             yield from (name for name, span in self._spans.items() if target.data_ptr() in span)
 
 
-def _find_span(tensor: Tensor) -> range:
+def _get_address_range(tensor: Tensor) -> range:
     """Return the addresses of a tensor's elements."""
     return range(tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes)

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 
-def without_hub_kernels(copy: nn.Module) -> nn.Module:
+def disable_hub_kernels(copy: nn.Module) -> nn.Module:
     """Turn off downloaded kernels in each Transformers model of the module, in place."""
     modules: list[Any] = [*copy.modules()]
     for module in modules:

@@ -18,10 +18,10 @@ from fedlocal.objective.network.frozen import (
     find_frozen,
     split_into_blocks,
 )
-from fedlocal.objective.network.hub_kernels import without_hub_kernels
+from fedlocal.objective.network.hub_kernels import disable_hub_kernels
 from fedlocal.objective.network.quantized import alias_quantized, is_quantized, prepare_quantized
 from fedlocal.objective.network.uncompiled import is_compiled, unwrap_compiled
-from fedlocal.objective.network.upcasting import UpcastingForward, list_stored
+from fedlocal.objective.network.upcasting import UpcastingForward, list_upcast_parameters
 from fedlocal.objective.precision import DTYPES
 from fedlocal.utils.device import has_float64
 from fedlocal.utils.run_warnings import warn
@@ -113,13 +113,13 @@ def check_parameters(model: nn.Module) -> None:
             )
 
 
-def as_dtype(dtype: Any) -> torch.dtype | None:
+def parse_dtype(dtype: Any) -> torch.dtype | None:
     """Return the `torch.dtype` for a dtype or its name; None for None.
 
     Raises:
         ValueError: The dtype is not supported.
 
-    >>> as_dtype("float64")
+    >>> parse_dtype("float64")
     torch.float64
     """
     found = getattr(torch, dtype, None) if isinstance(dtype, str) else dtype
@@ -157,7 +157,7 @@ def place_model(
         ValueError: A tensor is in float64, and the device has none.
     """
     shared = {*shared, *filter(is_quantized, model.parameters())}
-    copied = cast(without_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype)
+    copied = cast(disable_hub_kernels(unwrap_compiled(deep_copy(model, shared=shared))), dtype)
     dtypes = {tensor.dtype for tensor in chain(copied.parameters(), copied.buffers())}
     if dtypes & {torch.float64, torch.complex128} and not has_float64(device):
         raise ValueError(
@@ -173,7 +173,7 @@ def separate_parameters(model: nn.Module) -> nn.Module:
     """
     is_large = count_frozen_bytes(model) > _COPIED_BYTES
     shared = [one for one in find_frozen(model).values() if is_large or is_quantized(one)]
-    thawed = ((one, dtype) for one, dtype in list_stored(model) if one.requires_grad)
+    thawed = ((one, dtype) for one, dtype in list_upcast_parameters(model) if one.requires_grad)
     widened = {id(one): nn.Parameter(one.detach().to(dtype)) for one, dtype in thawed}
     return deepcopy(model, alias_parameters(shared) | widened)
 
@@ -186,7 +186,7 @@ def cast(model: nn.Module, dtype: torch.dtype | None) -> nn.Module:
     """
     if dtype is None:
         return model
-    stored = {id(parameter) for parameter, _ in list_stored(model)}
+    stored = {id(parameter) for parameter, _ in list_upcast_parameters(model)}
     stored |= {id(parameter) for parameter in model.parameters() if is_quantized(parameter)}
     tensors = [one for one in chain(model.parameters(), model.buffers()) if id(one) not in stored]
     if not stored and not any(tensor.is_complex() for tensor in tensors):

@@ -66,7 +66,7 @@ class UpcastingForward(ForwardWrapper):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module's `forward` with converted parameters."""
-        with upcasting(self.storage, self.dtype):
+        with upcast_parameters(self.storage, self.dtype):
             return self.__wrapped__(*args, **kwargs)
 
 
@@ -85,7 +85,7 @@ def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
             wrapper.storage, wrapper.dtype = storage, dtype
 
 
-def list_stored(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
+def list_upcast_parameters(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
     """Yield each parameter that the model converts, with the dtype to which it is converted."""
     for wrapper in UpcastingForward.find_all(model):
         own = wrapper.module.parameters(recurse=False)
@@ -100,12 +100,12 @@ def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
     >>> list_computing_dtypes(layer)
     [torch.float32, torch.float32]
     """
-    converted = {id(parameter): dtype for parameter, dtype in list_stored(model)}
+    converted = {id(parameter): dtype for parameter, dtype in list_upcast_parameters(model)}
     return [converted.get(id(one), one.dtype) for one in model.parameters()]
 
 
 @contextmanager
-def upcasting(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None]:
+def upcast_parameters(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None]:
     """Let parameters of the dtype `storage` act as parameters of `dtype` in this thread."""
     before = getattr(_thread, "dtypes", None)
     if before == (storage, dtype):
@@ -130,7 +130,7 @@ class _Upcasting(TorchFunctionMode):
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         given = kwargs or {}
-        target = _find_written(function, args, given)
+        target = _find_written_argument(function, args, given)
         if self._has_stored(target) or hasattr(target, _IS_VIEW):
             raise ValueError(
                 "forward writes to a frozen parameter, and frozen_dtype would lose that change;"
@@ -140,7 +140,7 @@ class _Upcasting(TorchFunctionMode):
             return function(*args, **given)
         if getattr(function, "__self__", None) is Tensor.dtype:
             return self._dtype
-        if _only_selects(function, given):
+        if _is_accessor(function, given):
             result = function(*args, **given)
             is_part = isinstance(result, Tensor) and result.dtype == self._storage
             return self._convert_part(result, _is_view(function, args)) if is_part else result
@@ -180,7 +180,7 @@ class _Upcasting(TorchFunctionMode):
         return output if bias is None else output + bias.to(output.dtype)
 
 
-def _find_written(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+def _find_written_argument(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Return the argument whose values a function changes; None if it changes none."""
     if function is F.embedding and kwargs.get("max_norm") is not None:
         return args[1]
@@ -190,12 +190,12 @@ def _find_written(function: Any, args: Any, kwargs: dict[str, Any]) -> Any:
 
 
 def _is_view(function: Any, args: Any) -> bool:
-    """Return whether a function that `_only_selects` returns the memory of its argument."""
+    """Return whether a function that `_is_accessor` returns the memory of its argument."""
     index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
     return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
 
 
-def _only_selects(function: Any, kwargs: dict[str, Any]) -> bool:
+def _is_accessor(function: Any, kwargs: dict[str, Any]) -> bool:
     """Return whether a function only accesses a tensor's attributes or some of its elements."""
     if function is F.embedding:
         return kwargs.get("max_norm") is None

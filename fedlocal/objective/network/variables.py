@@ -12,13 +12,13 @@ from typing import Any
 _ITEMS = 64
 
 
-def select_foreign(parts: Iterable[Any]) -> list[Any]:
+def select_third_party(parts: Iterable[Any]) -> list[Any]:
     """Return the layers and losses that are from neither torch nor fedlocal."""
     packages = ((part, str(getattr(part, "__module__", "")).partition(".")[0]) for part in parts)
     return [part for part, name in packages if name not in ("torch", "torchvision", "fedlocal")]
 
 
-def read_numbers(parts: Iterable[Any]) -> dict[str, float]:
+def read_numeric_variables(parts: Iterable[Any]) -> dict[str, float]:
     """Return the numbers in the variables of these layers and losses, by name."""
     numbers: dict[str, float] = {}
     for part in parts:

@@ -121,12 +121,12 @@ def watch_attributes(model: nn.Module) -> Iterator[None]:
         return
     for path in omit_metric_state(model, list_assigned(before, after)):
         # A recurrent layer keeps the parameters of each call in a list.
-        if strip_items(path) not in writes.exempt and "_flat_weight" not in path:
-            writes.exempt.add(strip_items(path))
+        if strip_subscripts(path) not in writes.exempt and "_flat_weight" not in path:
+            writes.exempt.add(strip_subscripts(path))
             warn_of_attribute(path)
 
 
-def strip_items(path: str) -> str:
+def strip_subscripts(path: str) -> str:
     """Return the attribute that holds an item, such as `cache` for `cache[2]`."""
     return path.partition("[")[0]
 
@@ -134,7 +134,8 @@ def strip_items(path: str) -> str:
 def warn_of_attribute(path: str) -> None:
     """Warn that the model keeps state in a Python attribute."""
     warn(
-        f"forward changes the attribute {strip_items(path)}, so clients train eagerly and one at a"
+        f"forward changes the attribute {strip_subscripts(path)},"
+        " so clients train eagerly and one at a"
         " time. All clients of a process share this value, and evaluations, checkpoints and the"
         " returned model do not get it; if results depend on it, keep it in a tensor that"
         " __init__ passes to register_buffer",

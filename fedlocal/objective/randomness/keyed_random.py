@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedlocal.objective.randomness.random_ops import COMPOSED, DRAWS
 from fedlocal.objective.randomness.random_stream import Stream, TrimmedStream
-from fedlocal.objective.randomness.seeded_random import refuse_generator, repeating_draws
+from fedlocal.objective.randomness.seeded_random import mark_replayed_draws, refuse_generator
 
 
 class _ActiveModes(threading.local):
@@ -80,7 +80,7 @@ def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
 
     @contextmanager
     def replay() -> Iterator[None]:
-        with repeating_draws(), nullcontext() if start is None else start.fork():
+        with mark_replayed_draws(), nullcontext() if start is None else start.fork():
             yield
 
     return replay

@@ -11,24 +11,24 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedlocal.objective.randomness.random_stream import Shape, Stream, sampling_dtype
+from fedlocal.objective.randomness.random_stream import Shape, Stream, choose_sampling_dtype
 
 
 def _dropout(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
     return _apply_dropout(k, input, p, training, inplace, tuple(input.shape))
 
 
-def _feature_dropout_of(batched_dims: int) -> Callable[..., Tensor]:
+def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
     """Return dropout of whole channels, for inputs [N, C, ...] of `batched_dims` dimensions."""
 
     def draw(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
-        shape = _channel_mask_shape(input, batched_dims)
+        shape = _get_channel_mask_shape(input, batched_dims)
         return _apply_dropout(k, input, p, training, inplace, shape)
 
     return draw
 
 
-def _channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
+def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
     lead = 1 if input.dim() < batched_dims else 2
     return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
 
@@ -53,7 +53,7 @@ def _alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inp
 
 def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
     return _apply_alpha_dropout(
-        k, input, p, training, inplace, _channel_mask_shape(input, input.dim())
+        k, input, p, training, inplace, _get_channel_mask_shape(input, input.dim())
     )
 
 
@@ -172,7 +172,7 @@ def _uniform_(u, k, t, low=0.0, high=1.0, **given):
 
 
 def _exponential_(u, k, t, lambd=1.0):
-    dtype = sampling_dtype(t.dtype)
+    dtype = choose_sampling_dtype(t.dtype)
     # Never 0, since gumbel_softmax takes the logarithm.
     drawn = k.uniform(tuple(t.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
     return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(t.dtype).tiny)
@@ -188,9 +188,9 @@ COMPOSED = {F.multi_head_attention_forward, F.gumbel_softmax}
 DRAWS: dict[Any, Callable[..., Any]] = {
     F.dropout: _dropout,
     torch.dropout: _dropout,
-    F.dropout1d: _feature_dropout_of(3),
-    F.dropout2d: _feature_dropout_of(3),
-    F.dropout3d: _feature_dropout_of(5),
+    F.dropout1d: _make_feature_dropout(3),
+    F.dropout2d: _make_feature_dropout(3),
+    F.dropout3d: _make_feature_dropout(5),
     F.alpha_dropout: _alpha_dropout,
     F.feature_alpha_dropout: _feature_alpha_dropout,
     F.scaled_dot_product_attention: _attention,

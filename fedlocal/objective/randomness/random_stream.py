@@ -46,10 +46,10 @@ class Stream:
 
     def normal(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw standard normals, [*shape], by the transform of Box and Muller."""
-        radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, sampling_dtype(dtype))))
-        return (radius * torch.cos(2 * math.pi * self.uniform(shape, sampling_dtype(dtype)))).to(
-            dtype
-        )
+        radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, choose_sampling_dtype(dtype))))
+        return (
+            radius * torch.cos(2 * math.pi * self.uniform(shape, choose_sampling_dtype(dtype)))
+        ).to(dtype)
 
     def kept(self, like: Tensor, p: float, shape: Shape) -> Tensor:
         """Draw a mask that is 0 with probability p and else 1, [*shape], in the dtype of `like`."""
@@ -101,7 +101,7 @@ class TrimmedStream(Stream):
         return elements | 0
 
 
-def sampling_dtype(dtype: torch.dtype) -> torch.dtype:
+def choose_sampling_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype for sampling: half precision would cut off a distribution's tail."""
     return dtype if dtype == torch.float64 else torch.float32
 

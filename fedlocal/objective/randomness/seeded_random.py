@@ -41,7 +41,7 @@ def seed_generators(key: Tensor, target: torch.device | None = None) -> Iterator
 
 
 @contextmanager
-def repeating_draws() -> Iterator[None]:
+def mark_replayed_draws() -> Iterator[None]:
     """Declare that the draws in this context repeat those of the forward pass, keyed or not."""
     token = _IS_REPEATING.set(True)
     try:
@@ -100,7 +100,7 @@ class DrawingOperations(OperationMode):
     It sees the backward pass too, where activation checkpointing draws and restores the generators.
 
     Attributes:
-        found: Whether any operation has drawn random numbers, outside of `repeating_draws`.
+        found: Whether any operation has drawn random numbers, outside of `mark_replayed_draws`.
     """
 
     def __init__(self, device: torch.device) -> None:

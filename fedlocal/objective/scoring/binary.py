@@ -16,7 +16,7 @@ _SMALL = 2.0**-7
 
 def infer_binary(stated: Scoring, evidence: Evidence, lowest: int) -> Decision:
     """Return the decision for the labels `lowest` and 1; `stated` has the ignored value."""
-    argument = find_argument(evidence, lowest)
+    argument = infer_loss_input(evidence, lowest)
     shape = evidence.targets.shape
     task = "multilabel" if len(shape) == 2 and shape[1] > 1 else "binary"
     is_probability = argument == "probabilities" or (argument == "numbers" and lowest == 0)
@@ -46,7 +46,7 @@ def infer_binary(stated: Scoring, evidence: Evidence, lowest: int) -> Decision:
     return decision
 
 
-def find_argument(evidence: Evidence, lowest: int) -> Argument:
+def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
     """Return the kind of output that the loss takes for the labels `lowest` and 1."""
     probe = evidence.probe
 
@@ -62,12 +62,12 @@ def find_argument(evidence: Evidence, lowest: int) -> Argument:
     slope = (missed - cost(_SMALL, 2 * _SMALL)) / _SMALL
     if is_lower(right, missed) and slope > 6 * (missed - right):
         return "probabilities"
-    if lowest == 0 and _is_distance(probe):
+    if lowest == 0 and _is_distance_loss(probe):
         return "numbers"
     if evidence.is_bounded:
         # As logits, 0 and 1 are too close for the loss to fall to a small part of its value.
         return "logits" if 0 < 0.05 * wrong < right else "probabilities"
-    if is_even(probe, 0.0, lowest):
+    if is_neutral_score(probe, 0.0, lowest):
         overshoots = lowest < 0 and is_lower(cost(-1, 1), cost(-1.25, 1.25))
         return "numbers" if overshoots else "logits"
     if is_lower(cost(-0.25, 1), cost(0, 1)):
@@ -75,15 +75,15 @@ def find_argument(evidence: Evidence, lowest: int) -> Argument:
     return "numbers" if is_lower(cost(0, 1), cost(-0.25, 1)) else "unknown"
 
 
-def is_even(probe: LossProbe, score: float, lowest: int = 0) -> bool:
+def is_neutral_score(probe: LossProbe, score: float, lowest: int = 0) -> bool:
     """Return whether a score has the same loss for both labels."""
     scores = (score, score)
     negative = probe.compute_mixed(scores, (lowest, lowest))
     return are_equal(negative, probe.compute_mixed(scores, (1, 1)))
 
 
-def _is_distance(probe: LossProbe) -> bool:
+def _is_distance_loss(probe: LossProbe) -> bool:
     """Return whether errors of equal size cost the same for the labels 0 and 1."""
     negative = probe.compute_mixed((0.25, 0.25), (0, 0))
     positive = probe.compute_mixed((0.75, 0.75), (1, 1))
-    return are_equal(negative, positive) and is_even(probe, 0.5)
+    return are_equal(negative, positive) and is_neutral_score(probe, 0.5)

@@ -1,9 +1,9 @@
 """Recognize the runs whose scores versions up to 0.7 computed with another meaning."""
 
-from fedlocal.objective.accuracy import ignored_target
-from fedlocal.objective.scoring.binary import find_argument, is_even
+from fedlocal.objective.accuracy import get_ignore_index
+from fedlocal.objective.scoring.binary import infer_loss_input, is_neutral_score
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence, are_whole
+from fedlocal.objective.scoring.evidence import Evidence, has_integer_values
 from fedlocal.objective.scoring.multiclass import order_axes
 from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise, remove_axis
 
@@ -20,7 +20,7 @@ def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
     if rule is None:
         return ignored is not None or not (are_floats or evidence.targets.is_complex())
     # These versions left out negative integers, and the attribute `ignore_index` of the loss.
-    if _drop_negative(ignored) != _drop_negative(ignored_target(evidence.loss)):
+    if _drop_negative(ignored) != _drop_negative(get_ignore_index(evidence.loss)):
         return True
     if rule.axis is not None:
         # They took logits, with integer labels that lack the usual class axis.
@@ -32,12 +32,14 @@ def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
         decision.scoring.task == "multilabel"
     ):
         return True
-    if are_floats and (ignored is not None or rule.lowest < 0 or not are_whole(evidence.values)):
+    if are_floats and (
+        ignored is not None or rule.lowest < 0 or not has_integer_values(evidence.values)
+    ):
         return True
-    if are_floats and find_argument(evidence, rule.lowest) == "numbers":
+    if are_floats and infer_loss_input(evidence, rule.lowest) == "numbers":
         return True
     # Their threshold was the score at which both labels cost the same.
-    return not is_even(evidence.probe, rule.threshold, rule.lowest)
+    return not is_neutral_score(evidence.probe, rule.threshold, rule.lowest)
 
 
 def _drop_negative(value: int | None) -> int | None:

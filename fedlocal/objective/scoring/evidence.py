@@ -29,7 +29,7 @@ class Evidence:
         output: The model's output on the batch.
         targets: The targets of the batch.
         loss: The run's loss.
-        compute_moved: Returns the result of `compute_moved_outputs`; none without the model.
+        compute_moved: Returns the result of `compute_perturbed_outputs`; none without the model.
         read_targets: Returns targets from all sets; most runs never need them.
     """
 
@@ -94,11 +94,11 @@ def sums_to_one(values: Tensor, axis: int) -> bool:
 
 
 def are_bounded(outputs: list[Tensor]) -> bool:
-    """Return whether the result of `compute_moved_outputs` shows a range of [0, 1]."""
+    """Return whether the result of `compute_perturbed_outputs` shows a range of [0, 1]."""
     return bool(outputs) and all(map(is_in_unit_range, outputs))
 
 
-def are_whole(values: Tensor) -> bool:
+def has_integer_values(values: Tensor) -> bool:
     """Return whether no finite value has a fractional part."""
     return not values.is_floating_point() or not bool((values.frac().abs() > 0).any())
 
@@ -111,7 +111,7 @@ def is_in_unit_range(values: Tensor) -> bool:
 
 
 @torch.no_grad()
-def compute_moved_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> list[Tensor]:
+def compute_perturbed_outputs(model: nn.Module, compute: Callable[[], Tensor]) -> list[Tensor]:
     """Return the outputs on one batch at several perturbed parameters, except those with NaN.
 
     By chance, the logits of an untrained model often lie in [0, 1], and two sigmoids sum to 1.

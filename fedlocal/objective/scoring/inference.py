@@ -6,10 +6,10 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from fedlocal.objective.accuracy import ignored_target
-from fedlocal.objective.scoring.binary import find_argument, infer_binary
+from fedlocal.objective.accuracy import get_ignore_index
+from fedlocal.objective.scoring.binary import infer_binary, infer_loss_input
 from fedlocal.objective.scoring.decision import Decision, ScoredSet, apply_decision
-from fedlocal.objective.scoring.evidence import Evidence, are_whole, is_in_unit_range
+from fedlocal.objective.scoring.evidence import Evidence, has_integer_values, is_in_unit_range
 from fedlocal.objective.scoring.multiclass import (
     applies_softmax,
     are_one_hot,
@@ -21,7 +21,7 @@ from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise
 
 
-def interpret(
+def interpret_outputs(
     decision: Decision, loss: Callable[..., Tensor], output: Tensor, targets: Tensor
 ) -> ScoredSet:
     """Return outputs and targets as the metrics take them.
@@ -29,7 +29,7 @@ def interpret(
     A method's hooks may score a model that the run could not try, or one of another form. These
     tensors are then used to infer the scoring.
     """
-    if decision.is_open or not _fits(decision, output, targets):
+    if decision.is_open or not _fits_shapes(decision, output, targets):
         stated = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
         evidence = Evidence(
             output, targets, loss, compute_moved=list, read_targets=lambda: [targets]
@@ -38,7 +38,7 @@ def interpret(
     return apply_decision(decision, output, targets)
 
 
-def _fits(decision: Decision, output: Tensor, targets: Tensor) -> bool:
+def _fits_shapes(decision: Decision, output: Tensor, targets: Tensor) -> bool:
     if decision.axis is not None:
         return decision.axis in find_class_axes(output.shape, targets.shape)
     return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
@@ -55,9 +55,9 @@ def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
     axes = find_class_axes(output, targets)
     if is_elementwise(output, targets):
         if stated.task != "multiclass" or axes:
-            return _check_range(_infer_elementwise(stated, evidence, axes), stated, evidence)
+            return _add_range_conflict(_infer_elementwise(stated, evidence, axes), stated, evidence)
     elif axes := [axis for axis in axes if _admits_classes(stated, output[axis])]:
-        return _check_range(infer_from_labels(stated, evidence, axes), stated, evidence)
+        return _add_range_conflict(infer_from_labels(stated, evidence, axes), stated, evidence)
     if stated.task == "regression" and evidence.targets.is_floating_point():
         # Outputs such as quantiles have no R².
         return Decision(Scoring(ignore_index=stated.ignore_index))
@@ -90,9 +90,9 @@ def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> 
     """Return the decision for one output per target; one-hot classes may lie along the `axes`."""
     if evidence.output.is_complex() or evidence.targets.is_complex():
         return Decision(Scoring("regression"))
-    ignored = _find_ignored(evidence)
+    ignored = _find_ignored_targets(evidence)
     if stated.ignore_index is None:
-        stated = replace(stated, ignore_index=next(iter(ignored), ignored_target(evidence.loss)))
+        stated = replace(stated, ignore_index=next(iter(ignored), get_ignore_index(evidence.loss)))
     if stated.task == "regression":
         return Decision(stated)
     values = evidence.values
@@ -102,7 +102,7 @@ def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> 
         if (decision := _infer_one_hot(stated, evidence, axes)) is not None:
             return decision
     lowest = -1 if values[:3].tolist() in ([-1], [-1, 1]) else 0
-    are_labels = lowest < 0 or (is_in_unit_range(values) and are_whole(values))
+    are_labels = lowest < 0 or (is_in_unit_range(values) and has_integer_values(values))
     if not (are_labels or stated.task or stated.outputs):
         return infer_regression(stated, evidence, values)
     decision = infer_binary(stated, evidence, lowest)
@@ -134,7 +134,7 @@ def _infer_one_hot(stated: Scoring, evidence: Evidence, axes: list[int]) -> Deci
     decision = infer_from_one_hot(stated, evidence, normalized[0])
     if stated.task is not None:
         return decision
-    if not are_whole(evidence.values):
+    if not has_integer_values(evidence.values):
         if stated.outputs is not None:
             return decision
         # Probabilities can be compared with fractions as numbers.
@@ -147,13 +147,13 @@ def _infer_one_hot(stated: Scoring, evidence: Evidence, axes: list[int]) -> Deci
     )
 
 
-def _find_ignored(evidence: Evidence) -> list[int]:
+def _find_ignored_targets(evidence: Evidence) -> list[int]:
     """Return the target values at which the outputs do not change the loss."""
     probe = evidence.probe
     values = evidence.values
     candidates = evidence.special_values
     # Between the labels -1 and 1, the value 0 may mark a missing one.
-    if len(values) <= 4 and are_whole(values) and values.tolist() != [-1, 0, 1]:
+    if len(values) <= 4 and has_integer_values(values) and values.tolist() != [-1, 0, 1]:
         # A loss may be flat for a label, as a hinge is. Its examples still count.
         candidates = [value for value in candidates if value not in (0, 1)]
 
@@ -175,12 +175,12 @@ def _find_ignored(evidence: Evidence) -> list[int]:
     return [] if len(ignored) > 2 else ignored
 
 
-def _check_range(decision: Decision, stated: Scoring, evidence: Evidence) -> Decision:
+def _add_range_conflict(decision: Decision, stated: Scoring, evidence: Evidence) -> Decision:
     """Add a conflict if declared probabilities leave [0, 1]; least squares may overshoot."""
     if stated.outputs != "probabilities" or evidence.is_bounded:
         return decision
     has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)
-    if has_one_output and find_argument(evidence, decision.lowest) != "logits":
+    if has_one_output and infer_loss_input(evidence, decision.lowest) != "logits":
         return decision
     return decision.add_conflict(
         "scoring.outputs=probabilities, but the model's outputs do not stay between 0 and 1; give"

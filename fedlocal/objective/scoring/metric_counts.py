@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.objective.accuracy import classes_of, scores_of
+from fedlocal.objective.accuracy import select_counted_classes, select_counted_scores
 from fedlocal.objective.metrics import (
     NO_TARGET,
     BalancedAccuracy,
@@ -19,7 +19,7 @@ from fedlocal.objective.metrics import (
 )
 
 
-def follow_from_counts(metrics: Iterable[Any]) -> bool:
+def can_compute_from_counts(metrics: Iterable[Any]) -> bool:
     """Return whether `MetricCounts` computes all of these metrics; a subclass may need more."""
     return all(type(metric) in (TopK, MacroF1, BalancedAccuracy) for metric in metrics)
 
@@ -40,11 +40,11 @@ class MetricCounts:
         assert rule is not None and rule.axis is not None
         self._is_defined &= part.is_defined
         classes = output.shape[rule.axis]
-        predicted, right = (t.cpu().numpy() for t in classes_of(output, targets, rule))
+        predicted, right = (t.cpu().numpy() for t in select_counted_classes(output, targets, rule))
         each = right, predicted, right[right == predicted]
         self._by_class = self._by_class + [np.bincount(one, minlength=classes) for one in each]
         for k in self._in_top:
-            found = is_in_top_k(*scores_of(output, targets, rule), min(k, classes))
+            found = is_in_top_k(*select_counted_scores(output, targets, rule), min(k, classes))
             self._in_top[k] += int(found.sum())
 
     def value(self, metric: Any) -> float:

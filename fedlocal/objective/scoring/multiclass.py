@@ -6,11 +6,11 @@ from math import inf
 import torch
 from torch import Tensor
 
-from fedlocal.objective.accuracy import function_of, ignored_target
+from fedlocal.objective.accuracy import get_ignore_index, unwrap_partial
 from fedlocal.objective.class_criteria import Classes
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence, are_whole, sums_to_one
+from fedlocal.objective.scoring.evidence import Evidence, has_integer_values, sums_to_one
 from fedlocal.objective.scoring.loss_probe import is_lower
 from fedlocal.objective.scoring.settings import Scoring
 from fedlocal.objective.scoring.shapes import remove_axis
@@ -23,39 +23,41 @@ _CERTAINTY = 0.875
 def infer_from_labels(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
     """Return the decision for targets that lack one of these `axes` of the output."""
     axes = order_axes(evidence, axes)
-    declared = ignored_target(evidence.loss)
+    declared = get_ignore_index(evidence.loss)
     if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
-        return _decide(stated, evidence, axes[0], declared)
-    if not are_whole(evidence.values):
-        return _decline(stated, evidence)
-    costs = {axis: _try_right_outputs(evidence, axis) for axis in axes}
+        return _build_decision(stated, evidence, axes[0], declared)
+    if not has_integer_values(evidence.values):
+        return _decline_scoring(stated, evidence)
+    costs = {axis: _probe_correct_outputs(evidence, axis) for axis in axes}
     rewarded = min(
         (axis for axis in axes if costs[axis] < inf), key=costs.__getitem__, default=None
     )
     is_classifier = stated.task or stated.outputs or not evidence.targets.is_floating_point()
     if rewarded is None and not is_classifier:
-        return _decline(stated, evidence)
+        return _decline_scoring(stated, evidence)
     axis = rewarded or axes[0]
-    ignored = _find_ignored(evidence, axis)
-    decision = _decide(stated, evidence, axis, _choose_ignored(evidence, axis, ignored, declared))
+    ignored = _find_ignored_targets(evidence, axis)
+    decision = _build_decision(
+        stated, evidence, axis, _choose_ignore_index(evidence, axis, ignored, declared)
+    )
     if rewarded is None and stated.task is None:
         return decision.add_conflict(
             "the largest output counts as the predicted class, but the loss does not ask for the"
             " largest output at each label, as with shifted, ordinal or renumbered labels; confirm"
             " this reading with scoring.task=multiclass, or write a metric of your own"
         )
-    return _check_ignored(decision, stated, evidence, ignored)
+    return _add_ignore_index_conflict(decision, stated, evidence, ignored)
 
 
 def infer_from_one_hot(stated: Scoring, evidence: Evidence, axis: int) -> Decision:
     """Return the decision for targets of the output's shape, with classes along an axis."""
-    return replace(_decide(stated, evidence, axis, None), is_one_hot=True)
+    return replace(_build_decision(stated, evidence, axis, None), is_one_hot=True)
 
 
 def order_axes(evidence: Evidence, axes: list[int]) -> list[int]:
     """Put the likely class axis first: the last for our cross-entropy, and axis 1 for torch's."""
     loss = evidence.loss
-    is_last = function_of(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
+    is_last = unwrap_partial(loss) is cross_entropy or getattr(loss, "class_dim", None) == -1
     return sorted(axes, reverse=is_last)
 
 
@@ -73,7 +75,9 @@ def applies_softmax(evidence: Evidence, axis: int) -> bool:
     return probe.applies_softmax(probe.encode(labels, axis), axis)
 
 
-def _decide(stated: Scoring, evidence: Evidence, axis: int, ignored: int | None) -> Decision:
+def _build_decision(
+    stated: Scoring, evidence: Evidence, axis: int, ignored: int | None
+) -> Decision:
     if stated.ignore_index is not None:
         ignored = stated.ignore_index
     scoring = Scoring(stated.task or "multiclass", stated.outputs or "logits", ignored)
@@ -91,7 +95,7 @@ def _decide(stated: Scoring, evidence: Evidence, axis: int, ignored: int | None)
     )
 
 
-def _decline(stated: Scoring, evidence: Evidence) -> Decision:
+def _decline_scoring(stated: Scoring, evidence: Evidence) -> Decision:
     return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
         f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
@@ -107,7 +111,7 @@ def _list_classes(evidence: Evidence, axis: int) -> Tensor:
     return classes if len(classes) else values.new_zeros(1)
 
 
-def _try_right_outputs(evidence: Evidence, axis: int) -> float:
+def _probe_correct_outputs(evidence: Evidence, axis: int) -> float:
     """Return the loss of correct predictions; inf unless shifted ones have a higher loss."""
     probe = evidence.probe
     labels = probe.draw_labels(_list_classes(evidence, axis), axis)
@@ -124,7 +128,7 @@ def _try_right_outputs(evidence: Evidence, axis: int) -> float:
     return right if is_best else inf
 
 
-def _find_ignored(evidence: Evidence, axis: int) -> list[int]:
+def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
     """Return the target values at which the outputs do not change the loss."""
     probe = evidence.probe
     classes = _list_classes(evidence, axis)
@@ -148,7 +152,7 @@ def _find_ignored(evidence: Evidence, axis: int) -> list[int]:
     return [] if ignored == evidence.special_values else ignored
 
 
-def _choose_ignored(
+def _choose_ignore_index(
     evidence: Evidence, axis: int, ignored: list[int], declared: int | None
 ) -> int | None:
     """Choose `ignore_index`; prefer a valid class, since metrics skip other values anyway."""
@@ -157,7 +161,7 @@ def _choose_ignored(
     return next(iter(classes + ignored + values), None)
 
 
-def _check_ignored(
+def _add_ignore_index_conflict(
     decision: Decision, stated: Scoring, evidence: Evidence, ignored: list[int]
 ) -> Decision:
     """Add a conflict if the loss and the metrics may leave out different targets."""
@@ -170,7 +174,7 @@ def _check_ignored(
             f" {classes[-1]}, although the loss reads it; number the classes from 0, or confirm"
             f" this with scoring.ignore_index={stray[0]}"
         )
-    found = [one for one in ignored if one in classes and one != ignored_target(evidence.loss)]
+    found = [one for one in ignored if one in classes and one != get_ignore_index(evidence.loss)]
     # One ignored class among tokens is padding. Elsewhere it may only have a weight of 0.
     is_padding = found == [decision.scoring.ignore_index] and evidence.output.dim() == 3
     if not found or is_padding or stated.ignore_index is not None:

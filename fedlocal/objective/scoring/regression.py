@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.evidence import Evidence, are_whole, is_in_unit_range
+from fedlocal.objective.scoring.evidence import Evidence, has_integer_values, is_in_unit_range
 from fedlocal.objective.scoring.loss_probe import is_lower
 from fedlocal.objective.scoring.settings import Scoring
 
@@ -31,7 +31,7 @@ def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Dec
     exact = probe.compute(targets, targets)
     if exact == 0:
         return regression
-    if len(values) == 2 and are_whole(values):
+    if len(values) == 2 and has_integer_values(values):
         return regression.add_conflict(
             f"the targets are only {values[0]:g} and {values[1]:g}, and get no accuracy; give"
             " labels as 0 and 1, or confirm an R2 with scoring.task=regression"

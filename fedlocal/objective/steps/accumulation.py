@@ -8,7 +8,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, StepGradient
 from fedlocal.objective.randomness.random_stream import Stream
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.vectors.trees import Tree, leaves, like, take, tree_map
 
 # With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
@@ -31,14 +31,14 @@ class Divisible(NamedTuple):
     weight: Callable[[slice], Tensor]
 
 
-def is_split(examples: int, micro_batch: int | None) -> bool:
+def needs_micro_batches(examples: int, micro_batch: int | None) -> bool:
     """Return whether a batch of this size is split into parts of `micro_batch` examples."""
     return micro_batch is not None and examples > _UNSPLIT * micro_batch
 
 
-def num_parts(examples: int, accumulate: int, micro_batch: int | None) -> int:
+def count_micro_batches(examples: int, accumulate: int, micro_batch: int | None) -> int:
     """Return the number of micro-batches of a batch, which is at least `accumulate`."""
-    if micro_batch is None or not is_split(examples, micro_batch):
+    if micro_batch is None or not needs_micro_batches(examples, micro_batch):
         return accumulate
     return max(accumulate, -(-examples // micro_batch))
 
@@ -48,7 +48,7 @@ def has_many_tokens(windows: int, context: int) -> bool:
     return windows > max(1, _TOKENS_AT_ONCE // context)
 
 
-def token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tuple[Tensor, Tree]]:
+def iterate_token_blocks(batch: Batch, rows: slice, context: int) -> Iterator[tuple[Tensor, Tree]]:
     """Yield the indices and the mask of some rows of a batch, in blocks that are cheap to read."""
     indices, mask = take((batch.indices, batch.mask), rows)
     size = max(1, _TOKENS_AT_ONCE // 4 // context)
@@ -79,7 +79,7 @@ def accumulate_gradients(
         indices, mask = take((batch.indices, batch.mask), rows)
         found = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
         dtypes[:] = [one.dtype for one in leaves(found)]
-        found = tree_map(widen, found)
+        found = tree_map(widen_to_float32, found)
         weight = examples.weight(rows).to(found.shared.dtype) / total_count
         # A mean over no target may be NaN.
         return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)

@@ -38,7 +38,7 @@ from fedlocal.objective.steps.differentiation import (
     is_traced,
     is_transformed,
 )
-from fedlocal.objective.steps.micro_batches import backward_in_parts
+from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.torch_private import in_transform
@@ -120,7 +120,7 @@ class BatchLoss:
 
         with select_random_source(batch.key, None, self.unkeyed, self.trimming):
             whole = read_batch(inputs, targets)
-            loss = backward_in_parts(compute_loss, whole, self.parts, leaves(at))
+            loss = backward_in_micro_batches(compute_loss, whole, self.parts, leaves(at))
         shared, personal = tree_map(lambda t: torch.zeros_like(t) if t.grad is None else t.grad, at)
         grad = StepGradient(shared, personal, loss, ())
         return add_l2_gradient(grad, self.l2, point) if self.l2 else grad

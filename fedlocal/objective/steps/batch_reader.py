@@ -17,8 +17,8 @@ from fedlocal.objective.gradients import Batch
 from fedlocal.objective.steps.accumulation import (
     Divisible,
     has_many_tokens,
-    is_split,
-    token_blocks,
+    iterate_token_blocks,
+    needs_micro_batches,
 )
 from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.objective.steps.trimming import Trimming
@@ -82,7 +82,7 @@ class BatchReader:
 
     def reads_in_parts(self, batch: Batch) -> bool:
         """Return whether a batch has so many token windows that it is read in micro-batches."""
-        if is_split(len(batch.indices), self.micro_batch):
+        if needs_micro_batches(len(batch.indices), self.micro_batch):
             return True
         if self.accumulate == 1 or self.trimming is not None or not isinstance(self.y, LazyWindows):
             return False
@@ -113,7 +113,7 @@ class BatchReader:
 
     def _count_in_blocks(self, batch: Batch, rows: slice) -> Tensor:
         """Return `count_targets` of some rows of a batch, whose targets are read in blocks."""
-        blocks = token_blocks(batch, rows, self.y.shape[1])
+        blocks = iterate_token_blocks(batch, rows, self.y.shape[1])
         return reduce(
             torch.add, (self._count_per_example(self.y[ids], real).sum() for ids, real in blocks)
         )

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.func import debug_unwrap, grad_and_value
 
 from fedlocal.objective.gradients import StepGradient
-from fedlocal.utils.torch_private import is_without_values
+from fedlocal.utils.torch_private import is_fake_tensor
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import Tree, leaves, like, tree_map
 
@@ -24,7 +24,7 @@ def is_transformed(tensor: Tensor) -> bool:
 def is_traced(tensor: Tensor) -> bool:
     """Return whether a tensor is a placeholder of a trace, and so has no values."""
     inner = debug_unwrap(tensor)
-    return type(inner) is not Tensor and is_without_values(inner)
+    return type(inner) is not Tensor and is_fake_tensor(inner)
 
 
 def differentiate_by_transform(value: Callable[..., Any], point: Point, rest: Tree) -> StepGradient:

@@ -92,7 +92,7 @@ class MeanTracker(TorchFunctionMode):
                 return args[1]
             return 0 if args[1] in self._guarded_zeros else args[1].detach()
         if func in (F.cross_entropy, F.nll_loss) and reduction == "mean":
-            return _count_classes(signature(func).bind(*args, **kwargs).arguments)
+            return _sum_target_weights(signature(func).bind(*args, **kwargs).arguments)
         if name == "nanmean":
             return (~args[0].isnan()).sum()
         if func is F.ctc_loss and reduction == "mean":
@@ -103,7 +103,7 @@ class MeanTracker(TorchFunctionMode):
         return args[0].numel() if is_mean else None
 
 
-def _count_classes(arguments: dict[str, Any]) -> Any:
+def _sum_target_weights(arguments: dict[str, Any]) -> Any:
     """Return the divisor of torch's cross-entropy with these arguments."""
     targets = arguments["target"]
     if targets.is_floating_point():

@@ -25,7 +25,7 @@ REMEDY = "; remove accumulate, and lower batch_size to save memory"
 _PLAIN = str | bytes | int | float | None
 
 
-def backward_in_parts(
+def backward_in_micro_batches(
     compute_loss: Callable[[Any], Tensor], batch: Any, parts: int, trained: Iterable[Tensor]
 ) -> Tensor:
     """Accumulate a batch's gradients in `.grad` over micro-batches; return its loss, [].
@@ -107,7 +107,7 @@ def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
     """Raise HookError unless one weight for each micro-batch suits all means in its loss."""
     terms = [*zip(*means, strict=False)]
     is_regular = len({*map(len, means)}) == 1
-    if not (is_regular and all(_suits_weights(term, terms[0]) for term in terms[1:])):
+    if not (is_regular and all(_has_compatible_divisors(term, terms[0]) for term in terms[1:])):
         divisors = [[mean.divisor for mean in part] for part in means]
         raise HookError(
             "accumulate needs one weight for each micro-batch, but their losses combine means over"
@@ -136,7 +136,7 @@ def _warn_of_hidden_zero(means: Sequence[Mean], examples: int) -> None:
         )
 
 
-def _suits_weights(term: Sequence[Mean], first: Sequence[Mean]) -> bool:
+def _has_compatible_divisors(term: Sequence[Mean], first: Sequence[Mean]) -> bool:
     """Return whether a term divides in proportion to the first one, or is a constant penalty."""
     total = sum(mean.divisor for mean in term)
     first_total = sum(mean.divisor for mean in first)

@@ -64,10 +64,12 @@ class PrivateGradients:
         point = join_vectors((x, own.personal))
         whole = self.mean(rows, batch.drawn, stream) + l2 * point
         # A loss that is not finite counts as zero, as its gradient does.
-        loss = torch.where(is_drawn(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
+        loss = torch.where(is_in_batch(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
         shared = whole[: len(x)]
         personal = () if own.personal == () else whole[len(x) :]
-        return StepGradient(shared, personal, loss / expected_size(batch.drawn), own.buffers)
+        return StepGradient(
+            shared, personal, loss / get_expected_batch_size(batch.drawn), own.buffers
+        )
 
     def mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
         """Return the private mean of gradients, [P].
@@ -78,7 +80,7 @@ class PrivateGradients:
             stream: Source of the noise.
         """
         norms = length(rows)
-        counts = is_drawn(rows, drawn) & norms.isfinite()
+        counts = is_in_batch(rows, drawn) & norms.isfinite()
         # The scale is exactly 1 for a gradient whose norm is at most `clip`.
         scales = torch.where(counts, self.clip / norms.clamp(min=self.clip), 0.0)
         # 0 times infinity is NaN, which nansum skips.
@@ -88,7 +90,7 @@ class PrivateGradients:
             precise = torch.float64 if self.has_float64 else rows.dtype
             normal = stream.normal((rows.shape[1],), precise).to(rows.dtype)
             total = total + self.noise * self.clip * normal
-        return total / expected_size(drawn)
+        return total / get_expected_batch_size(drawn)
 
 
 def map_examples(
@@ -109,11 +111,11 @@ def join_vectors(parts: Tree) -> Tensor:
     return vectors[0] if len(vectors) == 1 else torch.cat(vectors)
 
 
-def is_drawn(rows: Tensor, drawn: Tensor) -> Tensor:
+def is_in_batch(rows: Tensor, drawn: Tensor) -> Tensor:
     """Return a mask of the rows [B, ...] that are in the batch, [B]."""
     return torch.arange(len(rows), device=rows.device) < drawn[0]
 
 
-def expected_size(drawn: Tensor) -> Tensor:
+def get_expected_batch_size(drawn: Tensor) -> Tensor:
     """Return the expected size of a batch, []; 1 for a step that is padding."""
     return drawn[1].clamp(min=1)

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedlocal.objective.accuracy import ignored_target
+from fedlocal.objective.accuracy import get_ignore_index
 from fedlocal.objective.class_criteria import NLL, NOTHING, Classes, CrossEntropy
 from fedlocal.objective.losses import cross_entropy
 from fedlocal.utils.torch_private import has_forward_hook
@@ -32,12 +32,14 @@ def is_mean_over_tokens(loss: Any, targets: Tensor) -> bool:
     return not [*loss.buffers()] and getattr(loss, "reduction", "mean") == "mean"
 
 
-def padding_target(loss: Any, targets: Tensor) -> int | None:
+def find_padding_target(loss: Any, targets: Tensor) -> int | None:
     """Return the target whose positions a loss is known not to read; None if there is none.
 
     >>> targets = torch.zeros(2, 8, dtype=torch.int64)
-    >>> padding_target(nn.CrossEntropyLoss(), targets), padding_target(cross_entropy, targets)
-    (-100, None)
+    >>> find_padding_target(nn.CrossEntropyLoss(), targets)
+    -100
+    >>> find_padding_target(cross_entropy, targets) is None
+    True
     """
     if not is_mean_over_tokens(loss, targets) or loss is cross_entropy:
         return None
@@ -45,7 +47,7 @@ def padding_target(loss: Any, targets: Tensor) -> int | None:
         return NOTHING
     # Balanced class weights are not in a buffer yet.
     weighted = isinstance(loss, Classes) and getattr(loss, "class_weights", None) is not None
-    return None if weighted or has_forward_hook(loss) else ignored_target(loss)
+    return None if weighted or has_forward_hook(loss) else get_ignore_index(loss)
 
 
 def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
@@ -60,12 +62,12 @@ def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
         return torch.ones_like(targets, dtype=torch.bool)
     if isinstance(loss, Classes) and (own := loss.weight_of(targets)) is not None:
         return own * (targets.long() != NOTHING)
-    ignored, of_classes = ignored_target(loss), _class_weights(loss)
+    ignored, of_classes = get_ignore_index(loss), _get_class_weights(loss)
     counts = targets.long() != (NOTHING if ignored is None else ignored)
     return counts if of_classes is None else of_classes[targets * counts] * counts
 
 
-def _class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
+def _get_class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
     """Return the class weights [C] that normalize a torch loss's batch mean, or None."""
     if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss):
         return loss.weight

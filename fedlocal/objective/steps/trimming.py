@@ -2,7 +2,7 @@
 
 `trimming_check.py` decides whether model and loss allow it. In eager mode, the objective
 reads the length from a batch's targets. Under vmap and in traces it cannot read values, so the
-batch carries the length as the shape of `Batch.draws`; see `with_length`.
+batch carries the length as the shape of `Batch.draws`; see `encode_length`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
 from fedlocal.objective.steps.differentiation import is_transformed
-from fedlocal.utils.torch_private import is_without_values
+from fedlocal.utils.torch_private import is_fake_tensor
 
 # Number of examples whose targets are scanned at once.
 _BLOCK = 1024
@@ -62,7 +62,7 @@ class Trimming:
         """
         if batch.draws != ():
             least = batch.draws.shape[-1]
-        elif is_transformed(targets) or is_without_values(targets):
+        elif is_transformed(targets) or is_fake_tensor(targets):
             return self.context
         else:
             least = self.length_of(targets)
@@ -84,7 +84,7 @@ class Trimming:
         return (*self.lengths, self.context)[bucket]
 
 
-def with_length(batch: Batch, length: int) -> Batch:
+def encode_length(batch: Batch, length: int) -> Batch:
     """Encode the trimmed length in the shape of `draws`: the kept positions, [..., B, length].
 
     `draws` is unused because trimmed runs have no augmentation. Traces are looked up by shape, so
@@ -116,7 +116,7 @@ class TrimmedGradient:
 
     def __call__(self, x: Tensor, own: LocalParts, batch: Batch) -> StepGradient:
         """See `Objective.step`."""
-        sized = with_length(batch, self.longest) if batch.draws == () else batch
+        sized = encode_length(batch, self.longest) if batch.draws == () else batch
         return self.function(x, own, sized)
 
     def length_of(self, indices: Tensor) -> int:
@@ -124,7 +124,7 @@ class TrimmedGradient:
         return self.trimming.length_of(self.targets[indices])
 
 
-def with_fixed_length(
+def bind_fixed_length(
     gradients: Gradients, trimming: Trimming | None, targets: Tensor
 ) -> Gradients:
     """Return gradient functions that also trim under vmap and in traces; see `TrimmedGradient`."""
@@ -138,7 +138,7 @@ def with_fixed_length(
     return gradients._replace(step=step, plain=plain)
 
 
-def without_fixed_length(gradients: Gradients) -> Gradients:
+def unbind_fixed_length(gradients: Gradients) -> Gradients:
     """Return gradient functions that read the length of each batch from its targets."""
     step, plain = (
         function.function if isinstance(function, TrimmedGradient) else function

@@ -14,9 +14,9 @@ def read_budget(run: FinishedRun) -> CostBudget | None:
     return CostBudget(**stored) if isinstance(stored, dict) else None
 
 
-def misses_budget(run: FinishedRun) -> bool:
+def has_missed_budget(run: FinishedRun) -> bool:
     """Return whether a run ended far before or after its budget."""
-    share = _measure_share(run)
+    share = _compute_spent_fraction(run)
     return share is not None and round(abs(share - 1), 9) > TOLERANCE
 
 
@@ -25,12 +25,12 @@ def note_budgets(runs: list[FinishedRun]) -> list[str]:
     notes = list[str]()
     for budget in filter(None, dict.fromkeys(map(read_budget, runs))):
         own = [run for run in runs if read_budget(run) == budget]
-        shares = [share for share in map(_measure_share, own) if share is not None]
+        shares = [share for share in map(_compute_spent_fraction, own) if share is not None]
         if not shares:
             continue
         ends = dict.fromkeys(f"{100 * share:.0f}" for share in (min(shares), max(shares)))
         note = f"The runs with a budget of {budget} spent {' to '.join(ends)} % of it."
-        if missed := [run.label for run in own if misses_budget(run)]:
+        if missed := [run.label for run in own if has_missed_budget(run)]:
             note += (
                 f" Final metrics more than {100 * TOLERANCE:g} % from the budget are not ranked"
                 f" (runs: {', '.join(missed)})."
@@ -45,7 +45,7 @@ def has_budget(group: Group, column: str | None = None) -> bool:
     return budget is not None and column in (None, budget.column)
 
 
-def _measure_share(run: FinishedRun) -> float | None:
+def _compute_spent_fraction(run: FinishedRun) -> float | None:
     budget = read_budget(run)
     if budget is None or run.diverged:
         return None

@@ -17,9 +17,9 @@ from fedlocal.report.analysis.classifier import (
     SCORES,
     Tested,
 )
-from fedlocal.report.analysis.comparable import holds_out
+from fedlocal.report.analysis.comparable import has_held_out_clients
 from fedlocal.report.analysis.series import COSTS, REGION_COSTS, Series, is_evaluation
-from fedlocal.report.overrides import NAME, is_unfinished, resolved_value
+from fedlocal.report.overrides import NAME, get_resolved_value, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.runs.results.predictions_file import MOST_CLIENTS, Predictions, load_predictions
 from fedlocal.utils.run_layout import PREDICTIONS
@@ -30,7 +30,7 @@ PART = "predictions of"
 NORMAL = NormalDist().inv_cdf(0.975)
 
 
-def predictions_of(run: FinishedRun) -> Predictions | None:
+def read_run_predictions(run: FinishedRun) -> Predictions | None:
     """Return the stored predictions of a run; None if it has none."""
     path = run.folder / PREDICTIONS
     # An unfinished run may still hold the predictions of the shorter run that it extends.
@@ -44,7 +44,7 @@ def _load_cached_predictions(path: Path, written: int) -> Predictions:
     return load_predictions(path)
 
 
-def predicted_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
+def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
     """Return the names of the scores that can be computed from some run's predictions."""
     stored = [one for group in groups if (one := _find_first_predictions(group)) is not None]
     return SCORES if any(len(one.logit) for one in stored) else ("accuracy",) * bool(stored)
@@ -63,7 +63,7 @@ def split_by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
         alone: Whether each client's local-only model counts as a method, tested on all clients.
     """
     parts = [part for group in groups for part in _split_group(group, alone)]
-    if not holds_out([run for group in groups for run in group.runs]):
+    if not has_held_out_clients([run for group in groups for run in group.runs]):
         return parts
     # The setting `client` already names the held-out client.
     return [
@@ -80,17 +80,17 @@ def _split_group(group: Group, alone: bool) -> Iterator[Group]:
     if len(names) > 1:
         places[ALL if ALL not in places else f"{ALL} clients"] = None
     for owner in stored.owners.tolist() if alone else [""]:
-        method = {"strategy": resolved_value(group.runs[0], "strategy")} | group.settings
+        method = {"strategy": get_resolved_value(group.runs[0], "strategy")} | group.settings
         if owner:
             called = [key for key in ("strategy", NAME) if method.get(key)]
             method |= dict.fromkeys(called, f"{owner} alone")
         for label, client in places.items():
-            runs = tuple(_part_of(run, owner, client) for run in group.runs)
+            runs = tuple(_restrict_run_to_client(run, owner, client) for run in group.runs)
             if _pool_predictions(runs[:1]).is_defined or any(run.diverged for run in runs):
                 yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs)
 
 
-def _part_of(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
+def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
     """Return a run with only the results of one model on one client."""
     costs = COSTS | REGION_COSTS
     kept = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
@@ -99,14 +99,14 @@ def _part_of(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
 
 
 def _find_first_predictions(group: Group) -> Predictions | None:
-    return next(filter(None, map(predictions_of, group.runs)), None)
+    return next(filter(None, map(read_run_predictions, group.runs)), None)
 
 
 def _pool_predictions(runs: Sequence[FinishedRun]) -> Tested:
     """Concatenate the predictions of these runs; the result is empty if a run has none."""
     parts = list[Tested]()
     for run in runs:
-        stored, (owner, client) = predictions_of(run), run.summary.get(PART, ("", None))
+        stored, (owner, client) = read_run_predictions(run), run.summary.get(PART, ("", None))
         if stored is None or owner not in stored.owners:
             return Tested(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
         model = stored.owners.tolist().index(owner)
@@ -122,7 +122,7 @@ def pool_folds_by_seed(group: Group) -> list[Tested]:
     return [_pool_predictions([run for run in group.runs if run.seed == seed]) for seed in seeds]
 
 
-def scores_of(group: Group) -> dict[str, Any]:
+def compute_group_scores(group: Group) -> dict[str, Any]:
     """Return the scores of a group, each a mean over its seeds, with the interval of the AUC."""
     each = pool_folds_by_seed(group)
     row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in each]))}
@@ -135,7 +135,7 @@ def scores_of(group: Group) -> dict[str, Any]:
     return row
 
 
-def curve_of(group: Group, kind: str) -> Series:
+def compute_classifier_curve(group: Group, kind: str) -> Series:
     """Return the mean over the seeds of the "roc" or "calibration" curves; empty without any."""
     each = pool_folds_by_seed(group)
     if not all(one.has_both for one in each):

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedlocal.runs.results.predictions_file import NO_CLASS
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.logistic_fit import newton, probabilities, sums_of
+from fedlocal.utils.logistic_fit import compute_likelihood_sums, fit_by_newton, probabilities
 
 OF_TWO_CLASSES = ("auc", "sensitivity", "specificity", "brier", "calibration_slope")
 SCORES = ("accuracy", *OF_TWO_CLASSES)
@@ -56,7 +56,7 @@ class Tested(NamedTuple):
         if not self.has_both:
             return nan, nan
         sick, well = (np.sort(self.logit[self.target == label]) for label in (1, 0))
-        above, below = _share_below(well, sick), 1 - _share_below(sick, well)
+        above, below = _compute_fraction_below(well, sick), 1 - _compute_fraction_below(sick, well)
         if min(len(sick), len(well)) < 2:
             return float(above.mean()), nan
         variance = above.var(ddof=1) / len(sick) + below.var(ddof=1) / len(well)
@@ -83,11 +83,11 @@ class Tested(NamedTuple):
         if not self.has_both or not (scale := float(self.logit.std())) > 1e-12:
             return nan
         x = np.stack([np.ones(len(self.logit)), (self.logit - self.logit.mean()) / scale], axis=1)
-        fit = newton(lambda at: sums_of(x, self.target, at), 2)
+        fit = fit_by_newton(lambda at: compute_likelihood_sums(x, self.target, at), 2)
         return nan if fit.separating.any() else float(fit.coefficients[1] / scale)
 
 
-def _share_below(ordered: FloatArray, values: FloatArray) -> FloatArray:
+def _compute_fraction_below(ordered: FloatArray, values: FloatArray) -> FloatArray:
     """Return the fraction of `ordered` below each value; ties count half."""
     ends = ordered.searchsorted(values, "left") + ordered.searchsorted(values, "right")
     return ends / (2 * len(ordered))

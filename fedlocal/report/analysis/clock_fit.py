@@ -53,7 +53,7 @@ def measure_run(run: FinishedRun) -> Measurement:
     seconds = np.diff([0.0, *(row.get("wall_seconds") or np.nan for row in run.history)])
     if len(records) != len(seconds) or not (seconds > 0).all():
         raise ValueError("wall_seconds does not increase in each round; repeat the run")
-    usable = [index for index, row in enumerate(run.history[:-1]) if _is_ordinary(row)]
+    usable = [index for index, row in enumerate(run.history[:-1]) if _is_training_only_round(row)]
     if len(usable) < MIN_ROUNDS:
         raise ValueError(
             f"a measurement needs {MIN_ROUNDS} rounds without warm-up, checks or an evaluation, and"
@@ -114,7 +114,7 @@ def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
     return "distributed", int(ranks[1])
 
 
-def _is_ordinary(row: dict[str, Any]) -> bool:
+def _is_training_only_round(row: dict[str, Any]) -> bool:
     is_evaluated = any(
         row[key] is not None for key in row if key == "train_loss" or is_evaluation(key)
     )

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from fedlocal.report.overrides import is_unfinished, resolved_value
+from fedlocal.report.overrides import get_resolved_value, is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.run_layout import PERSONAL
 
@@ -19,19 +19,20 @@ OF_CLIENTS = "client_accuracy_mean"
 LEFT_OUT = "left out"
 
 
-def accuracy_of(groups: list[Group]) -> str:
+def choose_accuracy_metric(groups: list[Group]) -> str:
     """Return `test_accuracy` or the mean client accuracy, whichever compares more of the runs."""
     runs = [run for group in groups for run in group.runs]
-    if holds_out(runs):
+    if has_held_out_clients(runs):
         return "test_accuracy"
     shared, of_clients = (
-        sum(map(has, runs)) for has in (lambda run: not _has_personal(run), _has_client_accuracy)
+        sum(map(has, runs))
+        for has in (lambda run: not _has_personal_parameters(run), _has_client_accuracy)
     )
     personal = shared < len(runs) and of_clients
     return OF_CLIENTS if personal and of_clients >= shared else "test_accuracy"
 
 
-def holds_out(runs: Sequence[FinishedRun]) -> bool:
+def has_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
     """Return whether the test set of every run is a held-out client."""
     return all(isinstance(run.summary.get("held_out"), str) for run in runs)
 
@@ -43,13 +44,13 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     """
     runs = [_infer_personalization(run, runs) if is_unfinished(run) else run for run in runs]
     # A run with personalized models may also have a global model, which is comparable.
-    personal = [_has_personal(run) and "companion" not in run.summary for run in runs]
+    personal = [_has_personal_parameters(run) and "companion" not in run.summary for run in runs]
     if len(runs) == 1 or not any(personal):
         return runs, []
     left_out = "" if all(personal) else " of runs with personal parameters are left out: they"
     advice = (
         "by_client.md has each model's result on the held-out client"
-        if holds_out(runs)
+        if has_held_out_clients(runs)
         else f"compare {OF_CLIENTS}"
     )
     notes = [
@@ -57,7 +58,7 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
         f" the data of all clients; {advice}"
     ]
     lacking = [run.label for run in runs if not _has_client_accuracy(run)]
-    if lacking and not holds_out(runs):
+    if lacking and not has_held_out_clients(runs):
         some = (
             f"{len(lacking)} of {len(runs)} runs lack {OF_CLIENTS}, the first is run {lacking[0]}"
         )
@@ -74,7 +75,7 @@ def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> Finishe
 
     def method(one: FinishedRun) -> list[str]:
         keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"
-        return [resolved_value(one, key) for key in keys]
+        return [get_resolved_value(one, key) for key in keys]
 
     alike = (one.summary for one in runs if not is_unfinished(one) and method(one) == method(run))
     summary = next(alike, {})
@@ -82,7 +83,7 @@ def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> Finishe
     return run._replace(summary=run.summary | known)
 
 
-def _has_personal(run: FinishedRun) -> bool:
+def _has_personal_parameters(run: FinishedRun) -> bool:
     model = run.summary.get("config", {}).get("model")
     given = model if isinstance(model, dict) else {}
     # A result that was saved from Python has no such settings.

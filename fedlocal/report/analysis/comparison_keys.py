@@ -8,16 +8,16 @@ from collections.abc import Iterable, Sequence
 from operator import getitem
 from typing import NamedTuple
 
-from fedlocal.config.baselines import BASELINES, is_of_method, is_of_optimizer
+from fedlocal.config.baselines import BASELINES, is_algorithm_key, is_optimizer_key
 from fedlocal.config.per_strategy import PER_STRATEGY
 from fedlocal.report.overrides import (
     ADDED,
     NAME,
     UNFINISHED,
+    get_resolved_value,
     is_determined,
+    list_varied_keys,
     overrides,
-    resolved_value,
-    varied_keys,
 )
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
@@ -56,10 +56,10 @@ class ComparisonKeys(NamedTuple):
         places: dict[tuple[str, ...], list[int]] = {}
         first: dict[tuple[str, ...], int] = {}
         for place, row in enumerate(rows):
-            places.setdefault(values_of(row, self.conditions), []).append(place)
-            first.setdefault(values_of(row, self.contenders), place)
+            places.setdefault(get_row_values(row, self.conditions), []).append(place)
+            first.setdefault(get_row_values(row, self.contenders), place)
         for block in places.values():
-            block.sort(key=lambda place: first[values_of(rows[place], self.contenders)])
+            block.sort(key=lambda place: first[get_row_values(rows[place], self.contenders)])
         each = zip(*places, strict=True)
         ranks = [{value: at for at, value in enumerate(dict.fromkeys(some))} for some in each]
         order = sorted(places, key=lambda values: [*map(getitem, ranks, values)])
@@ -83,8 +83,8 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
     >>> split_comparison_keys([{"strategy": s, "H": h} for s in "ab" for h in "15"])
     ComparisonKeys(contenders=['strategy'], conditions=['H'])
     """
-    unnamed = varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
-    named = varied_keys([*rows])
+    unnamed = list_varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
+    named = list_varied_keys([*rows])
     for key in compared:
         if key not in (varied := [*dict.fromkeys(named + unnamed)]):
             raise ValueError(
@@ -93,7 +93,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             )
     if not compared:
         names = [NAME] if NAME in named and all(row[NAME] for row in rows) else []
-        free = [key for key in unnamed if _root(key) not in CONDITIONS]
+        free = [key for key in unnamed if _get_root_key(key) not in CONDITIONS]
         compared = [
             *names,
             *_intersect_keys(["strategy"], free),
@@ -113,11 +113,11 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             return True
         if {"strategy", NAME} & {*compared} and _is_per_strategy(rows, key):
             return True
-        if _root(key) in CONDITIONS or is_fixed_condition(key):
+        if _get_root_key(key) in CONDITIONS or is_fixed_condition(key):
             return False
         sources = compared
         if is_schedule(rows, key):
-            sources = [one for one in compared if _root(one) == _root(key)]
+            sources = [one for one in compared if _get_root_key(one) == _get_root_key(key)]
         return any(is_determined([*rows], key, one) for one in sources)
 
     contenders = sorted(filter(contends, keys), key=lambda key: key not in (NAME, *compared))
@@ -138,25 +138,25 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
     keys, own = [*contenders, *conditions], list[str]()
     for key in reversed(contenders[1:]) if contenders[:1] in (["strategy"], [NAME]) else ():
         others = [one for one in keys if one not in (key, *own)]
-        if follows_from(rows, key, others):
+        if is_determined_by_keys(rows, key, others):
             own.insert(0, key)
     return own
 
 
-def follows_from(rows: Sequence[Settings], key: str, others: Sequence[str]) -> bool:
+def is_determined_by_keys(rows: Sequence[Settings], key: str, others: Sequence[str]) -> bool:
     """Return whether rows that agree in the other keys agree in this one."""
-    counts = (len({values_of(row, keys) for row in rows}) for keys in (others, [*others, key]))
+    counts = (len({get_row_values(row, keys) for row in rows}) for keys in (others, [*others, key]))
     return len({*counts}) == 1
 
 
 def is_schedule(rows: Sequence[Settings], key: str) -> bool:
     """Return whether a key selects different schedules; merely lacking one does not count."""
-    if _root(key) in OF_SOME_METHODS:
+    if _get_root_key(key) in OF_SOME_METHODS:
         return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
-    return _root(key) == "rate" and not _is_learning_rate(key)
+    return _get_root_key(key) == "rate" and not _is_learning_rate(key)
 
 
-def schedule_notes(rows: Sequence[Settings], contest: ComparisonKeys) -> list[str]:
+def note_unequal_schedules(rows: Sequence[Settings], contest: ComparisonKeys) -> list[str]:
     """Return a note if methods are not compared because their schedules differ."""
     for key in (key for key in contest.conditions if is_schedule(rows, key)):
         others = [one for one in contest.conditions if not is_schedule(rows, one)]
@@ -189,25 +189,27 @@ def is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequence
     for block in ComparisonKeys(contest.contenders, conditions).blocks(rows):
         tried: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
         for row in (rows[at] for at in block):
-            tried.setdefault(values_of(row, contest.contenders), set()).add(values_of(row, keys))
+            tried.setdefault(get_row_values(row, contest.contenders), set()).add(
+                get_row_values(row, keys)
+            )
         if set[tuple[str, ...]]().union(*tried.values()) not in tried.values():
             return False
     return True
 
 
-def values_of(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
+def get_row_values(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
     """Return the values of some keys."""
     return tuple(row[key] for key in keys)
 
 
 def is_data_key(key: str) -> bool:
     """Return whether a key determines which client holds which examples."""
-    return _root(key) in OF_DATA
+    return _get_root_key(key) in OF_DATA
 
 
 def is_fixed_condition(key: str) -> bool:
     """Return whether a key belongs to one of the `FIXED` conditions, or limits participation."""
-    return _root(key) in FIXED or key in ("sampling.bound", "sampling.clients")
+    return _get_root_key(key) in FIXED or key in ("sampling.bound", "sampling.clients")
 
 
 def repeat_shared_groups(groups: list[Group]) -> list[Group]:
@@ -219,8 +221,8 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
     served: dict[tuple[str, ...], Group] = {}
     for group, keys in zip(groups, open_keys, strict=True):
         others = (one for one, its in zip(groups, open_keys, strict=True) if not {*its} & {*keys})
-        values = dict.fromkeys(values_of(one.settings, keys) for one in others) if keys else {}
-        for each in values or [values_of(group.settings, keys)]:
+        values = dict.fromkeys(get_row_values(one.settings, keys) for one in others) if keys else {}
+        for each in values or [get_row_values(group.settings, keys)]:
             settings = group.settings | dict(zip(keys, each, strict=True))
             if served.setdefault((*settings.values(),), group).runs is not group.runs:
                 # Another group has these settings, and differs only in a key that is not listed.
@@ -236,7 +238,7 @@ def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
     for group in groups:
         settings = first.setdefault(id(group.runs), group.settings)
         if keys := [key for key in settings if settings[key] != group.settings[key]]:
-            method = names.value("strategy", resolved_value(group.runs[0], "strategy"))
+            method = names.value("strategy", get_resolved_value(group.runs[0], "strategy"))
             key = names.keys(keys)[keys[0]]
             notes[f"The same runs of {method} are shown for each value of {key}."] = None
     return [*notes]
@@ -245,11 +247,15 @@ def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
 def _find_unread_keys(group: Group) -> list[str]:
     run = group.runs[0]
     unread = _intersect_keys(["H"], run.summary.get("used", ()))
-    if resolved_value(run, "strategy") in BASELINES:
+    if get_resolved_value(run, "strategy") in BASELINES:
         left_out = (key for key in group.settings if key not in overrides(run))
         # A baseline run with one optimizer cannot represent the baseline with another.
-        left_out = (key for key in left_out if not is_of_optimizer(key))
-        unread += [k for k in left_out if is_of_method(k) and _root(k) not in ("strategy", NAME)]
+        left_out = (key for key in left_out if not is_optimizer_key(key))
+        unread += [
+            k
+            for k in left_out
+            if is_algorithm_key(k) and _get_root_key(k) not in ("strategy", NAME)
+        ]
     return _intersect_keys(unread, group.settings)
 
 
@@ -257,5 +263,5 @@ def _intersect_keys(keys: Iterable[str], others: Iterable[str]) -> list[str]:
     return [key for key in keys if key in others]
 
 
-def _root(key: str) -> str:
+def _get_root_key(key: str) -> str:
     return key.partition(".")[0].partition("@")[0]

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from fedlocal.report.method_names import STRATEGY, TARGET
-from fedlocal.report.overrides import resolved_value
+from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import FinishedRun
 
@@ -14,7 +14,7 @@ _VARIANTS = ("cser", "demo", "power_sgd", "sparse_loco")
 def note_dense_broadcast(runs: Sequence[FinishedRun], names: Names) -> list[str]:
     """Return a note if a run's method broadcasts a model where its paper has no server."""
     methods = dict.fromkeys(
-        names.value(STRATEGY, resolved_value(run, STRATEGY)) for run in runs if _is_variant(run)
+        names.value(STRATEGY, get_resolved_value(run, STRATEGY)) for run in runs if _is_variant(run)
     )
     if not methods:
         return []
@@ -27,5 +27,5 @@ def note_dense_broadcast(runs: Sequence[FinishedRun], names: Names) -> list[str]
 
 def _is_variant(run: FinishedRun) -> bool:
     # A result from Python has no target, only the name that was passed to `save`.
-    path = resolved_value(run, TARGET) or f"strategies.{resolved_value(run, STRATEGY)}"
+    path = get_resolved_value(run, TARGET) or f"strategies.{get_resolved_value(run, STRATEGY)}"
     return path.startswith("strategies.") and path.rpartition(".")[2] in _VARIANTS

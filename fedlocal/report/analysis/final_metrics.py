@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedlocal.report.analysis.budgets import has_budget, misses_budget
-from fedlocal.report.analysis.by_client import predicted_metrics, predicted_value
-from fedlocal.report.analysis.comparable import accuracy_of, holds_out
-from fedlocal.report.analysis.series import finals_of, last_value, mean
-from fedlocal.report.analysis.target import COSTS, first_row, metric_of
+from fedlocal.report.analysis.budgets import has_budget, has_missed_budget
+from fedlocal.report.analysis.by_client import list_prediction_metrics, predicted_value
+from fedlocal.report.analysis.comparable import choose_accuracy_metric, has_held_out_clients
+from fedlocal.report.analysis.series import collect_final_value_names, last_value, mean
+from fedlocal.report.analysis.target import COSTS, find_first_row_at_target, get_target_metric
 from fedlocal.report.analysis.uncertainty import Sample
 from fedlocal.report.overrides import is_unfinished
 from fedlocal.report.runs import FinishedRun, Group
@@ -38,20 +38,30 @@ class Finals(NamedTuple):
     def metrics(self) -> list[str]:
         """Names of all columns."""
         costs = [] if self.target is None else TO_TARGET
-        return [*dict.fromkeys([*finals_of(self.groups), *predicted_metrics(self.groups), *costs])]
+        return [
+            *dict.fromkeys(
+                [
+                    *collect_final_value_names(self.groups),
+                    *list_prediction_metrics(self.groups),
+                    *costs,
+                ]
+            )
+        ]
 
     @property
     def scores(self) -> list[str]:
         """The default columns for model quality: the accuracies, or else a loss."""
-        metrics = finals_of(self.groups)
-        away = holds_out([run for group in self.groups for run in group.runs])
-        accuracies = dict.fromkeys([accuracy_of(self.groups), *(() if away else OF_CLIENTS)])
+        metrics = collect_final_value_names(self.groups)
+        away = has_held_out_clients([run for group in self.groups for run in group.runs])
+        accuracies = dict.fromkeys(
+            [choose_accuracy_metric(self.groups), *(() if away else OF_CLIENTS)]
+        )
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
         return [key for key in accuracies if key in metrics] or losses[:1]
 
     def is_cost(self, metric: str) -> bool:
         """Return whether a column is a cost to the target, and not a run metric of that name."""
-        return metric in TO_TARGET and metric not in finals_of(self.groups)
+        return metric in TO_TARGET and metric not in collect_final_value_names(self.groups)
 
     def of(self, metric: str, option: str = "--columns") -> list[Sample]:
         """Return the result of each group.
@@ -63,14 +73,14 @@ class Finals(NamedTuple):
             raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost(metric):
             return [self._cost(group, TO_TARGET[metric]) for group in self.groups]
-        value = last_value if metric in finals_of(self.groups) else predicted_value
-        return [_sample_final(one, metric, value) for one in self.groups]
+        value = last_value if metric in collect_final_value_names(self.groups) else predicted_value
+        return [_summarize_final_metric(one, metric, value) for one in self.groups]
 
     def _cost(self, group: Group, key: str) -> Sample:
         """Return the cost if all runs reach the target, else the number of runs that do."""
         assert self.target is not None
-        column = metric_of(self.target, self.groups)
-        rows = [first_row(run, column, self.target) for run in group.runs]
+        column = get_target_metric(self.target, self.groups)
+        rows = [find_first_row_at_target(run, column, self.target) for run in group.runs]
         costs = [None if row is None else COSTS[key](row) for row in rows]
         sample = _sample(group, [nan if cost is None else cost for cost in costs])
         reached = sum(row is not None for row in rows)
@@ -117,7 +127,7 @@ def declare_directions(
     ]
 
 
-def ask_for_direction(metric: str) -> str:
+def explain_unknown_direction(metric: str) -> str:
     """Return the request to state the direction of a metric."""
     return (
         f"{metric} is not ranked, since its name does not say whether larger values are better;"
@@ -125,10 +135,12 @@ def ask_for_direction(metric: str) -> str:
     )
 
 
-def _sample_final(group: Group, metric: str, read: Callable[[FinishedRun, str], float]) -> Sample:
+def _summarize_final_metric(
+    group: Group, metric: str, read: Callable[[FinishedRun, str], float]
+) -> Sample:
     sample = _sample(group, [read(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
-    if has_budget(group, metric) or any(map(misses_budget, group.runs)):
+    if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
         return sample._replace(contends=False)
     return sample
 

@@ -1,6 +1,6 @@
 """Say which runs of a report have measured seconds in place of simulated ones."""
 
-from fedlocal.report.overrides import resolved_value
+from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun
 from fedlocal.runs.record.record import load_record
 from fedlocal.utils.run_layout import ORIGIN
@@ -29,9 +29,9 @@ def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
 
 def has_measured_seconds(run: FinishedRun) -> bool:
     """Return whether a run has followed a real order of arrivals."""
-    if resolved_value(run, "runtime.arrivals") == "real":
+    if get_resolved_value(run, "runtime.arrivals") == "real":
         return True
-    if resolved_value(run, "clock") == "arrivals":
+    if get_resolved_value(run, "clock") == "arrivals":
         return True
     # A result from Python has only a record. Of the built-in clocks, a stored order has a digest.
     record = None if (run.folder / ORIGIN).exists() else load_record(run.folder)

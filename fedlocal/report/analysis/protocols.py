@@ -5,11 +5,11 @@ from typing import Any
 import numpy as np
 
 from fedlocal.report.analysis.budgets import read_budget
-from fedlocal.report.overrides import as_text, flat_text, resolved_value
-from fedlocal.report.printing import spellings
+from fedlocal.report.overrides import flatten_to_text, format_setting_value, get_resolved_value
+from fedlocal.report.printing import read_strategy_spellings
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import LEDGER
 
 UNKNOWN = "unknown"
@@ -64,7 +64,7 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     sizes = run.summary.get("client_weights")
     # Clients of one size get the same weights under both rules; isolated clients get none.
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
-    if not has_weights and resolved_value(run, "batch_size").startswith("["):
+    if not has_weights and get_resolved_value(run, "batch_size").startswith("["):
         # Only weights by batch size then differ from uniform ones.
         has_weights = True
         known |= {"weights": "uniform"} if known.get("weights") == "examples" else {}
@@ -73,27 +73,31 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     choices = run.summary.get("choices", {})
     return {
         "client optimizer": optimizer,
-        "Adam's betas": as_text(known.get("betas") or None),
-        "optimizer state": as_text(known.get("buffers")) * (optimizer not in ("SGD", UNKNOWN)),
-        "weight decay": as_text(known.get("weight_decay", UNKNOWN) or "none"),
+        "Adam's betas": format_setting_value(known.get("betas") or None),
+        "optimizer state": format_setting_value(known.get("buffers"))
+        * (optimizer not in ("SGD", UNKNOWN)),
+        "weight decay": format_setting_value(known.get("weight_decay", UNKNOWN) or "none"),
         "parameter groups": _describe_parameter_groups(known),
         **_describe_rates(run),
-        "clipping": as_text(known.get("clip_norm", UNKNOWN) or "none"),
-        "client weights": as_text(known.get("weights", UNKNOWN * is_recorded)) * has_weights,
-        "batch_size": resolved_value(run, "batch_size"),
-        "batch_order": resolved_value(run, "batch_order"),
+        "clipping": format_setting_value(known.get("clip_norm", UNKNOWN) or "none"),
+        "client weights": format_setting_value(known.get("weights", UNKNOWN * is_recorded))
+        * has_weights,
+        "batch_size": get_resolved_value(run, "batch_size"),
+        "batch_order": get_resolved_value(run, "batch_order"),
         EXAMPLES: _read_examples_per_step(run),
-        **{group: as_text(choices.get(group)) for group in _GROUPS},
-        **{k: resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")},
-        "H": resolved_value(run, "H") * ("H" not in run.summary.get("used", ())),
-        "local steps": as_text(run.summary.get("local_steps")),
+        **{group: format_setting_value(choices.get(group)) for group in _GROUPS},
+        **{
+            k: get_resolved_value(run, k) or "default" * bool(choices) for k in ("sampling", "loss")
+        },
+        "H": get_resolved_value(run, "H") * ("H" not in run.summary.get("used", ())),
+        "local steps": format_setting_value(run.summary.get("local_steps")),
         TOTAL_STEPS: _read_total_steps(run),
-        "tokens": as_text(run.summary.get("tokens")),
+        "tokens": format_setting_value(run.summary.get("tokens")),
         "budget": str(read_budget(run) or "none"),
         **{
             f"{group}.{key} of {choices[group]}": value or "none"
             for group in filter(choices.get, _GROUPS)
-            for key, value in flat_text(_get_group(run, group)).items()
+            for key, value in flatten_to_text(_get_group(run, group)).items()
             if not key.endswith(("_", "seed"))
         },
     }
@@ -132,7 +136,11 @@ def _read_ledger_column(run: FinishedRun, name: str) -> IntArray:
     path = run.folder / LEDGER
     try:
         # `load_ledger` would read all columns.
-        with parsing(path, "a ledger"), path.open("rb") as file, np.load(file) as ledger:
+        with (
+            explain_parse_errors(path, "a ledger"),
+            path.open("rb") as file,
+            np.load(file) as ledger,
+        ):
             return ledger[name]
     except (OSError, ValueError):
         return np.zeros(0, np.int64)
@@ -146,11 +154,11 @@ def _describe_rates(run: FinishedRun) -> dict[str, str]:
         return {"learning rate": rates[0] if schedule == "constant" else "", "schedule": schedule}
     settings = [
         f"{key}={value}"
-        for key, value in flat_text(_get_group(run, "rate")).items()
+        for key, value in flatten_to_text(_get_group(run, "rate")).items()
         if value not in ("", "0", "false") and not key.endswith(("_", "lr"))
-        if not (key.endswith("rounds") and value == resolved_value(run, "rounds"))
+        if not (key.endswith("rounds") and value == get_resolved_value(run, "rounds"))
     ]
-    rates = (resolved_value(run, key) for key in ("rate.lr", "rate.rate.lr", "strategy.lr"))
+    rates = (get_resolved_value(run, key) for key in ("rate.lr", "rate.rate.lr", "strategy.lr"))
     schedule = " ".join([run.summary["choices"].get("rate") or "constant", *settings])
     return {"learning rate": next(filter(None, rates), ""), "schedule": schedule}
 
@@ -159,20 +167,20 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     """Return the part of the entry `protocol` that the settings of a built-in method show."""
     strategy, inner = _get_group(run, "strategy"), _get_group(run, "inner")
     package, _, name = str(strategy.get("_target_")).partition(".")
-    if package != "strategies" or name not in spellings():
+    if package != "strategies" or name not in read_strategy_spellings():
         return {}
     known = {key: strategy[key] for key in ("weight_decay", "buffers") if key in strategy}
     is_grouped = strategy.get("decayed") == "matrices" and bool(strategy.get("weight_decay"))
     known["parameter_groups"] = ["weight_decay=0"] if is_grouped else []
     known["clip_norm"] = run.summary["config"].get("clip_norm")
-    if resolved_value(run, "mixing") not in ("", "none"):
+    if get_resolved_value(run, "mixing") not in ("", "none"):
         weights = _get_group(run, "mixing").get("weights")
     else:
         weights = strategy.get("weights", "uniform" * (name in _UNIFORM))
-    if weights and resolved_value(run, "privacy") in ("", "none"):
+    if weights and get_resolved_value(run, "privacy") in ("", "none"):
         known["weights"] = weights
     usual = "SGD" if "betas" not in strategy else "Muon" if "exclude" in strategy else "AdamW"
-    choice = resolved_value(run, "inner")
+    choice = get_resolved_value(run, "inner")
     names = {"": usual, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
     known["optimizer"] = names.get(choice, choice)
     for key in ("momentum", "nesterov"):

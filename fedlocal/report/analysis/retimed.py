@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from omegaconf import DictConfig
 
-from fedlocal.config.errors import instantiate_group, one_line
-from fedlocal.report.overrides import flat_text, is_unfinished
+from fedlocal.config.errors import format_error_line, instantiate_group
+from fedlocal.report.overrides import flatten_to_text, is_unfinished
 from fedlocal.report.runs import FinishedRun
 from fedlocal.rounds import clock as clocks
 from fedlocal.rounds.clock import Clock, RegionClock, read_clock
@@ -39,7 +39,7 @@ class RetimedRuns(NamedTuple):
     left_out: dict[str, str]
 
 
-def retime(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns:
+def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns:
     """Recompute the simulated seconds of finished runs with these clock settings changed.
 
     All other settings stay as each run had them. A run whose rounds depend on the clock keeps its
@@ -116,7 +116,7 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
         again = _replay_ledger(run, _build_clock(run, {}))
     except Exception as error:
         # A trace's file may be missing, or a class may not be installed here.
-        return f"the clock cannot be built again: {one_line(error)}"
+        return f"the clock cannot be built again: {format_error_line(error)}"
     kept = np.array([row["sim_seconds"] for row in run.history], dtype=np.float64)
     if again.shape != kept.shape or not np.allclose(again, kept, rtol=TOLERANCE, atol=0):
         return (
@@ -132,7 +132,7 @@ def _find_fitting_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
     try:
         _replay_ledger(run, _build_clock(run, changes))
     except ValueError as error:
-        return one_line(error)
+        return format_error_line(error)
     return ""
 
 
@@ -164,7 +164,7 @@ def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
     ]
     if "path" in changes:
         kept = [one for one in kept if not one.lstrip("+").startswith((GROUP, "clock="))]
-    return kept + [f"{GROUP}{key}={value}" for key, value in flat_text(changes).items()]
+    return kept + [f"{GROUP}{key}={value}" for key, value in flatten_to_text(changes).items()]
 
 
 def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":

@@ -115,7 +115,7 @@ class Series(NamedTuple):
 
 def series(group: Group, metric: str, axis: Axis) -> Series:
     """Compute a group's curve; it is empty where no round has a value from all seeds."""
-    points = [_points(run, metric, axis) for run in group.runs]
+    points = [_read_curve_points(run, metric, axis) for run in group.runs]
     if not all(points):
         return Series([], [], [])
     ends = [run.history[-1]["round"] for run in group.runs]
@@ -156,7 +156,7 @@ def _average_positions(x: FloatArray, lasts: NDArray[np.bool_]) -> list[float]:
     return places
 
 
-def ended_early(groups: Sequence[Group]) -> bool:
+def has_early_ending_seed(groups: Sequence[Group]) -> bool:
     """Return whether a seed ended before another one of its group, and did not diverge."""
     lengths = ({len(run.history) for run in one.runs if not run.diverged} for one in groups)
     return any(len(found) > 1 for found in lengths)
@@ -175,7 +175,7 @@ def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
         return mean(ends), float(np.std(ends, ddof=1)) if group.size > 1 else 0.0
 
 
-def repeats_of(groups: Sequence[Group]) -> str:
+def describe_repeats(groups: Sequence[Group]) -> str:
     """Return what the means are taken over, as "3 seeds"; "" for single runs."""
     counts = {
         name: sorted({len({run.repeat[place] for run in group.runs}) for group in groups})
@@ -188,9 +188,9 @@ def repeats_of(groups: Sequence[Group]) -> str:
     )
 
 
-def band_note(groups: Sequence[Group]) -> str:
+def describe_bands(groups: Sequence[Group]) -> str:
     """Return a caption that explains the lines and bands; "" for single finished runs."""
-    repeats, kept = repeats_of(groups), f"; {KEPT}" * ended_early(groups)
+    repeats, kept = describe_repeats(groups), f"; {KEPT}" * has_early_ending_seed(groups)
     bands = repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
     # If there are also finished runs, the labels mark the unfinished runs.
     if groups and all(is_unfinished(group.runs[0]) for group in groups):
@@ -209,7 +209,7 @@ def mean(values: Sequence[float] | FloatArray) -> float:
     return float(f"{np.mean(values):.15g}")
 
 
-def metrics_of(groups: list[Group]) -> dict[str, str]:
+def collect_metric_names(groups: list[Group]) -> dict[str, str]:
     """Return the names of the metrics that any run has a value of, the usual ones first."""
     rows = [row for group in groups for run in group.runs for row in run.history]
     found = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
@@ -218,20 +218,24 @@ def metrics_of(groups: list[Group]) -> dict[str, str]:
     return {key: METRICS.get(key, key.replace("_", " ")) for key in (*known, *others)}
 
 
-def finals_of(groups: list[Group]) -> dict[str, str]:
+def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
     """Return the names of all final values: metrics, costs, and the best evaluations."""
     ends = (item for group in groups for run in group.runs for item in run.summary.items())
     best = [k for k, value in ends if (is_evaluation(k) or k == "tokens") and value is not None]
-    return {key: key.replace("_", " ") for key in best} | metrics_of(groups) | costs_of(groups)
+    return (
+        {key: key.replace("_", " ") for key in best}
+        | collect_metric_names(groups)
+        | collect_cost_names(groups)
+    )
 
 
-def costs_of(groups: list[Group]) -> dict[str, str]:
+def collect_cost_names(groups: list[Group]) -> dict[str, str]:
     """Return the names of the costs, with those of regions if any run has them."""
     found = {key for group in groups for run in group.runs for key in run.summary}
     return COSTS | {key: name for key, name in REGION_COSTS.items() if key in found}
 
 
-def _points(run: FinishedRun, metric: str, axis: Axis) -> dict[int, tuple[float, float]]:
+def _read_curve_points(run: FinishedRun, metric: str, axis: Axis) -> dict[int, tuple[float, float]]:
     """Return (x, y) by round, where both are defined."""
     points = {row["round"]: (axis.position(row), row.get(metric)) for row in run.history}
     return {

@@ -3,19 +3,19 @@
 from collections.abc import Iterator, Sequence
 
 from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.report.analysis.comparison_keys import Settings, values_of
+from fedlocal.report.analysis.comparison_keys import Settings, get_row_values
 from fedlocal.report.analysis.series import is_evaluation
-from fedlocal.report.analysis.unequal import abridge
+from fedlocal.report.analysis.unequal import abridge_list
 from fedlocal.report.overrides import (
     ADDED,
+    get_resolved_value,
     is_determined,
     is_unfinished,
-    override_keys,
+    list_override_keys,
     overrides,
-    resolved_value,
 )
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.report.selection.hydra_records import read_hydra_record
 
 # Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
 _NOT_OF_TRAINING = (
@@ -27,8 +27,8 @@ _NOT_OF_TRAINING = (
 
 def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
     """Return a note on the options that do not have a key which other runs were given."""
-    per_strategy = resolved_value(runs[0], PER_STRATEGY).split(",")
-    given = override_keys(runs)
+    per_strategy = get_resolved_value(runs[0], PER_STRATEGY).split(",")
+    given = list_override_keys(runs)
     parts = [
         f"{', '.join(options)} did not get {key}"
         for key in dict.fromkeys([*given, *_list_dropped_keys(runs)])
@@ -46,7 +46,7 @@ def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
         if run.summary.get("choices", {}).get("experiment")
     }
     for folder in folders.values():
-        record = read_record(folder, "hydra") or {}
+        record = read_hydra_record(folder, "hydra") or {}
         yield from record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
 
 
@@ -59,8 +59,8 @@ def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str
     # An option may select that of another group, as a strategy selects its uplink.
     for group in (own or given) if having and lacking else ():
         chosen = (run for run in lacking if group in run.summary.get("choices", ()))
-        options = [resolved_value(run, group) for run in chosen if group in overrides(run)]
-        if options and {resolved_value(run, group) for run in having}.isdisjoint(options):
+        options = [get_resolved_value(run, group) for run in chosen if group in overrides(run)]
+        if options and {get_resolved_value(run, group) for run in having}.isdisjoint(options):
             return [f"{group}={option}" for option in dict.fromkeys(options)]
     return []
 
@@ -82,8 +82,8 @@ def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
     runs = [run for run in runs if not run.diverged and not is_unfinished(run)]
     if len({*map(_identify_weights, runs)}) == len(runs):
         return []
-    keys = [key for key in override_keys(runs) if not key.endswith("_")]
-    varied = [key for key in keys if len({resolved_value(run, key) for run in runs}) > 1]
+    keys = [key for key in list_override_keys(runs) if not key.endswith("_")]
+    varied = [key for key in keys if len({get_resolved_value(run, key) for run in runs}) > 1]
     parts = [
         part
         for key in varied
@@ -101,25 +101,25 @@ def _identify_weights(run: FinishedRun) -> str:
 
 def _describe_ties(runs: list[FinishedRun], key: str, varied: Sequence[str]) -> Iterator[str]:
     """Yield each set of a key's values that gave identical weights in otherwise equal runs."""
-    rows = [{one: resolved_value(run, one) for one in varied} for run in runs]
+    rows = [{one: get_resolved_value(run, one) for one in varied} for run in runs]
     others = [one for one in varied if one != "name" and not is_determined(rows, one, key)]
     alike: dict[tuple[str, ...], list[Settings]] = {}
     for run, row in zip(runs, rows, strict=True):
-        alike.setdefault((_identify_weights(run), *values_of(row, others)), []).append(row)
+        alike.setdefault((_identify_weights(run), *get_row_values(row, others)), []).append(row)
     ties: dict[tuple[str, ...], list[Settings]] = {}
     for same in alike.values():
         if len(values := tuple(dict.fromkeys(row[key] for row in same))) > 1:
             ties.setdefault(values, []).extend(same)
     for values, tied in ties.items():
-        place = _describe_place(tied, [row for row in rows if row[key] in values], others)
-        yield f"{key}={abridge([value or 'null' for value in values])}{place}"
+        place = _describe_tied_settings(tied, [row for row in rows if row[key] in values], others)
+        yield f"{key}={abridge_list([value or 'null' for value in values])}{place}"
 
 
-def _describe_place(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
+def _describe_tied_settings(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
     """Return the settings that set the tied rows apart; "" if all rows are tied."""
     if len(tied) == len(rows):
         return ""
     shared = [key for key in keys if tied[0][key] and len({row[key] for row in tied}) == 1]
-    count = sum(values_of(row, shared) == values_of(tied[0], shared) for row in rows)
+    count = sum(get_row_values(row, shared) == get_row_values(tied[0], shared) for row in rows)
     settings = " ".join(f"{key}={tied[0][key]}" for key in shared)
     return " in some runs" * (count > len(tied)) + f" with {settings}" * bool(settings)

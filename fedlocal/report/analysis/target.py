@@ -9,10 +9,10 @@ from typing import Any
 
 import pandas as pd
 
-from fedlocal.report.analysis.budgets import misses_budget
-from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.budgets import has_missed_budget
+from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.series import AXES
-from fedlocal.report.overrides import resolved_value
+from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.tables import means
 from fedlocal.rounds.cost_budget import COST_FIELDS
@@ -43,17 +43,17 @@ class MetricTarget(float):
         return target
 
 
-def metric_of(target: float, groups: list[Group]) -> str:
+def get_target_metric(target: float, groups: list[Group]) -> str:
     """Return the column that a target refers to."""
-    return target.metric if isinstance(target, MetricTarget) else accuracy_of(groups)
+    return target.metric if isinstance(target, MetricTarget) else choose_accuracy_metric(groups)
 
 
-def automatic_target(groups: list[Group], share: float = 0.5) -> float | None:
+def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | None:
     """Return the best accuracy that at least this share of the groups reach with all their seeds.
 
     It is rounded down to a whole percent, unless that is 0; None without an accuracy.
     """
-    accuracy = accuracy_of(groups)
+    accuracy = choose_accuracy_metric(groups)
     found = (_find_best_accuracy(group, accuracy) for group in groups)
     reached = sorted((best for best in found if best is not None), reverse=True)
     if not reached:
@@ -62,14 +62,14 @@ def automatic_target(groups: list[Group], share: float = 0.5) -> float | None:
     return floor(best * 100) / 100 or best
 
 
-def goal_of(groups: list[Group]) -> float | None:
+def find_shared_target(groups: list[Group]) -> float | None:
     """Return the target of the runs' own goal; None unless all runs have the same goal."""
     runs, keys = [run for group in groups for run in group.runs], ("metric", "target", "mode")
-    goals = {tuple(resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
+    goals = {tuple(get_resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
     if len({goal[:2] for goal in goals}) > 1:
         return None
     metric, target, mode = goals.pop()
-    if not target or metric == accuracy_of(groups):
+    if not target or metric == choose_accuracy_metric(groups):
         return float(target) if target else None
     declared = runs[0].summary.get(DECLARED, {}).get(metric, infer_direction(metric))
     # A budget of privacy or of a cost is not a target to reach.
@@ -82,14 +82,14 @@ def goal_of(groups: list[Group]) -> float | None:
     return MetricTarget.of(float(target), metric, 1 if is_larger else -1)
 
 
-def misses_goal(run: FinishedRun) -> bool:
+def has_missed_goal(run: FinishedRun) -> bool:
     """Return whether a run was to stop at its goal's target or budget, and ended elsewhere."""
-    if misses_budget(run):
+    if has_missed_budget(run):
         return True
-    target = goal_of([Group(run.label, {}, (run,))])
-    if target is None or resolved_value(run, "goal.stop") != "true":
+    target = find_shared_target([Group(run.label, {}, (run,))])
+    if target is None or get_resolved_value(run, "goal.stop") != "true":
         return False
-    return first_row(run, resolved_value(run, "goal.metric"), target) is None
+    return find_first_row_at_target(run, get_resolved_value(run, "goal.metric"), target) is None
 
 
 def check_target(target: float) -> float:
@@ -109,12 +109,18 @@ def tabulate_target(groups: list[Group], target: float) -> pd.DataFrame:
     Costs are those up to the end of the first evaluated round with the target; None unless all
     seeds reach it. The number of seeds that do is None where the metric was not measured.
     """
-    metric = metric_of(target, groups)
-    return pd.DataFrame([_row(group, metric, target) for group in groups], dtype=object)
+    metric = get_target_metric(target, groups)
+    return pd.DataFrame(
+        [_build_target_row(group, metric, target) for group in groups], dtype=object
+    )
 
 
-def _row(group: Group, metric: str, target: float) -> Row:
-    rows = [row for run in group.runs if (row := first_row(run, metric, target)) is not None]
+def _build_target_row(group: Group, metric: str, target: float) -> Row:
+    rows = [
+        row
+        for run in group.runs
+        if (row := find_first_row_at_target(run, metric, target)) is not None
+    ]
     # Averaging only the seeds that reach the target would favor a method that often misses it.
     counted = rows if len(rows) == group.size else []
     costs = means({key: [cost(row) for row in counted] for key, cost in COSTS.items()})
@@ -127,7 +133,7 @@ def _row(group: Group, metric: str, target: float) -> Row:
     return {**settings, "target": float(target), "n": group.size, "reached": reached} | costs
 
 
-def first_row(run: FinishedRun, metric: str, target: float) -> Row | None:
+def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Row | None:
     """Return the first row of a run that reaches the target; None if it diverged later."""
     if run.diverged:
         return None

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedlocal.report.analysis.budgets import misses_budget
+from fedlocal.report.analysis.budgets import has_missed_budget
 from fedlocal.report.analysis.comparable import LEFT_OUT
-from fedlocal.report.analysis.comparison_keys import Settings, values_of
-from fedlocal.report.analysis.final_metrics import ask_for_direction, direction
-from fedlocal.report.analysis.series import finals_of, last_value
+from fedlocal.report.analysis.comparison_keys import Settings, get_row_values
+from fedlocal.report.analysis.final_metrics import direction, explain_unknown_direction
+from fedlocal.report.analysis.series import collect_final_value_names, last_value
 from fedlocal.report.overrides import labels
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.selection.groups import select_finished
@@ -64,7 +64,7 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
     others = [key for key in groups[0].settings if key not in keys]
     rivals: dict[tuple[str, ...], list[Group]] = {}
     for group in groups:
-        rivals.setdefault(values_of(group.settings, others), []).append(group)
+        rivals.setdefault(get_row_values(group.settings, others), []).append(group)
     rows = [dict(zip(others, values, strict=True)) for values in rivals]
     tuned, edges = Tuned([], [], by, notes), list[str]()
     for label, row, some in zip(labels(rows), rows, rivals.values(), strict=True):
@@ -103,7 +103,7 @@ def is_test_metric(metric: str) -> bool:
 
 
 def _choose_metric(groups: list[Group], by: str | None) -> str:
-    metrics = finals_of(groups)
+    metrics = collect_final_value_names(groups)
     by = by or next((key for key in USUAL if key in metrics), USUAL[0])
     lacking = [
         run.label
@@ -120,7 +120,7 @@ def _choose_metric(groups: list[Group], by: str | None) -> str:
         usable = ", ".join(key for key in metrics if direction(key, groups))
         raise ValueError(
             "--by must be a metric that all runs have and for which higher or lower is better,"
-            f" {usable}; got {by}" + f". {ask_for_direction(by)}" * (not lacking)
+            f" {usable}; got {by}" + f". {explain_unknown_direction(by)}" * (not lacking)
         )
     return by
 
@@ -134,7 +134,7 @@ def _select_best_group(groups: list[Group], fold: int, by: str) -> Group:
         if any(run.diverged for run in runs):
             return False, False, 0.0
         values = [_value(run, by) for run in runs if run.seed in common or not common]
-        is_near_budget = not any(map(misses_budget, runs))
+        is_near_budget = not any(map(has_missed_budget, runs))
         return True, is_near_budget, direction(by, groups) * float(np.mean(values))
 
     return max(rivals, key=lambda rival: score(rival[1]))[0]

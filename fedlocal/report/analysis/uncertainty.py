@@ -55,7 +55,7 @@ class Difference(NamedTuple):
     high: float = nan
 
 
-def differences(a: Sample, b: Sample) -> FloatArray:
+def compute_paired_differences(a: Sample, b: Sample) -> FloatArray:
     """Return a - b for each seed that both have; over folds, its mean in each fold."""
     by_pair: dict[int | None, list[float]] = {}
     for repeat in sorted(a.values.keys() & b.values.keys()):
@@ -71,23 +71,23 @@ def compare_paired(a: Sample, b: Sample) -> Difference:
     Over folds, whose training examples overlap, its variance is s² (1 / n + `overlap`).
     A few equal differences have no interval: discrete scores, such as accuracies, tie by chance.
     """
-    each = differences(a, b)
+    each = compute_paired_differences(a, b)
     count = len(each)
     mean = float(each.mean()) if count else nan
-    if count < 2 or (count < FEWEST and _are_tied(each, max(abs(a.mean), abs(b.mean)))):
+    if count < 2 or (count < FEWEST and _has_tied_differences(each, max(abs(a.mean), abs(b.mean)))):
         return Difference(count, mean)
-    half = _quantile(count - 1) * sqrt(each.var(ddof=1) * (1 / count + a.overlap))
+    half = _compute_t_quantile(count - 1) * sqrt(each.var(ddof=1) * (1 / count + a.overlap))
     return Difference(count, mean, mean - half, mean + half)
 
 
-def _are_tied(each: FloatArray, scale: float) -> bool:
+def _has_tied_differences(each: FloatArray, scale: float) -> bool:
     """Return whether differences of values near `scale` are nonzero, and equal up to rounding."""
     return bool(
         np.isfinite(each).all() and np.ptp(each) < min(_ROUNDING * scale, 0.01 * abs(each[0]))
     )
 
 
-def may_be_equal(a: Sample, b: Sample) -> bool:
+def is_indistinguishable(a: Sample, b: Sample) -> bool:
     """Return whether the interval of the difference includes 0; False without an interval.
 
     Without a paired interval, Welch's interval is used.
@@ -98,13 +98,15 @@ def may_be_equal(a: Sample, b: Sample) -> bool:
     if min(a.size, b.size) < 2 or not sum(variances):
         return False
     spread = variances[0] ** 2 / (a.size - 1) + variances[1] ** 2 / (b.size - 1)
-    return abs(a.mean - b.mean) <= _quantile(sum(variances) ** 2 / spread) * sqrt(sum(variances))
+    return abs(a.mean - b.mean) <= _compute_t_quantile(sum(variances) ** 2 / spread) * sqrt(
+        sum(variances)
+    )
 
 
-def sign_flips(each: FloatArray) -> float:
+def compute_sign_flip_p_value(each: FloatArray) -> float:
     """Return the two-sided p-value of a sign-flip permutation test; nan for too few pairs.
 
-    >>> sign_flips(np.arange(1.0, 7.0))
+    >>> compute_sign_flip_p_value(np.arange(1.0, 7.0))
     0.03125
     """
     from scipy.stats import permutation_test
@@ -118,10 +120,10 @@ def sign_flips(each: FloatArray) -> float:
     return float(test.pvalue)
 
 
-def holm(values: Sequence[float]) -> list[float]:
+def apply_holm_correction(values: Sequence[float]) -> list[float]:
     """Return Holm-corrected p-values; values of nan count toward the number of tests.
 
-    >>> holm([0.04, 0.01, 0.03])
+    >>> apply_holm_correction([0.04, 0.01, 0.03])
     [0.06, 0.03, 0.06]
     """
     p = np.array(values, dtype=float)
@@ -130,16 +132,16 @@ def holm(values: Sequence[float]) -> list[float]:
     return p.tolist()
 
 
-def pairs_needed(comparisons: int) -> int:
+def count_required_pairs(comparisons: int) -> int:
     """Return the fewest pairs with which a corrected p-value can be significant.
 
-    >>> [pairs_needed(count) for count in (1, 2, 4, 9)]
+    >>> [count_required_pairs(count) for count in (1, 2, 4, 9)]
     [6, 7, 8, 9]
     """
     return ceil(log2(2 * comparisons / LEVEL))
 
 
-def _quantile(freedom: float) -> float:
+def _compute_t_quantile(freedom: float) -> float:
     from scipy.special import stdtrit
 
     return float(stdtrit(freedom, 1 - LEVEL / 2))

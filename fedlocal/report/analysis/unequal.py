@@ -58,9 +58,11 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
             alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
             sets = [{values[block[i]] for i in some} for some in alike]
             # The sum is named only where the steps of the busiest clients hide a difference.
-            if aspect == TOTAL_STEPS and _differ({protocols[at]["local steps"] for at in block}):
+            if aspect == TOTAL_STEPS and _has_differing_values(
+                {protocols[at]["local steps"] for at in block}
+            ):
                 sets.clear()
-            differs = any(map(_differ, sets))
+            differs = any(map(_has_differing_values, sets))
             if any(len(one - {"", UNKNOWN}) > 1 for one in sets):
                 verb = "also differ"
             text = _list_values([methods[at] for at in block], (values[at] for at in block))
@@ -71,7 +73,7 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
     return [f"The methods {verb} in {'; '.join(some)}." for verb, some in parts.items() if some]
 
 
-def _differ(values: set[str]) -> bool:
+def _has_differing_values(values: set[str]) -> bool:
     known = values - {"", UNKNOWN}
     # An unknown decay, clipping or grouping of parameters counts only if other methods have any.
     return len(known) > 1 or (UNKNOWN in values and bool(known - {"none", UNGROUPED}))
@@ -113,15 +115,15 @@ def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
     holders: dict[str, list[str]] = {}
     for method, value in dict.fromkeys(zip(methods, values, strict=True)):
         holders.setdefault(value, []).append(method.replace(", ", " ") or "default")
-    texts = {value: f"{value} ({abridge(some)})" for value, some in holders.items() if value}
+    texts = {value: f"{value} ({abridge_list(some)})" for value, some in holders.items() if value}
     usual = max(holders, key=lambda value: len(holders[value]))
     if len(holders[usual]) >= _LISTED and "" not in holders:
         del texts[usual]
-        return f"{abridge([*texts.values()])}, otherwise {usual}"
-    return abridge([*texts.values()])
+        return f"{abridge_list([*texts.values()])}, otherwise {usual}"
+    return abridge_list([*texts.values()])
 
 
-def abridge(texts: list[str]) -> str:
+def abridge_list(texts: list[str]) -> str:
     """Join a few texts, and count the others."""
     if len(texts) <= _LISTED:
         return ", ".join(texts)

@@ -14,12 +14,12 @@ ROOM = {"x": 0.55, "y": 0.3}
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
-def limit_losses(plot: Any, drawn: Sequence[Series]) -> None:
+def limit_loss_axis(plot: Any, drawn: Sequence[Series]) -> None:
     """Limit the view of a plot to the lines that have not diverged, if there are any.
 
     A line has diverged if it ends above 100 times the smallest first loss, and above 100.
     """
-    edges = [zip(one.mean, *band(one), strict=True) for one in drawn]
+    edges = [zip(one.mean, *compute_band_edges(one), strict=True) for one in drawn]
     lines = [points for one in edges if (points := [p for p in one if isfinite(p[0])])]
     highest = TOO_HIGH * max(1.0, min((points[0][0] for points in lines), default=1.0))
     seen = [point for points in lines if points[-1][0] <= highest for point in points]
@@ -27,20 +27,20 @@ def limit_losses(plot: Any, drawn: Sequence[Series]) -> None:
         plot.dataLim.intervaly = min(low for _, low, _ in seen), max(high for *_, high in seen)
 
 
-def is_unseen(line: Any) -> bool:
+def is_out_of_view(line: Any) -> bool:
     """Return whether a line has values, and all are above the view of its plot or not finite."""
     values = line.get_ydata()
     return len(values) > 0 and not any(value <= line.axes.dataLim.y1 for value in values)
 
 
-def band(one: Series) -> tuple[list[float], list[float]]:
+def compute_band_edges(one: Series) -> tuple[list[float], list[float]]:
     """Return lower and upper edge of the band; the line itself where there is none."""
     spread = one.deviation or [0.0] * len(one.mean)
     pairs = list(zip(one.mean, spread, strict=True))
     return [mean - width for mean, width in pairs], [mean + width for mean, width in pairs]
 
 
-def is_wide(values: list[float], wide: float) -> bool:
+def has_wide_range(values: list[float], wide: float) -> bool:
     """Return whether the largest value is at least `wide` times the smallest, and all are positive.
 
     Values that are not finite do not count.
@@ -63,7 +63,7 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
 
     axis, room = getattr(plot, f"{name}axis"), max(2, int(inches / ROOM[name]))
     least, most = getattr(plot.dataLim, f"interval{name}")
-    if not is_wide([value for value in values if value <= most], wide):
+    if not has_wide_range([value for value in values if value <= most], wide):
         plot.set(**{f"{name}scale": "linear"})
         axis.set_major_locator(MaxNLocator(min(room, 8), steps=[1, 2, 2.5, 5, 10]))
         return
@@ -78,7 +78,7 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     axis.set_minor_formatter(format_tick if between else NullFormatter())
 
 
-def mark_values(plot: Any, values: Sequence[float], inches: float) -> None:
+def set_value_ticks(plot: Any, values: Sequence[float], inches: float) -> None:
     """Put the ticks of the x axis at the sorted values of a setting, if there is room for them."""
     places = [log10(value) if plot.get_xscale() == "log" else value for value in values]
     gaps = [after - before for before, after in pairwise(places)]

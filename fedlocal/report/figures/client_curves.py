@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedlocal.report.figures.lines import COLOURS, add_legend, line_style, save_picture
-from fedlocal.report.overrides import unless_named
+from fedlocal.report.figures.lines import COLOURS, add_legend, choose_line_style, save_picture
+from fedlocal.report.overrides import describe_usual_values
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
 from fedlocal.utils.arrays import FloatArray
-from fedlocal.utils.reading import parsing, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_text
 from fedlocal.utils.run_layout import CLIENT_SCORES
 
 # The first of these columns with any value is drawn, both before and after any fine-tuning.
@@ -22,7 +22,7 @@ TUNED = "tuned_"
 TENTH = 0.1
 
 
-def has_clients(groups: list[Group]) -> bool:
+def has_client_scores(groups: list[Group]) -> bool:
     """Return whether a run has evaluated its clients."""
     return any((run.folder / CLIENT_SCORES).exists() for group in groups for run in group.runs)
 
@@ -49,23 +49,25 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
         for name, (label, more) in kinds.items():
             values = names.factor(column) * _values(table, name)
             if len(values):
-                curve = distribution(values, column == "loss")
-                (lines[label],) = plot.step(*curve, where="post", **line_style(number + more))
+                curve = compute_ecdf(values, column == "loss")
+                (lines[label],) = plot.step(
+                    *curve, where="post", **choose_line_style(number + more)
+                )
     plot.axhline(TENTH, color="grey", linestyle=":", linewidth=1)
     label = names.add_unit(column, f"{column} on a client's own test examples")
     plot.set(xlabel=label, ylabel="share of clients")
     if column == "loss":
         plot.invert_xaxis()
     plot.grid(alpha=0.3)
-    usual = unless_named([group.settings for group in groups])
+    usual = describe_usual_values([group.settings for group in groups])
     add_legend(figure, list(lines.values()), list(lines), usual)
     save_picture(figure, path)
 
 
-def distribution(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
+def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
     """Return the sorted values, the worst first, and the share of clients up to each.
 
-    >>> distribution(np.array([0.9, 0.5]))
+    >>> compute_ecdf(np.array([0.9, 0.5]))
     (array([0.5, 0.9]), array([0.5, 1. ]))
     """
     ordered = np.sort(values)[::-1] if losses else np.sort(values)
@@ -86,5 +88,5 @@ def _read_group_scores(group: Group) -> pd.DataFrame:
 
 def _read_scores(file: Path) -> pd.DataFrame:
     text = io.StringIO(read_text(file))
-    with parsing(file, "a table of numbers"):
+    with explain_parse_errors(file, "a table of numbers"):
         return pd.read_csv(text, usecols=lambda column: column not in ("name", "site"), dtype=float)

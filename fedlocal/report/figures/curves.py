@@ -3,19 +3,31 @@
 from pathlib import Path
 from typing import Any
 
-from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.measured_seconds import describe_time
 from fedlocal.report.analysis.series import (
     AXES,
     METRICS,
     Series,
-    band_note,
-    metrics_of,
+    collect_metric_names,
+    describe_bands,
     scale_series,
     series,
 )
-from fedlocal.report.figures.axes import band, is_unseen, limit_losses, set_scale
-from fedlocal.report.figures.lines import USUAL, Design, Styles, add_key, save_picture, styles_of
+from fedlocal.report.figures.axes import (
+    compute_band_edges,
+    is_out_of_view,
+    limit_loss_axis,
+    set_scale,
+)
+from fedlocal.report.figures.lines import (
+    USUAL,
+    Design,
+    Styles,
+    add_style_legend,
+    assign_line_styles,
+    save_picture,
+)
 from fedlocal.report.figures.panels import figure_of, plot_of
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
@@ -28,12 +40,14 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     """Draw all groups in one figure; if they need panels, only accuracy against local steps."""
     from matplotlib.figure import Figure
 
-    known = metrics_of(groups)
-    drawn = [key for key in ("train_loss", accuracy_of(groups)) if key in known] or ["local_loss"]
+    known = collect_metric_names(groups)
+    drawn = [key for key in ("train_loss", choose_accuracy_metric(groups)) if key in known] or [
+        "local_loss"
+    ]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
     known = {"local_loss": METRICS["local_loss"]} | known
     design = design._replace(panels=(), width=2.5 * WIDE)
-    styles = styles_of([group.settings for group in groups], design)
+    styles = assign_line_styles([group.settings for group in groups], design)
     if len(styles.panels) > 1:
         plot = plot_of(groups, drawn[-1], "local_steps", design.names)
         save_picture(figure_of(plot, design), path)
@@ -45,19 +59,21 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
         factor = design.names.factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
             curves = [scale_series(series(group, key, axis), factor) for group in groups]
-            _plot(plot, curves, styles, key)
+            _draw_series(plot, curves, styles, key)
     # The figure of a single run has no report, and thus the default design.
     names = Names(time_kind=describe_time([run for group in groups for run in group.runs]))
     for plot, axis in zip(grid[-1], AXES, strict=True):
         plot.set_xlabel(names.label_time(axis.label))
     lines = zip(styles.each, grid[0][0].get_lines(), strict=True)
-    seen = {style: not is_unseen(line) for style, line in lines}
-    legend = add_key(figure, styles, seen, band_note(groups))
-    figure.subplots_adjust(**_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend))
+    seen = {style: not is_out_of_view(line) for style, line in lines}
+    legend = add_style_legend(figure, styles, seen, describe_bands(groups))
+    figure.subplots_adjust(
+        **_compute_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend)
+    )
     save_picture(figure, path)
 
 
-def _margins(figure: Any, **inches: float) -> dict[str, float]:
+def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
     """Return the plots' edges as fractions of the figure, with room for 6-character tick labels.
 
     A layout engine would take half a second to find them.
@@ -73,14 +89,16 @@ def _margins(figure: Any, **inches: float) -> dict[str, float]:
     }
 
 
-def _plot(plot: Any, drawn: list[Series], styles: Styles, key: str) -> None:
+def _draw_series(plot: Any, drawn: list[Series], styles: Styles, key: str) -> None:
     for style, one in zip(styles.each, drawn, strict=True):
         look = styles.drawn(style, len(one.x))
         plot.plot(one.x, one.mean, **{"marker": "." if len(one.x) < 20 else ""} | look)
-        plot.fill_between(one.x, *band(one), color=look["color"], alpha=0.2, linewidth=0)
+        plot.fill_between(
+            one.x, *compute_band_edges(one), color=look["color"], alpha=0.2, linewidth=0
+        )
     plot.grid(alpha=0.3)
     # Use a logarithmic scale if the shortest run would otherwise be squeezed against the edge.
     set_scale(plot, "x", [one.x[-1] for one in drawn if one.x], 8, WIDE - 0.6)
     if "loss" in key:
-        limit_losses(plot, drawn)
+        limit_loss_axis(plot, drawn)
         set_scale(plot, "y", [value for one in drawn for value in one.mean], 3, HIGH - 0.3)

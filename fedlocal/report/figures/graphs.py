@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal.config.errors import one_line
+from fedlocal.config.errors import format_error_line
 from fedlocal.report.runs import Group
 from fedlocal.slots.mixing import Graph, as_graph, describe
 
@@ -48,7 +48,7 @@ class Graphs(NamedTuple):
     lost: dict[str, str]
 
 
-def graphs_of(groups: list[Group]) -> Graphs:
+def rebuild_graphs(groups: list[Group]) -> Graphs:
     """Rebuild the communication graphs of the decentralized groups from their configurations."""
     users: dict[tuple[Graph, int, int], list[str]] = {}
     lost: dict[str, str] = {}
@@ -64,10 +64,10 @@ def graphs_of(groups: list[Group]) -> Graphs:
             _check_nodes(graph, nodes)
         except Exception as error:
             # A matrix's file may be missing.
-            lost[group.label] = one_line(error)
+            lost[group.label] = format_error_line(error)
             continue
         users.setdefault((graph, nodes, auxiliary), []).append(group.label)
-    return Graphs([_picture(*key, labels) for key, labels in users.items()], lost)
+    return Graphs([_lay_out_graph(*key, labels) for key, labels in users.items()], lost)
 
 
 def _check_nodes(graph: Graph, nodes: int) -> None:
@@ -77,7 +77,7 @@ def _check_nodes(graph: Graph, nodes: int) -> None:
     graph.matrix(0, nodes)
 
 
-def _picture(graph: Graph, count: int, auxiliary: int, groups: list[str]) -> GraphPicture:
+def _lay_out_graph(graph: Graph, count: int, auxiliary: int, groups: list[str]) -> GraphPicture:
     turns = [graph.links(t, count) for t in range(graph.rounds(count))]
     links = np.any(turns, axis=0)
     directed = bool((links != links.T).any())

@@ -5,13 +5,13 @@ from math import ceil, isfinite, isnan
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.comparison_keys import find_per_method_keys, values_of
+from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.comparison_keys import find_per_method_keys, get_row_values
 from fedlocal.report.figures.lines import save_picture, wrap_label
-from fedlocal.report.overrides import short_names
+from fedlocal.report.overrides import shorten_keys
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
-from fedlocal.report.selection.groups import varied_settings
+from fedlocal.report.selection.groups import list_varied_settings
 from fedlocal.report.tabular.tables import means, result
 
 # Default keys of the rows and columns, if both vary.
@@ -58,7 +58,7 @@ class HeatMap(NamedTuple):
     cells: list[list[Cell | None]]
 
 
-def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
+def choose_heat_map_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
     """Return the keys of rows and columns: those given, else K and H, else the two that vary most.
 
     Args:
@@ -72,7 +72,7 @@ def heat_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
     Raises:
         ValueError: `given` does not name two keys that vary.
     """
-    keys = varied_settings(groups)
+    keys = list_varied_settings(groups)
     if given is not None:
         return _parse_keys(given, keys)
     own = _find_per_cell_keys(groups, ())
@@ -97,11 +97,11 @@ def heat_maps(
     heads = [
         [names.value(keys[at], one) for one in some] for at, some in enumerate((rows, columns))
     ]
-    own = ", ".join(short_names(_find_per_cell_keys(groups, keys)).values())
+    own = ", ".join(shorten_keys(_find_per_cell_keys(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
         some = [group for group, other in zip(groups, titles, strict=True) if other == title]
-        found = {values_of(one.settings, keys): _cell(one, metric, names) for one in some}
+        found = {get_row_values(one.settings, keys): _cell(one, metric, names) for one in some}
         cells = [[found.get((row, column)) for column in columns] for row in rows]
         parts = [title] * (len(set(titles)) > 1) + [f"each with its own {own}"] * bool(own)
         shown = "; ".join(parts)
@@ -109,7 +109,7 @@ def heat_maps(
     return maps
 
 
-def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> str:
+def explain_skipped_heat_maps(groups: list[Group], keys: tuple[str, str], filled: bool) -> str:
     """Return why maps over these keys are not drawn; "" if they are.
 
     Args:
@@ -123,7 +123,7 @@ def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> st
         cells = rows * columns * len(others)
         if not filled or 2 * len(groups) >= cells:
             return ""
-        over = ",".join(short_names(list(keys)).values())
+        over = ",".join(shorten_keys(list(keys)).values())
         return (
             f"no heat map, as only {len(groups)} of {cells} cells over {over} would have a run;"
             f" --heat {over} draws it"
@@ -137,7 +137,7 @@ def size_problem(groups: list[Group], keys: tuple[str, str], filled: bool) -> st
 def _select_other_settings(groups: list[Group], keys: tuple[str, str]) -> list[dict[str, str]]:
     """Return each group's values of the other varying keys; each combination gets a map."""
     left_out = (*keys, *_find_per_cell_keys(groups, keys))
-    varied = [key for key in varied_settings(groups) if key not in left_out]
+    varied = [key for key in list_varied_settings(groups) if key not in left_out]
     return [{key: group.settings[key] for key in varied} for group in groups]
 
 
@@ -148,16 +148,16 @@ def _find_per_cell_keys(groups: list[Group], axes: Sequence[str]) -> list[str]:
     ]
 
 
-def default_metric(groups: list[Group]) -> str:
+def choose_default_metric(groups: list[Group]) -> str:
     """Return the first final metric that is defined: accuracy, train loss, clients' loss."""
     runs = [run for group in groups for run in group.runs]
-    metrics = accuracy_of(groups), "train_loss", "local_loss"
+    metrics = choose_accuracy_metric(groups), "train_loss", "local_loss"
     defined = (key for key in metrics if any(result(run, key) is not None for run in runs))
     return next(defined, "train_loss")
 
 
 def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
-    full = {short: key for key, short in short_names(keys).items()} | {key: key for key in keys}
+    full = {short: key for key, short in shorten_keys(keys).items()} | {key: key for key in keys}
     given = [full.get(part.strip(), "") for part in text.split(",")]
     if len(given) != 2 or not all(given) or given[0] == given[1]:
         raise ValueError(
@@ -185,7 +185,7 @@ def _sort_values(values: list[str]) -> list[str]:
         return distinct
 
 
-def color_map(sign: int) -> str:
+def choose_color_map(sign: int) -> str:
     """Return the color map in which better values are brighter, given a metric's direction."""
     return "viridis_r" if sign < 0 else "viridis"
 
@@ -200,11 +200,11 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     columns = min(IN_A_ROW, len(maps))
     rows = ceil(len(maps) / columns)
     # All maps have the same rows and columns.
-    beside, row_lines = _extent([wrap_label(name, ROW) for name in maps[0].rows])
-    longest, below = _extent([wrap_label(name, COLUMN) for name in maps[0].columns])
+    beside, row_lines = _estimate_text_size([wrap_label(name, ROW) for name in maps[0].rows])
+    longest, below = _estimate_text_size([wrap_label(name, COLUMN) for name in maps[0].columns])
     wide = max(3.2, 1.2 + beside + max(0.7, longest + 0.15) * len(maps[0].columns))
     titles = [wrap_label(one.title, int(wide / WIDE)) for one in maps]
-    above = _extent(titles)[1]
+    above = _estimate_text_size(titles)[1]
     high = max(2.4, 0.8 + above + below + max(0.5, row_lines + 0.1) * len(maps[0].rows))
     figure = Figure(figsize=(wide * columns + 1, high * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False)
@@ -221,7 +221,7 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     save_picture(figure, path)
 
 
-def _extent(texts: list[str]) -> tuple[float, float]:
+def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
     """Estimate the maximum width and height of the texts in inches."""
     lines = [text.split("\n") for text in texts]
     return WIDE * max(len(one) for some in lines for one in some), HIGH * max(map(len, lines))
@@ -229,7 +229,7 @@ def _extent(texts: list[str]) -> tuple[float, float]:
 
 def _draw_map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
     values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
-    image = plot.imshow(values, cmap=color_map(sign), vmin=low, vmax=high, aspect="auto")
+    image = plot.imshow(values, cmap=choose_color_map(sign), vmin=low, vmax=high, aspect="auto")
     plot.set_xticks(range(len(one.columns)), [wrap_label(name, COLUMN) for name in one.columns])
     plot.set_yticks(range(len(one.rows)), [wrap_label(name, ROW) for name in one.rows])
     plot.set(xlabel=wrap_label(one.column_key), ylabel=wrap_label(one.row_key))

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
+    get_row_values,
     is_data_key,
     split_comparison_keys,
-    values_of,
 )
 from fedlocal.report.analysis.series import Series
-from fedlocal.report.overrides import unless_named
+from fedlocal.report.overrides import describe_usual_values
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.utils import escaping
 
@@ -103,8 +103,10 @@ class Styles(NamedTuple):
         For a paper all lines are equally wide, and markers distinguish them in grayscale.
         """
         count = len(self.colours)
-        arguments = line_style(style.colour + COLOURS * style.dashes)
-        arguments["linewidth"] = PAPER_WIDTH if for_paper else line_width(style.colour, count)
+        arguments = choose_line_style(style.colour + COLOURS * style.dashes)
+        arguments["linewidth"] = (
+            PAPER_WIDTH if for_paper else choose_line_width(style.colour, count)
+        )
         if count > (1 if for_paper else PLAIN_COLOURS):
             every = max(1, points // 5)
             marks = every * style.colour // count, every
@@ -113,7 +115,7 @@ class Styles(NamedTuple):
         return ({"marker": "."} if points == 1 else {}) | arguments | {"markersize": 4}
 
 
-def line_style(number: int) -> dict[str, Any]:
+def choose_line_style(number: int) -> dict[str, Any]:
     """Return color and dashes: ten colors, then the same ones dashed, and so on."""
     return {
         "color": PALETTE[number % COLOURS],
@@ -121,7 +123,9 @@ def line_style(number: int) -> dict[str, Any]:
     }
 
 
-def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANELS) -> Styles:
+def assign_line_styles(
+    rows: Sequence[Settings], design: Design = USUAL, most: int = PANELS
+) -> Styles:
     """Return the style of each line: colors for the method, dashes and panels for the rest.
 
     If there are too few colors or dash patterns for that, each line of a panel gets the next color.
@@ -134,7 +138,7 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
     Raises:
         ValueError: A setting of the panels does not vary.
 
-    >>> styles_of([{"strategy": s, "H": h} for s in ("fedavg", "mine") for h in "15"])[1:3]
+    >>> assign_line_styles([{"strategy": s, "H": h} for s in ("fedavg", "mine") for h in "15"])[1:3]
     (['FedAvg', 'mine'], ['H = 1', 'H = 5'])
     """
     contenders, conditions = split_comparison_keys(
@@ -176,12 +180,12 @@ def styles_of(rows: Sequence[Settings], design: Design = USUAL, most: int = PANE
         [names.title(row, rest) for row in of_dashes],
         [each[block[0]].panel for block in ComparisonKeys([], panels).blocks(rows)],
         _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
-        unless_named(of_colours),
+        describe_usual_values(of_colours),
     )
 
 
 def _count_combinations(rows: Sequence[Settings], keys: Sequence[str]) -> int:
-    return len({values_of(row, keys) for row in rows})
+    return len({get_row_values(row, keys) for row in rows})
 
 
 def _index_combinations(
@@ -189,12 +193,12 @@ def _index_combinations(
 ) -> tuple[list[int], list[Settings]]:
     """Index the distinct values of some keys; return each row's index and the settings of each."""
     numbers: dict[tuple[str, ...], int] = {}
-    each = [numbers.setdefault(values_of(row, keys), len(numbers)) for row in rows]
+    each = [numbers.setdefault(get_row_values(row, keys), len(numbers)) for row in rows]
     return each, [dict(zip(keys, values, strict=True)) for values in numbers]
 
 
 def list_notes(styles: Styles, seen: Mapping[Style, bool], note: str = "") -> list[str]:
-    """Return the sentences that explain a figure; the arguments are those of `add_key`."""
+    """Return the sentences that explain a figure; the arguments are those of `add_style_legend`."""
     marked = _find_diverged_colors(styles, seen)
     lost = [style for style, is_seen in seen.items() if not is_seen and style.colour not in marked]
     names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
@@ -225,7 +229,7 @@ def _find_diverged_colors(styles: Styles, seen: Mapping[Style, bool]) -> set[int
     return {style.colour for style in seen if len(styles.colours) > 1} - in_view
 
 
-def add_key(
+def add_style_legend(
     figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str = "", for_paper: bool = False
 ) -> float:
     """Add the legend of the colors and dashes, if there is more than one line or a note.
@@ -256,7 +260,7 @@ def add_key(
     return add_legend(figure, lines, [name for _, name in entries], title)
 
 
-def line_width(place: int, number: int) -> float:
+def choose_line_width(place: int, number: int) -> float:
     """Return the width of a line; earlier lines are wider, to show behind equal later lines."""
     return 1.2 + min(0.6, 1.2 / number) * (number - 1 - place)
 

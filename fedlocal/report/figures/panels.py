@@ -5,33 +5,44 @@ from math import ceil, inf, isfinite, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedlocal.report.analysis.by_client import CLIENT, curve_of, predicted_metrics, split_by_client
-from fedlocal.report.analysis.comparison_keys import find_per_method_keys, follows_from
+from fedlocal.report.analysis.by_client import (
+    CLIENT,
+    compute_classifier_curve,
+    list_prediction_metrics,
+    split_by_client,
+)
+from fedlocal.report.analysis.comparison_keys import find_per_method_keys, is_determined_by_keys
 from fedlocal.report.analysis.series import (
     AXES,
     OTHER_AXES,
     Series,
-    band_note,
-    costs_of,
-    finals_of,
-    metrics_of,
-    repeats_of,
+    collect_cost_names,
+    collect_final_value_names,
+    collect_metric_names,
+    describe_bands,
+    describe_repeats,
     scale_series,
     series,
     summarize_last_values,
 )
-from fedlocal.report.figures.axes import band, is_unseen, limit_losses, mark_values, set_scale
+from fedlocal.report.figures.axes import (
+    compute_band_edges,
+    is_out_of_view,
+    limit_loss_axis,
+    set_scale,
+    set_value_ticks,
+)
 from fedlocal.report.figures.lines import (
     LINES,
     USUAL,
     Design,
-    add_key,
+    add_style_legend,
+    assign_line_styles,
     describe_hidden_lines,
     list_notes,
-    styles_of,
     wrap_label,
 )
-from fedlocal.report.overrides import labels, varied_keys
+from fedlocal.report.overrides import labels, list_varied_keys
 from fedlocal.report.printing import PLAIN, Names
 from fedlocal.report.runs import Group
 
@@ -91,8 +102,11 @@ def draw_groups(
     Raises:
         ValueError: No run has the metric, or an option does not fit.
     """
-    if metric in OF_CLASSIFIER and metric not in metrics_of(groups):
-        plot, needed = classifier_plot(groups, metric), "curve (it needs examples of both classes)"
+    if metric in OF_CLASSIFIER and metric not in collect_metric_names(groups):
+        plot, needed = (
+            build_classifier_plot(groups, metric),
+            "curve (it needs examples of both classes)",
+        )
         design = add_client_panels(plot, design)
     else:
         plot = plot_of(groups, metric, axis, design.names)
@@ -119,11 +133,15 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
         ValueError: No run has the metric, or x is neither an axis nor a varying numeric setting.
     """
     axes = {axis.key: axis for axis in (*AXES, *OTHER_AXES)}
-    metrics = metrics_of(groups) | costs_of(groups) if x in axes else finals_of(groups)
+    metrics = (
+        collect_metric_names(groups) | collect_cost_names(groups)
+        if x in axes
+        else collect_final_value_names(groups)
+    )
     if metric not in metrics:
         raise ValueError(f"--y must be one of {', '.join(metrics)}, got {metric}")
     y_label, factor = names.add_unit(metric, names.metric(metric)), names.factor(metric)
-    note, losses = band_note(groups), "loss" in metric
+    note, losses = describe_bands(groups), "loss" in metric
     if x in axes:
         curves = [
             Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
@@ -131,7 +149,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
         ]
         x_label = names.chosen.get(x, names.label_time(axes[x].label))
         return Plot(curves, x_label, y_label, False, note, losses=losses)
-    varied = varied_keys([group.settings for group in groups])
+    varied = list_varied_keys([group.settings for group in groups])
     numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
     if x not in numbers:
         why = (
@@ -143,7 +161,7 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
     rows = []
     missed = ""
-    is_cost = metric in costs_of(groups)
+    is_cost = metric in collect_cost_names(groups)
     for settings, group in zip(lines, groups, strict=True):
         moments = summarize_last_values(group, metric)
         # The cost of such a run says only when it was cut off.
@@ -160,39 +178,39 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
 def _is_cut_off(group: Group) -> bool:
     """Return whether a run of the group diverged or missed its goal."""
     # Imported here, so that a plain run draws its curves without loading pandas.
-    from fedlocal.report.analysis.target import misses_goal
+    from fedlocal.report.analysis.target import has_missed_goal
 
-    return any(run.diverged or misses_goal(run) for run in group.runs)
+    return any(run.diverged or has_missed_goal(run) for run in group.runs)
 
 
 def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
     """Return the per-method settings that change along x, such as a tuned learning rate."""
     own = [key for key in find_per_method_keys(rows) if key != x]
-    of_line = [key for key in varied_keys(rows) if key not in (x, *own)]
-    return [key for key in own if not follows_from(rows, key, of_line)]
+    of_line = [key for key in list_varied_keys(rows) if key not in (x, *own)]
+    return [key for key in own if not is_determined_by_keys(rows, key, of_line)]
 
 
-def classifier_plot(groups: list[Group], kind: str) -> Plot:
+def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     """Return ROC or calibration curves; also per client if there are at most `LINES` groups.
 
     Raises:
         ValueError: No run has predictions of two classes.
     """
-    if "auc" not in predicted_metrics(groups):
+    if "auc" not in list_prediction_metrics(groups):
         raise ValueError(f"--y {kind} needs runs on two classes with a predictions.npz")
     parts = split_by_client(groups, alone=False)
     if len(groups) > LINES:
         # The last part of each group has all of its clients.
         parts = [part for group in groups for part in split_by_client([group], alone=False)[-1:]]
-    curves = [Curve(part.settings, curve_of(part, kind)) for part in parts]
+    curves = [Curve(part.settings, compute_classifier_curve(part, kind)) for part in parts]
     seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
-    note = "the test examples of the folds together" * ("folds" in repeats_of(groups))
-    note = "; ".join(filter(None, [note, band_note(seeds)]))
+    note = "the test examples of the folds together" * ("folds" in describe_repeats(groups))
+    note = "; ".join(filter(None, [note, describe_bands(seeds)]))
     return Plot(curves, *OF_CLASSIFIER[kind], kind != "roc", note, shares=True)
 
 
 def add_client_panels(plot: Plot, design: Design) -> Design:
-    """Return a design in which the clients of a `classifier_plot` have panels."""
+    """Return a design in which the clients of a `build_classifier_plot` have panels."""
     several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
     return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
 
@@ -262,9 +280,11 @@ def _build_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure"
 def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
     from matplotlib.figure import Figure
 
-    styles = styles_of([curve.settings for curve in plot.curves], design)
+    styles = assign_line_styles([curve.settings for curve in plot.curves], design)
     titles = styles.panels
-    columns = columns_of(len(titles), styles.columns, int((design.width - MARGIN) / NARROWEST))
+    columns = choose_column_count(
+        len(titles), styles.columns, int((design.width - MARGIN) / NARROWEST)
+    )
     rows, wide = ceil(len(titles) / columns), (design.width - MARGIN) / columns
     high = min(3.0, wide if plot.shares else max(1.25, 0.72 * wide))
     figure = Figure(figsize=(design.width, 0.45 + (high + 0.15) * rows), layout="constrained")
@@ -276,7 +296,7 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
             look = styles.drawn(style, count, for_paper)
             look |= {"marker": look.get("marker", "."), "markevery": None} if plot.markers else {}
             (lines[style],) = panels[style.panel].plot(points.x, points.mean, **look)
-            edges = band(points)
+            edges = compute_band_edges(points)
             panels[style.panel].fill_between(points.x, *edges, color=look["color"], alpha=0.2, lw=0)
     for unused in grid[len(titles) :]:
         unused.remove()
@@ -290,17 +310,17 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
             panel.set_xlabel(wrap_label(plot.x_label, int(14 * wide)))
         if place % columns == 0:
             panel.set_ylabel(wrap_label(plot.y_label, int(14 * high)))
-    seen = {style: not is_unseen(line) for style, line in lines.items()}
+    seen = {style: not is_out_of_view(line) for style, line in lines.items()}
     hidden = describe_hidden_lines(styles, [curve.series for curve in plot.curves])
     note = "; ".join(filter(None, [plot.note, hidden]))
-    add_key(figure, styles, seen, note, for_paper)
+    add_style_legend(figure, styles, seen, note, for_paper)
     return figure, list_notes(styles, seen, note)
 
 
-def columns_of(panels: int, of_grid: int, most: int) -> int:
+def choose_column_count(panels: int, of_grid: int, most: int) -> int:
     """Return the panels per row: the width of the settings' grid if it fits, else balance rows.
 
-    >>> columns_of(12, 3, 4), columns_of(5, 0, 4), columns_of(12, 3, 2)
+    >>> choose_column_count(12, 3, 4), choose_column_count(5, 0, 4), choose_column_count(12, 3, 2)
     (3, 3, 2)
     """
     return of_grid if 0 < of_grid <= most else ceil(panels / ceil(panels / max(1, most)))
@@ -322,11 +342,11 @@ def _set_axes(panels: Sequence[Any], plot: Plot, wide: float, high: float) -> No
             panel.axline((0, 0), slope=1, color="0.6", linewidth=0.6, zorder=0)
             panel.set(xlim=(-0.02, 1.02), ylim=(-0.02, 1.02))
         if plot.losses:
-            limit_losses(panel, runs)
+            limit_loss_axis(panel, runs)
     values = [value for one in runs for value in one.mean]
     # Accuracies are read on a linear scale.
     linear = plot.shares or "accuracy" in plot.y_label.lower()
     set_scale(panels[0], "y", values, inf if linear else 8, high)
     set_scale(panels[0], "x", [one.x[-1] for one in runs if one.x], inf if plot.shares else 8, wide)
     if plot.markers and not plot.shares:
-        mark_values(panels[0], sorted({one.x[0] for one in runs}), wide)
+        set_value_ticks(panels[0], sorted({one.x[0] for one in runs}), wide)

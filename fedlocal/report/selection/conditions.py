@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 from fedlocal.report.analysis.comparison_keys import (
     Settings,
-    follows_from,
     is_data_key,
+    is_determined_by_keys,
     is_fixed_condition,
 )
-from fedlocal.report.overrides import NAME, flat_text, override_keys, resolved_value
+from fedlocal.report.overrides import NAME, flatten_to_text, get_resolved_value, list_override_keys
 from fedlocal.report.runs import FinishedRun
 
 # Keys that locate or load the same data, or that other parts of a report handle.
@@ -33,18 +33,18 @@ def expose_conditions(
         The runs, and the compared keys. A compared name, experiment or variable stands for the
         conditions that it selects, so these are compared too; a strategy does not.
     """
-    typed = override_keys(runs)
+    typed = list_override_keys(runs)
     # All settings of a run from Python are overrides.
     configured = [run for run in runs if "choices" in run.summary and "config" in run.summary]
     added = _find_hidden_keys(configured, typed)
     sources = [key for key in compared if key != "strategy"]
     named = [key for key in typed if is_fixed_condition(key) and not is_data_key(key)]
     candidates = added + named * (NAME in sources)
-    rows = [{key: resolved_value(run, key) for key in (*sources, *candidates)} for run in runs]
+    rows = [{key: get_resolved_value(run, key) for key in (*sources, *candidates)} for run in runs]
     selected = [
         key
         for key in candidates
-        if follows_from(rows, key, sources) and not follows_from(rows, key, [])
+        if is_determined_by_keys(rows, key, sources) and not is_determined_by_keys(rows, key, [])
     ]
     return [_add_overrides(run, added) for run in runs], [*dict.fromkeys([*compared, *selected])]
 
@@ -64,14 +64,14 @@ def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str
         if key.endswith(".seed") and all(row[key] == str(run.seed) for run, row in having):
             continue
         rows = [{one: row.get(one, "") for one in (key, *related)} for _, row in having]
-        if not follows_from(rows, key, related):
+        if not is_determined_by_keys(rows, key, related):
             shown.append(key)
     return [key for key in shown if key not in typed]
 
 
 def _read_conditions(run: FinishedRun) -> Settings:
     """Return the options and the values of a run's conditions."""
-    values = dict.fromkeys(_OPTIONAL, "none") | flat_text(run.summary["config"])
+    values = dict.fromkeys(_OPTIONAL, "none") | flatten_to_text(run.summary["config"])
     values |= {group: str(option) for group, option in run.summary["choices"].items() if option}
     return {k: v for k, v in values.items() if is_fixed_condition(k) and k not in _IGNORED}
 
@@ -86,6 +86,6 @@ def _list_causes(key: str) -> tuple[str, ...]:
 
 
 def _add_overrides(run: FinishedRun, keys: Sequence[str]) -> FinishedRun:
-    added = [f"{key}={value}" for key in keys if (value := resolved_value(run, key))]
+    added = [f"{key}={value}" for key in keys if (value := get_resolved_value(run, key))]
     overrides = [*run.summary.get("overrides", []), *added]
     return run._replace(summary=run.summary | {"overrides": overrides})

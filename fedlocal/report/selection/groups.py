@@ -6,18 +6,18 @@ import pandas as pd
 
 from fedlocal.config.rounding import round_override
 from fedlocal.report.overrides import (
-    flat_text,
+    flatten_to_text,
+    get_resolved_value,
     is_unfinished,
     labels,
-    override_keys,
+    list_override_keys,
+    list_varied_keys,
     overrides,
-    resolved_value,
-    varied_keys,
 )
 from fedlocal.report.runs import FinishedRun, Group
-from fedlocal.report.selection.lengths import has_no_effect
+from fedlocal.report.selection.lengths import is_unused_privacy_rounds
 from fedlocal.utils.checks import did_you_mean
-from fedlocal.utils.flat_config import chooses_gpu
+from fedlocal.utils.flat_config import is_gpu_selection
 from fedlocal.utils.formats import FORMER_CLIENT_TESTS
 
 # Neither the destination of metrics nor checkpoints change a run's numbers.
@@ -46,20 +46,20 @@ def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
             value = rounded.partition("=")[2].removesuffix(".0")
         values.setdefault(key, []).append("" if value == "null" else value)
     for key, some in values.items():
-        counts = Counter(resolved_value(run, key) for run in runs)
+        counts = Counter(get_resolved_value(run, key) for run in runs)
         for value in (value for value in some if value not in counts):
             held = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
             raise ValueError(
                 f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {held}"
             )
-        runs = [run for run in runs if resolved_value(run, key) in some]
+        runs = [run for run in runs if get_resolved_value(run, key) in some]
     return runs
 
 
-def data_notes(runs: list[FinishedRun]) -> list[str]:
+def note_mixed_datasets(runs: list[FinishedRun]) -> list[str]:
     """Name the datasets if there are several, and how to choose one."""
     for key in OF_DATA:
-        found = Counter(resolved_value(run, key) for run in runs)
+        found = Counter(get_resolved_value(run, key) for run in runs)
         if len(found) > 1:
             sets = ", ".join(f"{value or 'none'} ({count})" for value, count in found.items())
             first = next(filter(None, found))
@@ -70,7 +70,7 @@ def data_notes(runs: list[FinishedRun]) -> list[str]:
     return []
 
 
-def training_notes(runs: list[FinishedRun]) -> list[str]:
+def note_unequal_training_sets(runs: list[FinishedRun]) -> list[str]:
     """Return a note if runs on the same clients train on different numbers of examples.
 
     By default, personalized methods hold out a part of each client's examples for testing.
@@ -91,26 +91,26 @@ def training_notes(runs: list[FinishedRun]) -> list[str]:
     return []
 
 
-def choice_notes(runs: list[FinishedRun]) -> list[str]:
+def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
     """Return notes on the privacy cost of selecting one of several runs on the same data.
 
     The selection reads the results of all runs, so their privacy costs add up.
     """
     compared: dict[tuple[str, ...], list[FinishedRun]] = {}
-    for run in (_with_privacy_so_far(run, runs) for run in runs):
+    for run in (_add_privacy_cost_so_far(run, runs) for run in runs):
         report = run.summary.get("privacy") or {}
         if report.get("epsilon") is not None:
-            data = *(resolved_value(run, key) for key in OF_DATA), report["neighbours"]
+            data = *(get_resolved_value(run, key) for key in OF_DATA), report["neighbours"]
             compared.setdefault(data, []).append(run)
     return [_describe_selection_cost(group) for group in compared.values() if len(group) > 1]
 
 
-def _with_privacy_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
+def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
     """Return an unfinished run with its epsilon, and a finished run's neighboring relation."""
-    kind, delta = (resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
+    kind, delta = (get_resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
     if not is_unfinished(run) or not delta:
         return run
-    alike = (one.summary for one in runs if resolved_value(one, "privacy._target_") == kind)
+    alike = (one.summary for one in runs if get_resolved_value(one, "privacy._target_") == kind)
     report = next((one["privacy"] for one in alike if "privacy" in one), {"neighbours": kind})
     cost = {"epsilon": run.summary.get("epsilon"), "delta": float(delta)}
     return run._replace(summary=run.summary | {"privacy": report | cost})
@@ -158,13 +158,13 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
     return [*map(numbered, runs, numbers)], [note]
 
 
-def repeat_notes(groups: list[Group]) -> list[str]:
+def note_unequal_repeats(groups: list[Group]) -> list[str]:
     """Return notes if folds are missing or the groups have different seeds."""
     notes, groups = list[str](), select_finished(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) >= 0 and len(folds) < (
-            every := int(resolved_value(group.runs[0], "dataset.folds") or 0)
+            every := int(get_resolved_value(group.runs[0], "dataset.folds") or 0)
         ):
             notes = [f"some results cover only {len(folds)} of the {every} folds"]
     if len({frozenset(run.seed for run in group.runs) for group in groups}) > 1:
@@ -172,7 +172,7 @@ def repeat_notes(groups: list[Group]) -> list[str]:
     return notes
 
 
-def groups_of(runs: list[FinishedRun]) -> list[Group]:
+def group_runs(runs: list[FinishedRun]) -> list[Group]:
     """Return the runs in groups of equal resolved configurations, in order of their first runs.
 
     A seed counts once in a group and fold, since repeating a run would reduce the deviation: its
@@ -180,12 +180,12 @@ def groups_of(runs: list[FinishedRun]) -> list[Group]:
     settings that they do not read, and in nothing else, count once.
     """
     runs = _merge_gpus(_drop_duplicate_runs(runs))
-    numbers = _group_numbers(runs)
+    numbers = _assign_group_numbers(runs)
     members = [
         tuple(sorted((runs[at] for at in rows), key=lambda run: run.repeat))
         for rows in numbers.groupby(numbers).groups.values()
     ]
-    settings = _group_settings(runs, numbers)
+    settings = _list_group_settings(runs, numbers)
     names = labels(settings)
     if len(members) == 1:
         names = [members[0][0].label if len(members[0]) == 1 else "all seeds"]
@@ -197,9 +197,9 @@ def select_finished(groups: list[Group]) -> list[Group]:
     return [group for group in groups if not is_unfinished(group.runs[0])]
 
 
-def varied_settings(groups: list[Group]) -> list[str]:
+def list_varied_settings(groups: list[Group]) -> list[str]:
     """Return the settings that differ between groups."""
-    return varied_keys([group.settings for group in groups])
+    return list_varied_keys([group.settings for group in groups])
 
 
 def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
@@ -227,7 +227,7 @@ def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
     """
     configs = [run.summary.get("config", {}) for run in runs]
     devices = {str(config.get("device", "cpu")) for config in configs}
-    if len(devices) < 2 or not all(chooses_gpu("device", name) for name in devices):
+    if len(devices) < 2 or not all(is_gpu_selection("device", name) for name in devices):
         return runs
     merged = [
         run._replace(summary=run.summary | {"config": config | {"device": min(devices)}})
@@ -240,7 +240,7 @@ def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
     return merged if count_distinct(merged) == count_distinct(runs) else runs
 
 
-def _group_numbers(runs: list[FinishedRun]) -> pd.Series:
+def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
     """Return the number of each run's group."""
     seeds = pd.Series([run.seed for run in runs])
     configs = pd.DataFrame([_select_relevant_settings(run) for run in runs], index=seeds.index)
@@ -258,10 +258,10 @@ def _group_numbers(runs: list[FinishedRun]) -> pd.Series:
     return _number_rows(pd.DataFrame({"kind": kind, "repeat": repeat}))
 
 
-def _group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[dict[str, str]]:
+def _list_group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[dict[str, str]]:
     """Return each group's overridden settings, plus any needed to tell the groups apart."""
-    keys = [key for key in override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
-    given = [{key: resolved_value(run, key) for key in keys} for run in runs]
+    keys = [key for key in list_override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
+    given = [{key: get_resolved_value(run, key) for key in keys} for run in runs]
     values = pd.DataFrame(given, index=numbers.index)
     for key in (key for key in keys if key.endswith(".seed")):
         # Some groups may fix a seed that follows the run's seed in the others.
@@ -309,13 +309,13 @@ def _number_rows(rows: pd.DataFrame) -> pd.Series:
 
 
 def _select_relevant_settings(run: FinishedRun) -> dict[str, str]:
-    values = flat_text(run.summary["config"]) if "config" in run.summary else overrides(run)
+    values = flatten_to_text(run.summary["config"]) if "config" in run.summary else overrides(run)
     return {key: value for key, value in values.items() if _is_relevant(key, run)}
 
 
 def _is_relevant(key: str, run: FinishedRun) -> bool:
     # In a sweep of an earlier version, only the jobs that finish today store the second key.
-    if has_no_effect(run, key) or key == f"partition.{FORMER_CLIENT_TESTS}":
+    if is_unused_privacy_rounds(run, key) or key == f"partition.{FORMER_CLIENT_TESTS}":
         return False
     # A user's loader may have a `fold` setting unrelated to fedlocal's cross-validation.
     is_relevant = key not in IRRELEVANT and key.split(".")[0] not in IRRELEVANT

@@ -11,7 +11,7 @@ from fedlocal.utils.run_layout import HYDRA_RECORDS
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
-def read_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
+def read_hydra_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
     """Return a record with its interpolations unresolved; None if it is missing or damaged.
 
     A folder that was copied without its hidden files has none.

@@ -13,12 +13,12 @@ from omegaconf import OmegaConf
 from fedlocal.utils.formats import BROUGHT, LATER_DEFAULTS
 
 
-def with_later_settings(config: dict[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
+def fill_missing_defaults(config: dict[str, Any], summary: Mapping[str, Any]) -> dict[str, Any]:
     """Return the stored configuration of a run with the defaults of the settings that it lacks."""
     added = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
     removed = {str(one).partition("=")[0] for one in summary.get("overrides", ())}
     for group, option in summary.get("choices", {}).items():
-        stored, defaults = config.get(group), _defaults(str(group), str(option))
+        stored, defaults = config.get(group), _read_option_defaults(str(group), str(option))
         if isinstance(stored, dict) and stored.get("_target_", "") == defaults.get("_target_"):
             lacking = (key for key in defaults if key not in stored)
             later = {key: defaults[key] for key in lacking if f"~{group}.{key}" not in removed}
@@ -27,7 +27,7 @@ def with_later_settings(config: dict[str, Any], summary: Mapping[str, Any]) -> d
 
 
 @cache
-def _defaults(group: str, option: str) -> dict[str, Any]:
+def _read_option_defaults(group: str, option: str) -> dict[str, Any]:
     """Return the plain default values of one of fedlocal's options; {} for any other option."""
     file = files("fedlocal.conf") / group / f"{option}.yaml"
     if not (group.isidentifier() and option.isidentifier() and file.is_file()):

@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from fedlocal.report.overrides import (
     SCHEDULED_FOR,
-    as_text,
-    flat_text,
+    add_setting,
+    flatten_to_text,
+    format_setting_value,
+    get_resolved_value,
     overrides,
-    resolved_value,
-    with_setting,
 )
 from fedlocal.report.runs import FinishedRun
-from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.report.selection.hydra_records import read_hydra_record
 from fedlocal.utils.flat_config import flatten
 
 LENGTHS = ("rounds", "steps")
@@ -39,7 +39,7 @@ class Schedule(NamedTuple):
     length: str = ""
 
 
-def with_schedules(
+def separate_by_schedule_length(
     runs: list[FinishedRun], compared: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str], list[str]]:
     """Keep runs apart whose schedules were made for different lengths.
@@ -48,7 +48,7 @@ def with_schedules(
         The runs, with the setting `scheduled_for` if it differs; the compared keys, where that
         setting replaces a kept one; and notes.
     """
-    schedules = [_kept_schedule(run) for run in runs]
+    schedules = [_find_kept_schedule(run) for run in runs]
     kept = {key for one in schedules for key in one.settings}
     # Comparing strategies does not imply comparing the schedules inside them.
     groups = tuple(f"{key}." for key in compared if key != "strategy")
@@ -66,23 +66,27 @@ def with_schedules(
         " such runs apart. Repeat them in a new folder, or add"
         f" {SCHEDULED_FOR} to --compare"
     )
-    marked = [with_setting(run, SCHEDULED_FOR, one) for run, one in zip(runs, lengths, strict=True)]
+    marked = [add_setting(run, SCHEDULED_FOR, one) for run, one in zip(runs, lengths, strict=True)]
     return marked, [*dict.fromkeys(SCHEDULED_FOR if k in kept else k for k in compared)], [note]
 
 
-def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
+def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
     """Return the runs, without round limits that changed no result; and notes.
 
     That holds if all runs without early stopping have the same length, and the other runs stopped
     within that length. A sweep that repeats the same run under several limits keeps the limits.
     """
-    stopped = [run for run in runs if _stopped_at_goal(run)]
-    if not stopped or len({_given_length(run) for run in runs}) == 1:
+    stopped = [run for run in runs if _has_stopped_at_goal(run)]
+    if not stopped or len({_get_length_overrides(run) for run in runs}) == 1:
         return runs, []
-    caps = {_given_length(run): run for run in runs if not _stopped_at_goal(run)}
-    within = all(_ends_within(run, other) for run in stopped for other in caps.values())
-    uncapped = [_remove_cap(run) for run in runs]
-    if len(caps) > 1 or not within or _count_distinct(uncapped) < _count_distinct(runs):
+    caps = {_get_length_overrides(run): run for run in runs if not _has_stopped_at_goal(run)}
+    within = all(_has_ended_within_limit(run, other) for run in stopped for other in caps.values())
+    uncapped = [_remove_round_limit(run) for run in runs]
+    if (
+        len(caps) > 1
+        or not within
+        or _count_distinct_configs(uncapped) < _count_distinct_configs(runs)
+    ):
         return runs, []
     if keys := [key for run in stopped for key in _find_length_formulas(run)]:
         return runs, [
@@ -92,52 +96,56 @@ def without_caps(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]
     note = (
         "runs that stopped at their goal are compared, although the limits on their length differ"
     )
-    every = dict.fromkeys(resolved_value(run, EVERY) for run in runs)
+    every = dict.fromkeys(get_resolved_value(run, EVERY) for run in runs)
     if len(every) > 1:
         note += f"; they checked the goal every {' or '.join(every)} rounds ({EVERY})"
     return uncapped, [note]
 
 
-def _kept_schedule(run: FinishedRun) -> Schedule:
+def _find_kept_schedule(run: FinishedRun) -> Schedule:
     """Return the settings derived from a run's original length, if its length has changed."""
-    first = read_record(run.folder, "overrides")
+    first = read_hydra_record(run.folder, "overrides")
     if first is not None:
-        began = _given_length(run._replace(summary={"overrides": first}))
+        began = _get_length_overrides(run._replace(summary={"overrides": first}))
         # An override that refers to another setting is stored with its value.
-        if began == _given_length(run) or "${" in str(began):
+        if began == _get_length_overrides(run) or "${" in str(began):
             return Schedule({})
-    rounds = resolved_value(run, "rounds")
+    rounds = get_resolved_value(run, "rounds")
     settings = {
         key: value
         for key, formula in _find_length_formulas(run).items()
-        if (value := resolved_value(run, key)) and (formula != _OF_ROUNDS or value != rounds)
+        if (value := get_resolved_value(run, key)) and (formula != _OF_ROUNDS or value != rounds)
     }
     if not settings or not rounds:
         return Schedule({})
-    config = read_record(run.folder, "config") or {"rounds": next(iter(settings.values()))}
+    config = read_hydra_record(run.folder, "config") or {"rounds": next(iter(settings.values()))}
     unit = "steps" if "steps" in str(config.get("rounds")) else "rounds"
-    length = as_text(config.get(unit))
-    if length == resolved_value(run, unit):
+    length = format_setting_value(config.get(unit))
+    if length == get_resolved_value(run, unit):
         return Schedule({})
     return Schedule(settings, f"{length} {unit}" if length.isdecimal() else "the default length")
 
 
 def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
     """Return the settings of a run's training that follow from its length, with their formulas."""
-    formulas = _formulas(run.folder)
+    formulas = _read_length_formulas(run.folder)
     if formulas is None:
-        usual = (key for key in _USUAL if resolved_value(run, key) and key not in overrides(run))
+        usual = (
+            key for key in _USUAL if get_resolved_value(run, key) and key not in overrides(run)
+        )
         formulas = dict.fromkeys(usual, _OF_ROUNDS)
-    return {key: formula for key, formula in formulas.items() if not has_no_effect(run, key)}
+    return {
+        key: formula for key, formula in formulas.items() if not is_unused_privacy_rounds(run, key)
+    }
 
 
-def has_no_effect(run: FinishedRun, key: str) -> bool:
+def is_unused_privacy_rounds(run: FinishedRun, key: str) -> bool:
     """Return whether a key is `privacy.rounds` in a run without a target epsilon."""
-    return key == "privacy.rounds" and not resolved_value(run, "privacy.epsilon")
+    return key == "privacy.rounds" and not get_resolved_value(run, "privacy.epsilon")
 
 
-def _formulas(folder: Path) -> dict[str, str] | None:
-    if (config := read_record(folder, "config")) is None:
+def _read_length_formulas(folder: Path) -> dict[str, str] | None:
+    if (config := read_hydra_record(folder, "config")) is None:
         return None
     return {
         key: str(value)
@@ -146,27 +154,27 @@ def _formulas(folder: Path) -> dict[str, str] | None:
     }
 
 
-def _given_length(run: FinishedRun) -> tuple[str | None, ...]:
+def _get_length_overrides(run: FinishedRun) -> tuple[str | None, ...]:
     return tuple(map(overrides(run).get, LENGTHS))
 
 
-def _stopped_at_goal(run: FinishedRun) -> bool:
+def _has_stopped_at_goal(run: FinishedRun) -> bool:
     """Return whether a run reached its target and ended there, or ran out of patience."""
-    if resolved_value(run, "goal.stop") == "true" and run.summary.get("rounds_to_target"):
+    if get_resolved_value(run, "goal.stop") == "true" and run.summary.get("rounds_to_target"):
         return not run.diverged
-    cap = resolved_value(run, "rounds")
+    cap = get_resolved_value(run, "rounds")
     is_early = cap.isdecimal() and len(run.history) < int(cap)
-    return is_early and bool(resolved_value(run, "goal.patience")) and not run.diverged
+    return is_early and bool(get_resolved_value(run, "goal.patience")) and not run.diverged
 
 
-def _ends_within(run: FinishedRun, other: FinishedRun) -> bool:
+def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
     """Return whether a run would have ended in the same round under the cap of another one."""
     key, column = ("rounds", "round") if "rounds" in overrides(other) else ("steps", "local_steps")
-    cap = resolved_value(other, key)
+    cap = get_resolved_value(other, key)
     return cap.isdecimal() and run.history[-1][column] <= int(cap)
 
 
-def _remove_cap(run: FinishedRun) -> FinishedRun:
+def _remove_round_limit(run: FinishedRun) -> FinishedRun:
     """Return a run without its length, and without the default interval of its evaluations."""
     config: dict[str, Any] = run.summary.get("config", {})
     config = {key: value for key, value in config.items() if key not in LENGTHS}
@@ -177,9 +185,9 @@ def _remove_cap(run: FinishedRun) -> FinishedRun:
     return run._replace(summary=run.summary | changes)
 
 
-def _count_distinct(runs: list[FinishedRun]) -> int:
+def _count_distinct_configs(runs: list[FinishedRun]) -> int:
     def settings(run: FinishedRun) -> str:
-        values = flat_text(run.summary.get("config", {})) | overrides(run)
+        values = flatten_to_text(run.summary.get("config", {})) | overrides(run)
         return str(sorted(one for one in values.items() if not one[0].startswith("checkpoint.")))
 
     return len({*map(settings, runs)})

@@ -11,7 +11,7 @@ from fedlocal.runs.record.comparison import (
     join_differences,
 )
 from fedlocal.runs.record.record import ARRAY, INITIAL_MODEL, VARIABLE, RunRecord, load_record
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import ORIGIN
 
 _Records = Mapping[Path, RunRecord]
@@ -26,7 +26,7 @@ def list_record_notes(groups: list[Group]) -> list[str]:
     runs = [run for group in groups for run in group.runs]
     records = {run.folder: record for run in runs if (record := load_record(run.folder))}
     recorded = [run for run in runs if run.folder in records]
-    pooled = _find_pooled(groups, records)
+    pooled = _find_pooled_mismatches(groups, records)
     notes = [
         f"means pool {_name_runs(firsts)} with {_name_runs(others)}, which differ in"
         f" {_name_entries(entries, [*firsts, *others], records)}"
@@ -37,7 +37,7 @@ def list_record_notes(groups: list[Group]) -> list[str]:
     return notes + _note_unrecorded(groups, records)
 
 
-def _find_pooled(
+def _find_pooled_mismatches(
     groups: list[Group], records: _Records
 ) -> dict[tuple[str, ...], tuple[list[FinishedRun], list[FinishedRun]]]:
     """Map differing record entries to (runs like their group's first run, runs that differ)."""
@@ -107,7 +107,7 @@ def _note_unrecorded(groups: list[Group], records: _Records) -> list[str]:
 
 def _name_entries(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
     if any(records[run.folder].is_private for run in runs):
-        return f"{count_of(len([*entries]), 'item')} of a private record"
+        return f"{format_count(len([*entries]), 'item')} of a private record"
     return join_differences([*entries])
 
 

@@ -1,6 +1,6 @@
 """Notes on runs whose scores do not have one meaning."""
 
-from fedlocal.report.overrides import resolved_value
+from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun
 from fedlocal.report.selection.groups import OF_DATA
 
@@ -16,7 +16,7 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
     ]
     first_runs: dict[tuple[str, ...], FinishedRun] = {}
     for run in (run for run in scored if run.summary["scoring"].get("task")):
-        other = first_runs.setdefault(tuple(resolved_value(run, key) for key in OF_DATA), run)
+        other = first_runs.setdefault(tuple(get_resolved_value(run, key) for key in OF_DATA), run)
         if _describe_scores(run) != _describe_scores(other):
             difference = (
                 f"run {other.label} scores {_describe_scores(other)}, and run {run.label}"

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from fedlocal.report.runs import FinishedRun
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_layout import WARNINGS
 from fedlocal.utils.run_warnings import LOGGED
 from fedlocal.utils.secret_files import is_private
@@ -29,7 +29,9 @@ def is_private_run(run: FinishedRun) -> bool:
 def _describe_warnings(run: FinishedRun) -> list[str]:
     messages = read_warnings(run.folder)
     if messages and is_private_run(run):
-        return [f"{count_of(len(messages), 'warning')}, which a private run keeps in {WARNINGS}"]
+        return [
+            f"{format_count(len(messages), 'warning')}, which a private run keeps in {WARNINGS}"
+        ]
     return [
         ("" if category == LOGGED else f"{category}: ") + text
         for text, category in messages.items()

@@ -4,7 +4,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any
 
-from fedlocal.report.overrides import UNFINISHED, is_unfinished, with_setting
+from fedlocal.report.overrides import UNFINISHED, add_setting, is_unfinished
 from fedlocal.report.runs import (
     FinishedRun,
     find_folders,
@@ -13,12 +13,12 @@ from fedlocal.report.runs import (
     read_run,
     read_runs,
     unfinished_notes,
-    with_present_settings,
+    upgrade_summary_settings,
 )
-from fedlocal.report.selection.hydra_records import read_record
+from fedlocal.report.selection.hydra_records import read_hydra_record
 from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import check_format
-from fedlocal.utils.reading import parsing, read_json, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
 from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 
 
@@ -69,13 +69,13 @@ def _read_unfinished_run(folder: Path) -> FinishedRun | None:
         return None
     last = {key: value for row in rows for key, value in row.items() if value is not None}
     metrics = {key: value for key, value in last.items() if isfinite(value) or key == "epsilon"}
-    with parsing(folder / ORIGIN, "the origin of a run"):
-        summary = with_present_settings(metrics | _description(folder))
+    with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
+        summary = upgrade_summary_settings(metrics | _rebuild_summary_settings(folder))
     run = FinishedRun(folder, folder.name, rows, summary)
-    return with_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
+    return add_setting(run, UNFINISHED, f"round {rows[-1]['round']}")
 
 
-def _description(folder: Path) -> dict[str, Any]:
+def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
     """Rebuild the settings part of a run's summary from the files written at its start."""
     origin = read_json(folder / ORIGIN)
     check_format(folder / ORIGIN, origin.get("format", 0))
@@ -84,19 +84,19 @@ def _description(folder: Path) -> dict[str, Any]:
     return {
         "seed": int(config["seed"]),
         "overrides": given,
-        "choices": _choices(folder, given, config),
+        "choices": _read_group_choices(folder, given, config),
         "config": config,
         **({"cross_validation": {"fold": int(fold or 0)}} if folds else {}),
         **({} if site is None else {"held_out": str(site)}),
     }
 
 
-def _choices(folder: Path, given: list[str], config: dict[str, Any]) -> dict[str, str]:
+def _read_group_choices(folder: Path, given: list[str], config: dict[str, Any]) -> dict[str, str]:
     """Return the option of each group: the given one, else the one that Hydra recorded."""
     prefix = "hydra.runtime.choices."
     recorded = {
         key.removeprefix(prefix): value
-        for key, value in flatten(read_record(folder, "hydra") or {}).items()
+        for key, value in flatten(read_hydra_record(folder, "hydra") or {}).items()
         if key.startswith(prefix) and value
     }
     pairs = (one.lstrip("+").partition("=")[::2] for one in given)

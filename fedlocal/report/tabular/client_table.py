@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pandas as pd
 
-from fedlocal.report.analysis.by_client import scores_of
+from fedlocal.report.analysis.by_client import compute_group_scores
 from fedlocal.report.analysis.classifier import SCORES
 from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
-from fedlocal.report.tabular.paper_table import Column, setting_columns, table_of
+from fedlocal.report.tabular.paper_table import Column, assemble_table, build_setting_columns
 from fedlocal.report.tabular.tables import write_csv
 
 NOTES = (
@@ -27,18 +27,18 @@ def write_client_table(parts: list[Group], names: Names, into: Path, notes: list
     contest = split_comparison_keys(rows)
     blocks, keys = contest.blocks(rows), [*contest.conditions, *contest.contenders]
     order = [at for block in blocks for at in block]
-    rows, scores = [rows[at] for at in order], [scores_of(parts[at]) for at in order]
+    rows, scores = [rows[at] for at in order], [compute_group_scores(parts[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
     write_csv(frame.where(frame.notna(), None), into / "by_client.csv")
     plain = [False] * len(rows)
-    columns = setting_columns(rows, keys, names)
+    columns = build_setting_columns(rows, keys, names)
     columns.append(Column("n", [str(one["examples"]) for one in scores], plain))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
             texts = [_text(one, metric, names.factor(metric)) for one in scores]
             columns.append(Column(names.add_unit(metric, names.metric(metric)), texts, plain))
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
-    table = table_of(columns, breaks)._replace(notes=[*NOTES, *notes])
+    table = assemble_table(columns, breaks)._replace(notes=[*NOTES, *notes])
     for kind in ("md", "tex"):
         table.write(into / f"by_client.{kind}")
 

@@ -11,7 +11,7 @@ from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
     describe_shared_groups,
-    values_of,
+    get_row_values,
 )
 from fedlocal.report.analysis.final_metrics import Finals, direction
 from fedlocal.report.analysis.uncertainty import (
@@ -19,20 +19,20 @@ from fedlocal.report.analysis.uncertainty import (
     LEVEL,
     Difference,
     Sample,
+    apply_holm_correction,
     compare_paired,
-    differences,
-    holm,
-    pairs_needed,
-    sign_flips,
+    compute_paired_differences,
+    compute_sign_flip_p_value,
+    count_required_pairs,
 )
-from fedlocal.report.printing import PLAIN, Names, interval_columns
+from fedlocal.report.printing import PLAIN, Names, format_interval_columns
 from fedlocal.report.tabular.paper_table import (
     Column,
     PaperTable,
-    best_of,
+    assemble_table,
+    build_setting_columns,
     choose_unit,
-    setting_columns,
-    table_of,
+    find_best_index,
 )
 from fedlocal.report.tabular.tables import write_csv
 
@@ -92,10 +92,10 @@ def compare(
         results, sign = finals.of(metric), direction(metric, finals.groups)
         for block in blocks:
             if against is None:
-                best = block[best_of([results[at] for at in block], sign) or 0]
+                best = block[find_best_index([results[at] for at in block], sign) or 0]
                 pairs = [(best, at) for at in block if at != best]
             else:
-                baseline = _baseline(against, block, rows, contest)
+                baseline = _find_baseline_row(against, block, rows, contest)
                 pairs = [(at, baseline) for at in block if at != baseline]
             comparisons += _compare_pairs(metric, pairs, rows, results)
     return comparisons
@@ -105,7 +105,7 @@ def _explain_no_pairs(rows: list[Settings], contest: ComparisonKeys) -> str:
     """Return the message for a comparison in which no two methods share a condition."""
     contenders = ", ".join(contest.contenders)
     conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
-    if len({values_of(row, contest.contenders) for row in rows}) < 2 or not conditions:
+    if len({get_row_values(row, contest.contenders) for row in rows}) < 2 or not conditions:
         return f"--compare: no two finished runs differ in {contenders}; resume the unfinished runs"
     return (
         f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; also"
@@ -114,7 +114,9 @@ def _explain_no_pairs(rows: list[Settings], contest: ComparisonKeys) -> str:
     )
 
 
-def _baseline(against: str, block: list[int], rows: list[Settings], contest: ComparisonKeys) -> int:
+def _find_baseline_row(
+    against: str, block: list[int], rows: list[Settings], contest: ComparisonKeys
+) -> int:
     """Return the baseline's row index in a condition, matched by full name or else first value."""
     names = {at: _name(rows[at], contest) for at in block}
     found = [at for at in block if names[at] == against]
@@ -142,15 +144,20 @@ def _compare_pairs(
         return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
 
     samples, folds = [(sample(a), sample(b)) for a, b in pairs], bool(results[pairs[0][0]].overlap)
-    alone = [nan if folds else sign_flips(differences(*two)) for two in samples]
-    needed = 0 if folds else pairs_needed(len(pairs))
+    alone = [
+        nan if folds else compute_sign_flip_p_value(compute_paired_differences(*two))
+        for two in samples
+    ]
+    needed = 0 if folds else count_required_pairs(len(pairs))
     return [
         Comparison(metric, rows[a], rows[b], compare_paired(*two), one, p, needed)
-        for (a, b), two, one, p in zip(pairs, samples, alone, holm(alone), strict=True)
+        for (a, b), two, one, p in zip(
+            pairs, samples, alone, apply_holm_correction(alone), strict=True
+        )
     ]
 
 
-def comparison_table(
+def build_comparison_table(
     comparisons: Sequence[Comparison], finals: Finals, contest: ComparisonKeys, names: Names = PLAIN
 ) -> PaperTable:
     """Return the table of comparisons; a difference is bold if its interval excludes 0."""
@@ -160,12 +167,12 @@ def comparison_table(
         heading, size = choose_unit(finals, metric, metrics, names)
         places = [at for at, one in enumerate(comparisons) if one.metric == metric]
         numbers = [[value / size for value in comparisons[at].interval[1:]] for at in places]
-        texts = zip(*interval_columns(numbers), strict=True)
+        texts = zip(*format_interval_columns(numbers), strict=True)
         cells |= {at: (heading, *text) for at, text in zip(places, texts, strict=True)}
     headings, means, intervals = zip(*(cells[at] for at in sorted(cells)), strict=True)
     clear = [one.interval.low > 0 or one.interval.high < 0 for one in comparisons]
     columns = [Column("metric", [*headings], plain)] * (len(metrics) > 1)
-    columns += setting_columns([one.a for one in comparisons], contest.conditions, names)
+    columns += build_setting_columns([one.a for one in comparisons], contest.conditions, names)
     columns += [
         Column("a", [names.title(one.a, contest.contenders, "") for one in comparisons], plain),
         Column("b", [names.title(one.b, contest.contenders, "") for one in comparisons], plain),
@@ -180,14 +187,14 @@ def comparison_table(
         columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], plain))
         notes.append(OF_P)
     notes += _describe_limitations(comparisons) + describe_shared_groups(finals.groups, names)
-    return table_of(columns)._replace(notes=notes)
+    return assemble_table(columns)._replace(notes=notes)
 
 
 def write_comparison(
     comparisons: Sequence[Comparison], contest: ComparisonKeys, table: PaperTable, into: Path
 ) -> None:
     """Write the numbers as .csv, and the table for print as .md and .tex."""
-    rows = [_row(one, contest) for one in comparisons]
+    rows = [_build_csv_row(one, contest) for one in comparisons]
     write_csv(pd.DataFrame(rows, dtype=object), into / "comparison.csv")
     for kind in ("md", "tex"):
         table.write(into / f"comparison.{kind}")
@@ -199,7 +206,7 @@ def _name(row: Settings, contest: ComparisonKeys) -> str:
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 
 
-def _row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
+def _build_csv_row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
     a, b = _name(one.a, contest), _name(one.b, contest)
     numbers = one.interval._asdict() | {"p": one.p, "p_uncorrected": one.alone}
     fixed = {"metric": one.metric, "a": a, "b": b}

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.report.analysis.by_client import CLIENT, predicted_metrics, split_by_client
+from fedlocal.report.analysis.by_client import CLIENT, list_prediction_metrics, split_by_client
 from fedlocal.report.analysis.comparison_keys import ComparisonKeys, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import Finals
-from fedlocal.report.analysis.series import REGION_COSTS, costs_of
+from fedlocal.report.analysis.series import REGION_COSTS, collect_cost_names
 from fedlocal.report.analysis.tuning import is_test_metric
 from fedlocal.report.overrides import SCHEDULED_FOR
 from fedlocal.report.report import Report
@@ -15,11 +15,11 @@ from fedlocal.report.runs import Group
 from fedlocal.report.selection.groups import select_finished
 from fedlocal.report.tabular.comparison import (
     Comparison,
+    build_comparison_table,
     compare,
-    comparison_table,
     write_comparison,
 )
-from fedlocal.report.tabular.paper_table import PaperTable, check_file, sweep_table
+from fedlocal.report.tabular.paper_table import PaperTable, build_sweep_table, check_table_suffix
 from fedlocal.report.tabular.published import find_published_metrics
 
 COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
@@ -36,7 +36,7 @@ class Paper(NamedTuple):
     def write(self, into: Path, table: Path | None) -> None:
         """Write the comparison into a folder, and the results into a file if one is given."""
         if table is not None:
-            check_file(table)
+            check_table_suffix(table)
             self.results.write(table)
         if self.comparison is not None:
             write_comparison(self.differences, self.contest, self.comparison, into)
@@ -64,10 +64,10 @@ def build_paper_tables(
     scores = [*dict.fromkeys([*find_published_metrics(groups), *Finals(groups).scores])]
     if CLIENT in across and CLIENT not in groups[0].settings:
         groups = _build_client_groups(groups, columns)
-        scores = ["auc" if "auc" in predicted_metrics(groups) else "accuracy"]
+        scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
     finals, rows = Finals(groups, report.target), [group.settings for group in groups]
     contest = split_comparison_keys(rows, design.compared)
-    of_regions = [key for key in REGION_COSTS if key in costs_of(groups)]
+    of_regions = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
     metrics = columns or (scores[:1] if across else [*scores, *COSTS, *of_regions])
     shown = finals, metrics, contest
     if tuned is not None and not across:
@@ -75,7 +75,7 @@ def build_paper_tables(
         valued = [one._replace(settings=one.settings | chosen[id(one.runs)]) for one in groups]
         keys = [*contest.contenders, *tuned.chosen[0]]
         shown = finals._replace(groups=valued), metrics, contest._replace(contenders=keys)
-    results = sweep_table(*shown, across, design.names)
+    results = build_sweep_table(*shown, across, design.names)
     notes = list[str]()
     if SCHEDULED_FOR in contest.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
@@ -93,13 +93,13 @@ def build_paper_tables(
         return paper
     finals = finals._replace(groups=select_finished(groups))
     differences = compare(finals, columns or scores[:1], contest, against)
-    table = comparison_table(differences, finals, contest, design.names)
+    table = build_comparison_table(differences, finals, contest, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)
 
 
 def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:
-    parts, scores = split_by_client(groups), predicted_metrics(groups)
+    parts, scores = split_by_client(groups), list_prediction_metrics(groups)
     if len({part.settings[CLIENT] for part in parts}) < 2:
         raise ValueError(
             "--across client needs classification runs that are tested on each of 2 to 20 clients"

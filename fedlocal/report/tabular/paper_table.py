@@ -11,15 +11,15 @@ from fedlocal.report.analysis.comparison_keys import (
     ComparisonKeys,
     Settings,
     describe_shared_groups,
+    get_row_values,
     split_comparison_keys,
-    values_of,
 )
 from fedlocal.report.analysis.final_metrics import Finals, direction
-from fedlocal.report.analysis.series import repeats_of
-from fedlocal.report.analysis.target import MetricTarget, metric_of
-from fedlocal.report.analysis.uncertainty import Sample, may_be_equal
+from fedlocal.report.analysis.series import describe_repeats
+from fedlocal.report.analysis.target import MetricTarget, get_target_metric
+from fedlocal.report.analysis.uncertainty import Sample, is_indistinguishable
 from fedlocal.report.printing import PLAIN, Names, column
-from fedlocal.report.tabular.tables import to_comments, to_latex, to_markdown
+from fedlocal.report.tabular.tables import to_latex, to_latex_comments, to_markdown
 
 # (unit, size, minimum): a column uses the first unit in which its largest value is >= minimum.
 OF_BYTES = (("GB", 1e9, 1), ("MB", 1e6, 1), ("kB", 1e3, 1), ("B", 1.0, 0))
@@ -69,10 +69,10 @@ class PaperTable(NamedTuple):
         table = to_latex(self.texts, self.best, self.breaks, for_print=True)
         if len(self.texts.columns) > ROOMY:
             table = f"{{\\setlength{{\\tabcolsep}}{{3pt}}\n{table}}}\n"
-        return to_comments(self.notes) + table
+        return to_latex_comments(self.notes) + table
 
     def write(self, file: Path) -> None:
-        """Write the table in the format given by the file's suffix; see `check_file`."""
+        """Write the table in the format given by the file's suffix; see `check_table_suffix`."""
         file.write_text(self.markdown() if file.suffix == ".md" else self.latex(), encoding="utf-8")
 
 
@@ -84,7 +84,7 @@ class Column(NamedTuple):
     best: list[bool]
 
 
-def check_file(file: Path) -> None:
+def check_table_suffix(file: Path) -> None:
     """Raise ValueError unless a table can be written to a file of this name."""
     if file.suffix not in (".md", ".tex"):
         raise ValueError(f"a table is a file ending in .md or .tex, got {file.name}")
@@ -107,14 +107,16 @@ def paper_table(
     samples = {key: [Sample(*one) for one in some] for key, some in results.items()}  # type: ignore[arg-type]
     signs = {key: 0 if key in unranked else direction(key) for key in samples}
     columns = [
-        _column(unit_of(key, some, PLAIN), signs[key], some, blocks, key in UNITS)
+        _build_result_column(
+            choose_heading_and_unit(key, some, PLAIN), signs[key], some, blocks, key in UNITS
+        )
         for key, some in samples.items()
     ]
     keys = [Column(key, [row[key] for row in rows], [False] * len(rows)) for key in rows[0]]
-    return table_of([*keys, *columns])
+    return assemble_table([*keys, *columns])
 
 
-def sweep_table(
+def build_sweep_table(
     finals: Finals,
     metrics: Sequence[str],
     contest: ComparisonKeys,
@@ -140,20 +142,25 @@ def sweep_table(
         )
     blocks, down = contest.blocks(rows), [key for key in varied if key not in across]
     order = [place for block in blocks for place in block]
-    places = {(values_of(rows[at], down), values_of(rows[at], across)): at for at in order}
+    places = {
+        (get_row_values(rows[at], down), get_row_values(rows[at], across)): at for at in order
+    }
     lines = [*dict.fromkeys(line for line, _ in places)]
     tops = [
-        values_of(rows[block[0]], across) for block in ComparisonKeys([], [*across]).blocks(rows)
+        get_row_values(rows[block[0]], across)
+        for block in ComparisonKeys([], [*across]).blocks(rows)
     ]
     shared = len([key for key in contest.conditions if key in down])
     first = [*dict.fromkeys(line[:shared] for line in lines)]
     lines.sort(key=lambda line: first.index(line[:shared]))
-    columns = setting_columns([dict(zip(down, line, strict=True)) for line in lines], down, names)
+    columns = build_setting_columns(
+        [dict(zip(down, line, strict=True)) for line in lines], down, names
+    )
     notes = []
     for metric in metrics:
         sign, unit = direction(metric, finals.groups), choose_unit(finals, metric, metrics, names)
         is_cost = metric in UNITS or finals.is_cost(metric)
-        whole = _column(unit, sign, finals.of(metric), blocks, is_cost)
+        whole = _build_result_column(unit, sign, finals.of(metric), blocks, is_cost)
         for top in tops:
             title = names.title(dict(zip(across, top, strict=True)), across)
             alone = title and len(metrics) == 1
@@ -165,12 +172,14 @@ def sweep_table(
             )
             notes = [f"Shown: {whole.heading}."] if alone else []
     starts = [at for at in range(1, len(lines)) if lines[at][:shared] != lines[at - 1][:shared]]
-    table = table_of(columns, starts if len(first) < len(lines) else [])
-    notes += _notes(finals, metrics, contest, names, table)
+    table = assemble_table(columns, starts if len(first) < len(lines) else [])
+    notes += _list_table_notes(finals, metrics, contest, names, table)
     return table._replace(notes=notes, results=len(metrics) * len(tops))
 
 
-def setting_columns(rows: Sequence[Settings], keys: Sequence[str], names: Names) -> list[Column]:
+def build_setting_columns(
+    rows: Sequence[Settings], keys: Sequence[str], names: Names
+) -> list[Column]:
     """Return a column for each of some settings, except those that a method's name implies."""
     rows = names.merge_method_keys([{key: row[key] for key in keys} for row in rows])
     keys = [key for key in keys if all(key in row for row in rows)]
@@ -180,7 +189,7 @@ def setting_columns(rows: Sequence[Settings], keys: Sequence[str], names: Names)
     ]
 
 
-def table_of(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTable:
+def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> PaperTable:
     """Return the table of these columns; equal headings get spaces that tell them apart."""
     headings = [one.heading for one in columns]
     headings = [one + " " * headings[:at].count(one) for at, one in enumerate(headings)]
@@ -196,13 +205,13 @@ def choose_unit(
     alike = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
     samples = [sample for key in alike for sample in finals.of(key)]
     if (target := finals.target) is None or not finals.is_cost(metric):
-        return unit_of(metric, samples, names)
+        return choose_heading_and_unit(metric, samples, names)
     of_other = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
-    level = names.format_level(metric_of(target, finals.groups), target)
-    return unit_of(metric, samples, names, of_other + level)
+    level = names.format_level(get_target_metric(target, finals.groups), target)
+    return choose_heading_and_unit(metric, samples, names, of_other + level)
 
 
-def unit_of(
+def choose_heading_and_unit(
     metric: str, samples: Sequence[Sample], names: Names, target: str = ""
 ) -> tuple[str, float]:
     """Return the heading of a column with its unit, and the size of the unit.
@@ -219,13 +228,13 @@ def unit_of(
     return heading + (f" to {target}" if target else ""), size
 
 
-def best_of(samples: Sequence[Sample], sign: int) -> int | None:
+def find_best_index(samples: Sequence[Sample], sign: int) -> int | None:
     """Return the index of the best mean; None if no sample is eligible, or `sign` is 0."""
     able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
     return max(able, key=lambda at: sign * samples[at].mean) if able and sign else None
 
 
-def _column(
+def _build_result_column(
     unit: tuple[str, float],
     sign: int,
     samples: Sequence[Sample],
@@ -253,24 +262,26 @@ def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int
 
     The list is empty if all means print the same and no run has failed.
     """
-    if (top := best_of(samples, sign)) is None:
+    if (top := find_best_index(samples, sign)) is None:
         return []
     able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
     if len({printed[at] for at in able}) == 1 and not any(one.text for one in samples):
         return []
     alike = [
-        at for at in able if printed[at] == printed[top] or may_be_equal(samples[top], samples[at])
+        at
+        for at in able
+        if printed[at] == printed[top] or is_indistinguishable(samples[top], samples[at])
     ]
     worst = min(alike, key=lambda at: sign * samples[at].mean)
     reached = (at for at in able if sign * samples[at].mean >= sign * samples[worst].mean)
     return sorted({*reached, *(at for at in able if printed[at] == printed[worst])})
 
 
-def _notes(
+def _list_table_notes(
     finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, names: Names, table: PaperTable
 ) -> list[str]:
     groups, notes = finals.groups, list[str]()
-    if repeats := repeats_of(groups):
+    if repeats := describe_repeats(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
     if table.best.any(axis=None):
         conditions = " and ".join(names.keys(contest.conditions).values())

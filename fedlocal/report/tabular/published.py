@@ -11,15 +11,15 @@ import pandas as pd
 
 from fedlocal._compat.recipes_v5 import CHANGED_IN, INCOMPARABLE_RECIPES
 from fedlocal.report.analysis.final_metrics import direction
-from fedlocal.report.analysis.series import finals_of
-from fedlocal.report.overrides import as_text, resolved_value, varied_keys
+from fedlocal.report.analysis.series import collect_final_value_names
+from fedlocal.report.overrides import format_setting_value, get_resolved_value, list_varied_keys
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.report.tabular.paper_table import PaperTable
 from fedlocal.report.tabular.tables import write_csv
 from fedlocal.utils.formats import parse_release
 from fedlocal.utils.published import PUBLISHED, PublishedResult
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import SUMMARY
 
 
@@ -55,7 +55,7 @@ class Comparison(NamedTuple):
         return nan if is_other else self.mean - self.result.value
 
 
-def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
+def compare_with_published(groups: Sequence[Group]) -> list[Comparison]:
     """Return a comparison for each published result of each group.
 
     Raises:
@@ -65,8 +65,8 @@ def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
     for group in groups:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
-        with parsing(run.folder / SUMMARY, "the published results of a run"):
-            reasons = _find_former_reasons(run)
+        with explain_parse_errors(run.folder / SUMMARY, "the published results of a run"):
+            reasons = _find_legacy_deviations(run)
             record: dict[str, Any] = {"incomparable": reasons} | run.summary[PUBLISHED]
             results = [PublishedResult(**one) for one in record["results"]]
             for key in ("changed", "deviations", "incomparable"):
@@ -80,8 +80,8 @@ def comparisons_of(groups: Sequence[Group]) -> list[Comparison]:
 
 def find_published_metrics(groups: list[Group]) -> list[str]:
     """Return the metrics of the groups' published results, if the runs have them."""
-    metrics = dict.fromkeys(one.result.metric for one in comparisons_of(groups))
-    return [metric for metric in metrics if metric in finals_of(groups)]
+    metrics = dict.fromkeys(one.result.metric for one in compare_with_published(groups))
+    return [metric for metric in metrics if metric in collect_final_value_names(groups)]
 
 
 def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float:
@@ -110,7 +110,7 @@ def statistic(run: FinishedRun, result: PublishedResult, sign: int = 1) -> float
     return values[-1]
 
 
-def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTable:
+def build_published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTable:
     """Return the table for reading, with the sources and known deviations as notes."""
     settings = _settings(comparisons)
     heads = names.keys([*settings[0]])
@@ -132,13 +132,15 @@ def published_table(comparisons: Sequence[Comparison], names: Names) -> PaperTab
     shared = {key: rows[0][key] for key in same}
     notes = [f"Statistic: {shared['statistic']}."] if "statistic" in shared else []
     texts = texts.drop(columns=[*shared])
-    return PaperTable(texts, texts.map(lambda _: False), notes + _notes(comparisons), results=4)
+    return PaperTable(
+        texts, texts.map(lambda _: False), notes + _list_table_notes(comparisons), results=4
+    )
 
 
 def write_published(comparisons: Sequence[Comparison], names: Names, into: Path) -> None:
     """Write published.md and published.tex, and published.csv with full precision."""
     for kind in ("md", "tex"):
-        published_table(comparisons, names).write(into / f"{PUBLISHED}.{kind}")
+        build_published_table(comparisons, names).write(into / f"{PUBLISHED}.{kind}")
     rows = [
         row
         | {key: getattr(one.result, key) for key in ("source", "metric", "statistic", "round")}
@@ -153,7 +155,7 @@ def write_published(comparisons: Sequence[Comparison], names: Names, into: Path)
     write_csv(pd.DataFrame(defined, dtype=object), into / f"{PUBLISHED}.csv")
 
 
-def _find_former_reasons(run: FinishedRun) -> list[str]:
+def _find_legacy_deviations(run: FinishedRun) -> list[str]:
     """Return why a run is not comparable, if its version could not record that."""
     version = run.summary.get("versions", {}).get("fedlocal")
     is_former = version is not None and parse_release(version) < CHANGED_IN
@@ -164,9 +166,9 @@ def _find_former_reasons(run: FinishedRun) -> list[str]:
 
 def _settings(comparisons: Sequence[Comparison]) -> list[dict[str, str]]:
     """Return the method of each row, and the settings that differ between the rows."""
-    keys = varied_keys([one.group.settings for one in comparisons])
+    keys = list_varied_keys([one.group.settings for one in comparisons])
     return [
-        {"strategy": resolved_value(one.group.runs[0], "strategy")}
+        {"strategy": get_resolved_value(one.group.runs[0], "strategy")}
         | {key: one.group.settings[key] for key in keys}
         for one in comparisons
     ]
@@ -192,7 +194,7 @@ def _count_decimals(results: Sequence[PublishedResult]) -> list[int]:
     kinds = [(one.source, one.metric, one.statistic) for one in results]
     most = dict.fromkeys(kinds, 0)
     for kind, one in zip(kinds, results, strict=True):
-        decimals = len(as_text(one.value).partition(".")[2])
+        decimals = len(format_setting_value(one.value).partition(".")[2])
         most[kind] = max(most[kind], decimals, int(_is_percent(one)))
     return [most[kind] for kind in kinds]
 
@@ -219,7 +221,7 @@ def _format_difference(one: Comparison, digits: int) -> str:
     return "-" if isnan(one.difference) else f"{one.difference:+z.{digits}f}"
 
 
-def _notes(comparisons: Sequence[Comparison]) -> list[str]:
+def _list_table_notes(comparisons: Sequence[Comparison]) -> list[str]:
     sizes = (one.record.get("npz_test_examples") for one in comparisons)
     notes = [
         *(f"Source: {one.result.source} {one.result.url}".strip() for one in comparisons),

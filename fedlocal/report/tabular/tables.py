@@ -14,7 +14,12 @@ import pandas as pd
 
 from fedlocal.report.analysis.series import REGION_COSTS, is_evaluation
 from fedlocal.report.method_names import STRATEGY, TARGET
-from fedlocal.report.overrides import NAME, as_text, override_keys, resolved_value
+from fedlocal.report.overrides import (
+    NAME,
+    format_setting_value,
+    get_resolved_value,
+    list_override_keys,
+)
 from fedlocal.report.printing import VARIANT, Names, column
 from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.utils.escaping import csv_cell, is_number, latex, markdown, visible
@@ -35,15 +40,15 @@ DEVIATION = "_std"
 NARROWEST = 14
 
 
-def tabulate(runs: list[FinishedRun]) -> pd.DataFrame:
+def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
     """Return a row per run: the settings that any run overrides, then its final metrics.
 
     Cells are None where a quantity is undefined, and nan where the run diverged.
     """
-    keys, results = override_keys(runs), results_of(runs)
+    keys, results = list_override_keys(runs), list_result_columns(runs)
     rows = [
         {"run": run.label}
-        | {key: resolved_value(run, key) for key in keys}
+        | {key: get_resolved_value(run, key) for key in keys}
         | {key: result(run, key) for key in results}
         for run in runs
     ]
@@ -52,7 +57,7 @@ def tabulate(runs: list[FinishedRun]) -> pd.DataFrame:
 
 def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
     """Return a row per group: its settings, its seeds, and each result with its deviation."""
-    results = results_of([run for group in groups for run in group.runs])
+    results = list_result_columns([run for group in groups for run in group.runs])
     rows = [
         {**group.settings, "n": group.size, "seeds": seeds(group)}
         | means({key: [result(run, key) for run in group.runs] for key in results})
@@ -61,7 +66,7 @@ def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
     return pd.DataFrame(rows, dtype=object)
 
 
-def results_of(runs: list[FinishedRun]) -> tuple[str, ...]:
+def list_result_columns(runs: list[FinishedRun]) -> tuple[str, ...]:
     """Return the columns of results, with those of the runs' own evaluations.
 
     Per-client metrics appear as mean, standard deviation and deciles. The clients' local training
@@ -167,7 +172,9 @@ def is_numeric(texts: pd.Series) -> bool:
 
 def write_csv(table: pd.DataFrame, path: Path) -> None:
     """Write a table with full precision."""
-    exact = table.map(lambda value: as_text(value) if isinstance(value, int | float) else value)
+    exact = table.map(
+        lambda value: format_setting_value(value) if isinstance(value, int | float) else value
+    )
     exact = exact.map(lambda value: csv_cell(value) if isinstance(value, str) else value)
     exact.rename(columns=csv_cell).to_csv(path, index=False)
 
@@ -183,11 +190,11 @@ def write_table(
     stem.with_suffix(".md").write_text(to_markdown(read, notes=notes), encoding="utf-8")
     alike = [str(key) for key, texts in read.items() if len(read) > 1 and texts.nunique() == 1]
     left_out = [f"The same in all rows, and left out: {', '.join(alike)}"] * bool(alike)
-    text = to_comments([*left_out, *notes]) + to_latex(read.drop(columns=alike))
+    text = to_latex_comments([*left_out, *notes]) + to_latex(read.drop(columns=alike))
     stem.with_suffix(".tex").write_text(text, encoding="utf-8")
 
 
-def to_comments(notes: Sequence[str]) -> str:
+def to_latex_comments(notes: Sequence[str]) -> str:
     """Return the notes of a table as LaTeX comments."""
     return "".join(f"% {visible(note)}\n" for note in notes)
 

@@ -3,18 +3,23 @@
 from pathlib import Path
 
 from fedlocal.config.per_strategy import PER_STRATEGY
-from fedlocal.report.figures.graphs import graphs_of
+from fedlocal.report.figures.graphs import rebuild_graphs
 from fedlocal.report.report import Report
-from fedlocal.report.tabular.published import published_table
-from fedlocal.report.webpage.page_charts import as_json, graph_charts, partition_charts
+from fedlocal.report.tabular.published import build_published_table
+from fedlocal.report.webpage.page_charts import as_json, build_graph_charts, build_partition_charts
 from fedlocal.report.webpage.page_curves import (
     BAND,
-    curve_charts,
-    entries_of,
-    first_charts,
-    lines_of,
+    build_curve_charts,
+    build_line_styles,
+    choose_initial_charts,
+    list_legend_entries,
 )
-from fedlocal.report.webpage.page_tables import heat_tables, result_table, target_tables, text_table
+from fedlocal.report.webpage.page_tables import (
+    render_heat_tables,
+    render_target_tables,
+    render_text_table,
+    result_table,
+)
 from fedlocal.utils.escaping import html
 
 PARTS = Path(__file__).with_name("page")
@@ -48,13 +53,13 @@ def write_page(report: Report, path: Path) -> None:
     parts.filters["json"] = as_json
     names = report.design.names
     named = names.merge_groups(report.groups)
-    graphs = graphs_of(named)
+    graphs = rebuild_graphs(named)
     lost = [f"the graph of {label} is not drawn: {why}" for label, why in graphs.lost.items()]
     settings = named[0].settings
     alike = [key for key in settings if len({one.settings[key] for one in named}) == 1]
     shared = {key: names.value(key, settings[key]) for key in alike if key != PER_STRATEGY}
-    curves = curve_charts(report.shown, report.design)
-    published = published_table(report.published, names) if report.published else None
+    curves = build_curve_charts(report.shown, report.design)
+    published = build_published_table(report.published, names) if report.published else None
     page = parts.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),
@@ -63,16 +68,16 @@ def write_page(report: Report, path: Path) -> None:
         notes=report.notes + lost,
         warnings=report.warnings,
         below=report.below,
-        published=published and text_table(published.texts, "published"),
+        published=published and render_text_table(published.texts, "published"),
         published_notes=published and published.notes,
-        target=target_tables(report),
-        lines=entries_of(lines_of(report.shown, report.design)),
+        target=render_target_tables(report),
+        lines=list_legend_entries(build_line_styles(report.shown, report.design)),
         curves=curves,
-        first=first_charts(report.groups, curves),
+        first=choose_initial_charts(report.groups, curves),
         band=BAND if any(group.size > 1 for group in report.groups) else "",
-        heat=heat_tables(report),
-        partitions=partition_charts(report.runs),
-        graphs=graph_charts(graphs.pictures),
+        heat=render_heat_tables(report),
+        partitions=build_partition_charts(report.runs),
+        graphs=build_graph_charts(graphs.pictures),
         results=result_table(report.group_table, alike, "groups", names),
         single=result_table(report.run_table, alike, "runs", names),
     )

@@ -13,7 +13,7 @@ from fedlocal.report.webpage.partition_summary import (
     MAX_PICTURES,
     PartitionSummary,
     read_class_names,
-    summarise_partitions,
+    summarize_partitions,
 )
 from fedlocal.utils.escaping import html, visible
 
@@ -75,9 +75,9 @@ def pack_numbers(values: ArrayLike) -> dict[str, str]:
     return {"dtype": "f4", "bdata": b64encode(np.asarray(values, "<f4").tobytes()).decode()}
 
 
-def partition_charts(runs: list[FinishedRun]) -> list[Chart]:
+def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     """Return the examples of each client, and what clients share, for each distinct partition."""
-    found = summarise_partitions(runs)
+    found = summarize_partitions(runs)
     left = len(found) - MAX_PICTURES
     more = f" {left} further partitions are left out of this page." if left > 0 else ""
     return [
@@ -87,7 +87,7 @@ def partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     ]
 
 
-def graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
+def build_graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
     """Return the distinct graphs, their nodes on a circle."""
     return [_chart_graph(one) for one in pictures]
 
@@ -159,7 +159,9 @@ def _chart_graph(one: GraphPicture) -> Chart:
     # A nan point separates the line segments of one trace.
     lines = np.stack([first, second, np.full_like(first, np.nan)], axis=1).reshape(-1, 2)
     many = len(ends) > MAX_HEADS
-    links = _trace(lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if many else 1.3})
+    links = _build_scatter_trace(
+        lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if many else 1.3}
+    )
     data = [links | {"hoverinfo": "skip"}]
     if one.directed and not many:
         across, up = (second - first).T
@@ -167,13 +169,15 @@ def _chart_graph(one: GraphPicture) -> Chart:
         angle = np.degrees(np.arctan2(across, up)).round(2)
         heads = {"symbol": "arrow", "size": 9, "angle": angle, "color": "#59636e"}
         near = first + 0.8 * (second - first)
-        data.append(_trace(near, mode="markers", marker=heads) | {"hoverinfo": "skip"})
+        data.append(
+            _build_scatter_trace(near, mode="markers", marker=heads) | {"hoverinfo": "skip"}
+        )
     count = len(one.nodes)
     clients = count - one.auxiliary
     few = count <= MAX_NAMES
     colours = ["#1f77b4"] * clients + ["#d62728"] * one.auxiliary
     data.append(
-        _trace(one.nodes, mode="markers+text" if few else "markers")
+        _build_scatter_trace(one.nodes, mode="markers+text" if few else "markers")
         | {
             "text": [str(n) if n < clients else f"z{n - clients + 1}" for n in range(count)],
             "textfont": {"color": "#fff", "size": 11},
@@ -188,7 +192,7 @@ def _chart_graph(one: GraphPicture) -> Chart:
     return Chart(one.title, data, layout, caption)
 
 
-def _trace(points: np.ndarray, **more: Any) -> dict[str, Any]:
+def _build_scatter_trace(points: np.ndarray, **more: Any) -> dict[str, Any]:
     return {
         "type": "scatter",
         "x": pack_numbers(points[:, 0]),

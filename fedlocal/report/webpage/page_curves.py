@@ -6,25 +6,25 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedlocal.report.analysis.comparable import accuracy_of
+from fedlocal.report.analysis.comparable import choose_accuracy_metric
 from fedlocal.report.analysis.series import (
     AXES,
     KEPT,
     Axis,
     Series,
-    metrics_of,
+    collect_metric_names,
     scale_series,
     series,
 )
-from fedlocal.report.figures.axes import is_wide
+from fedlocal.report.figures.axes import has_wide_range
 from fedlocal.report.figures.lines import (
     COLOURS,
     PALETTE,
     USUAL,
     Design,
     Style,
-    line_width,
-    styles_of,
+    assign_line_styles,
+    choose_line_width,
 )
 from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
@@ -54,13 +54,13 @@ class Line(NamedTuple):
     panel: tuple[int, str] = (0, "")
 
 
-def lines_of(groups: list[Group], design: Design = USUAL) -> list[Line]:
+def build_line_styles(groups: list[Group], design: Design = USUAL) -> list[Line]:
     """Return the line of each group, as curves.png draws it."""
-    styles = styles_of([group.settings for group in groups], design._replace(panels=()))
+    styles = assign_line_styles([group.settings for group in groups], design._replace(panels=()))
 
     def line(group: Group, style: Style) -> Line:
         dashes = DASHES[(style.dashes + style.colour // COLOURS) % len(DASHES)]
-        width = line_width(style.colour, len(styles.colours))
+        width = choose_line_width(style.colour, len(styles.colours))
         panel = styles.panels.index(style.panel), style.panel
         name = styles.name(style) or group.label
         return Line(name, PALETTE[style.colour % COLOURS], dashes, width, panel)
@@ -68,29 +68,31 @@ def lines_of(groups: list[Group], design: Design = USUAL) -> list[Line]:
     return [*map(line, groups, styles.each)]
 
 
-def entries_of(lines: list[Line]) -> list[Line]:
+def list_legend_entries(lines: list[Line]) -> list[Line]:
     """Return the legend entries; each represents the matching line in every panel."""
     return [*dict.fromkeys(Line(*line[:-1]) for line in lines)]
 
 
-def curve_charts(groups: list[Group], design: Design = USUAL) -> list[Chart]:
+def build_curve_charts(groups: list[Group], design: Design = USUAL) -> list[Chart]:
     """Return a chart for each metric and axis that some group has values of."""
-    lines = lines_of(groups, design)
+    lines = build_line_styles(groups, design)
     charts = (
-        _chart(groups, lines, metric, label, axis, design.names)
-        for metric, label in metrics_of(groups).items()
+        _build_chart(groups, lines, metric, label, axis, design.names)
+        for metric, label in collect_metric_names(groups).items()
         for axis in AXES
     )
     return [chart for chart in charts if chart.data]
 
 
-def first_charts(groups: list[Group], charts: list[Chart]) -> list[int]:
+def choose_initial_charts(groups: list[Group], charts: list[Chart]) -> list[int]:
     """Return the indices of the charts that the page opens with: accuracy and loss.
 
     Their x axis is local steps, because rounds with different H are different amounts of work.
     """
-    known = metrics_of(groups)
-    wanted = [key for key in (accuracy_of(groups), "train_loss", "local_loss") if key in known]
+    known = collect_metric_names(groups)
+    wanted = [
+        key for key in (choose_accuracy_metric(groups), "train_loss", "local_loss") if key in known
+    ]
     names = [_name(known[key], AXES[1]) for key in wanted[:2]]
     places = {chart.name: place for place, chart in enumerate(charts)}
     return [places[name] for name in names if name in places] or [0]
@@ -100,40 +102,44 @@ def _name(metric: str, axis: Axis) -> str:
     return f"{metric} against {axis.label}"
 
 
-def _chart(
+def _build_chart(
     groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis, names: Names
 ) -> Chart:
     axis = axis._replace(label=names.label_time(axis.label))
     found = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
     values = [value for one in found for value in one.mean]
-    log_x = is_wide([one.x[-1] for one in found if one.x], 8)
-    log_y = "loss" in metric and is_wide(values, 3)
+    log_x = has_wide_range([one.x[-1] for one in found if one.x], 8)
+    log_y = "loss" in metric and has_wide_range(values, 3)
     # A logarithmic axis cannot show a band's edge below 0.
     floor = min(filter(isfinite, values)) / 10 if log_y else -inf
     data: list[dict[str, Any]] = []
     panels = [title for _, title in sorted({line.panel for line in lines})]
-    entries = {line: str(number) for number, line in enumerate(entries_of(lines))}
+    entries = {line: str(number) for number, line in enumerate(list_legend_entries(lines))}
     for one, line in zip(found, lines, strict=True):
-        axes = {f"{name}axis": name + _suffix(line.panel[0]) for name in "xy"}
+        axes = {f"{name}axis": name + _format_axis_suffix(line.panel[0]) for name in "xy"}
         more = {"legendgroup": entries[Line(*line[:-1])]} | axes
-        data += [trace | more for trace in _traces(one, line, floor)] if one.x else []
+        data += [trace | more for trace in _build_traces(one, line, floor)] if one.x else []
     x, y = (
         GRID | {"title": {"text": html(text)}, "type": "log" if log else "linear"}
         for text, log in ((axis.label, log_x), (names.add_unit(metric, label), log_y))
     )
     long = any(len(one.x) > MAX_POINTS for one in found)
     caption = f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points." if long else ""
-    layout = _panels(panels, x, y) if len(panels) > 1 else {"xaxis": x, "yaxis": y}
+    layout = _lay_out_panels(panels, x, y) if len(panels) > 1 else {"xaxis": x, "yaxis": y}
     return Chart(_name(label, axis), data, layout, caption)
 
 
-def _panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
+def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
     """Return the layout of several panels, whose axes move together."""
     rows = ceil(len(titles) / COLUMNS)
     grid = {"rows": rows, "columns": COLUMNS, "pattern": "independent", "xgap": 0.12, "ygap": 0.35}
     layout: dict[str, Any] = {"grid": grid, "height": 80 + HIGH * rows, "annotations": []}
     for place, title in enumerate(titles):
-        n, left, below = _suffix(place), place % COLUMNS == 0, place >= len(titles) - COLUMNS
+        n, left, below = (
+            _format_axis_suffix(place),
+            place % COLUMNS == 0,
+            place >= len(titles) - COLUMNS,
+        )
         layout[f"xaxis{n}"] = x | {"matches": "x", "nticks": 3} | ({} if below else {"title": {}})
         layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if left else {"title": {}})
         layout[f"yaxis{n}"]["showticklabels"] = left
@@ -143,12 +149,12 @@ def _panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str
     return layout
 
 
-def _suffix(panel: int) -> str:
+def _format_axis_suffix(panel: int) -> str:
     """Return the number that plotly gives to the axes of a panel."""
     return str(panel + 1) if panel else ""
 
 
-def _traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
+def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
     """Return the band, if there is one, and the line above it."""
     places = np.linspace(0, len(one.x) - 1, min(len(one.x), MAX_POINTS)).round().astype(int)
     x, mean = np.array(one.x)[places], np.array(one.mean)[places]

@@ -5,18 +5,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pandas as pd
 
-from fedlocal.report.analysis.comparable import accuracy_of
-from fedlocal.report.analysis.comparison_keys import split_comparison_keys, values_of
+from fedlocal.report.analysis.comparable import choose_accuracy_metric
+from fedlocal.report.analysis.comparison_keys import get_row_values, split_comparison_keys
 from fedlocal.report.analysis.final_metrics import direction
 from fedlocal.report.analysis.series import AXES
 from fedlocal.report.analysis.target import (
     MetricTarget,
-    automatic_target,
-    metric_of,
+    choose_target_accuracy,
+    get_target_metric,
     tabulate_target,
 )
-from fedlocal.report.figures.heat_maps import HeatMap, color_map, heat_maps
-from fedlocal.report.overrides import UNFINISHED, varied_keys
+from fedlocal.report.figures.heat_maps import HeatMap, choose_color_map, heat_maps
+from fedlocal.report.overrides import UNFINISHED, list_varied_keys
 from fedlocal.report.printing import PLAIN, WORDS, Names, column, name_of
 from fedlocal.report.report import Report
 from fedlocal.report.tabular.tables import (
@@ -81,12 +81,12 @@ def result_table(table: pd.DataFrame, left_out: list[str], name: str, names: Nam
     return _style_table(read, texts, name).to_html()
 
 
-def text_table(texts: pd.DataFrame, name: str) -> str:
+def render_text_table(texts: pd.DataFrame, name: str) -> str:
     """Return a table of texts; `name` distinguishes the tables of the page."""
     return _style_table(texts, [*map(str, texts)], name).to_html()
 
 
-def target_tables(report: Report) -> Target | None:
+def render_target_tables(report: Report) -> Target | None:
     """Tabulate the costs of the target and the accuracies of `SHARES`; None without a target.
 
     The settings that reach the target for the fewest bytes come first.
@@ -94,7 +94,7 @@ def target_tables(report: Report) -> Target | None:
     if report.target is None:
         return None
     shares = () if isinstance(report.target, MetricTarget) else SHARES
-    automatic = (automatic_target(report.groups, share) for share in shares)
+    automatic = (choose_target_accuracy(report.groups, share) for share in shares)
     levels = sorted({report.target, *filter(None, automatic)})
     found = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
     lower = [one for one in reversed(levels) if one <= report.target]
@@ -108,16 +108,17 @@ def target_tables(report: Report) -> Target | None:
         ]
 
     order = sorted(range(len(report.groups)), key=cost)
-    names, metric = report.design.names, metric_of(report.target, report.groups)
+    names, metric = report.design.names, get_target_metric(report.target, report.groups)
     named = names.merge_groups(report.groups)
     labels = [named[row].label for row in order]
     # Different values of H are compared here, too.
     rows = [group.settings for group in report.groups]
-    compared = [key for key in report.design.compared if key in varied_keys(rows)]
+    compared = [key for key in report.design.compared if key in list_varied_keys(rows)]
     conditions = {*split_comparison_keys(rows, compared).conditions} - {"H"}
     # An unfinished run is alone in its block.
     blocks = [
-        str(row if rows[row].get(UNFINISHED) else values_of(rows[row], conditions)) for row in order
+        str(row if rows[row].get(UNFINISHED) else get_row_values(rows[row], conditions))
+        for row in order
     ]
     columns = {
         names.format_level(metric, level): [rows[row] for row in order]
@@ -128,17 +129,19 @@ def target_tables(report: Report) -> Target | None:
         names.format_level(metric, report.target),
         report.target_reason,
         {
-            names.label_time(axis.label): _cost_table(axis.key, labels, blocks, columns)
+            names.label_time(axis.label): _render_cost_table(axis.key, labels, blocks, columns)
             for axis in sorted(AXES, key=lambda axis: axis.key != "bytes")
         },
     )
 
 
-def heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
+def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     """Return titles and maps of every final result that varies, the chosen one first."""
     if report.heat is None:
         return {}
-    metrics = dict.fromkeys((report.metric, accuracy_of(report.groups), "train_loss", *RESULTS))
+    metrics = dict.fromkeys(
+        (report.metric, choose_accuracy_metric(report.groups), "train_loss", *RESULTS)
+    )
     names = report.design.names
     maps = {metric: heat_maps(report.heat_groups, report.heat, metric, names) for metric in metrics}
     return {
@@ -167,7 +170,7 @@ def _style_table(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
     return style
 
 
-def _cost_table(
+def _render_cost_table(
     key: str, labels: list[str], blocks: list[str], columns: dict[str, list[dict[str, Any]]]
 ) -> str:
     """Return a column for each accuracy; the lowest cost is bold, if all seeds reach it.
@@ -175,7 +178,7 @@ def _cost_table(
     Costs are compared within one block of rows; a block with a single row has no bold cost.
     """
     texts = pd.DataFrame(
-        {"setting": labels} | {level: _costs(rows, key) for level, rows in columns.items()}
+        {"setting": labels} | {level: _format_costs(rows, key) for level, rows in columns.items()}
     )
     whole = pd.DataFrame(
         {
@@ -191,7 +194,7 @@ def _cost_table(
     return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
 
 
-def _costs(rows: list[dict[str, Any]], key: str) -> list[str]:
+def _format_costs(rows: list[dict[str, Any]], key: str) -> list[str]:
     """Return means and deviations, or how many seeds reach the accuracy if not all do.
 
     A text is empty where the accuracy was not measured.
@@ -209,7 +212,7 @@ def _costs(rows: list[dict[str, Any]], key: str) -> list[str]:
 
 
 def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
-    """Return title and table of each map, all colored on one scale; see `color_map`."""
+    """Return title and table of each map, all colored on one scale; see `choose_color_map`."""
     # Typed as Any, because pandas' annotations do not accept a frame here.
     values: list[Any] = [
         pd.DataFrame([[cell.value if cell else nan for cell in row] for row in one.cells])
@@ -226,7 +229,7 @@ def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple
         # Without this, cells without a number are black.
         none = shown.isna().map({True: "background: none; color: inherit", False: ""}.get)
         style = _style_table(texts, heads, f"heat_{metric}_{place}")
-        style.background_gradient(color_map(sign), axis=None, subset=list(shown), **colours)
+        style.background_gradient(choose_color_map(sign), axis=None, subset=list(shown), **colours)
         style.apply(lambda _, css=none: css, axis=None, subset=list(shown))
         tables.append((one.title, style.to_html()))
     return tables

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedlocal.data.loaders.text.stored_vocabulary import read_vocabulary
 from fedlocal.data.tables.preparation import read_preparation
-from fedlocal.report.overrides import labels, resolved_settings
+from fedlocal.report.overrides import get_resolved_settings, labels
 from fedlocal.report.runs import FinishedRun
 from fedlocal.utils.reading import read_npz
 from fedlocal.utils.run_layout import PARTITION, PREPARATION, VOCABULARY
@@ -57,7 +57,7 @@ def read_class_names(folder: Path) -> Sequence[str]:
     return read_vocabulary(folder / VOCABULARY).classes if (folder / VOCABULARY).exists() else ()
 
 
-def summarise_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary]:
+def summarize_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary]:
     """Summarize the distinct partitions, each under the folder of its first run.
 
     Runs without a partition file are skipped.
@@ -67,7 +67,7 @@ def summarise_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary
         if (run.folder / PARTITION).exists():
             first.setdefault(run.summary.get("partition_sha256", str(run.folder)), run)
     found = list(first.values())
-    settings = [resolved_settings(run, runs) for run in found]
+    settings = [get_resolved_settings(run, runs) for run in found]
     rows = [{k: v for k, v in row.items() if _is_relevant(k)} for row in settings]
     names = labels(rows) if len(rows) > 1 else [""] * len(rows)
     parts = {run.folder: _summary(run, name) for run, name in zip(found, names, strict=True)}

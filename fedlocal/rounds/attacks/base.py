@@ -12,9 +12,9 @@ from fedlocal.slots import Guarantee
 from fedlocal.slots.conflicts import describe_guarantee
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.rng import Purpose, client_keys
+from fedlocal.vectors.rng import Purpose, derive_client_keys
 from fedlocal.vectors.trees import Tree
 
 # Default fraction of Byzantine clients, if neither their ids nor a fraction is given.
@@ -54,10 +54,10 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
                 raise ValueError(
                     f"attack.share must be in [0, 1), got {self.share}; a typical value is 0.2"
                 )
-        check_whole("attack.from_round", self.from_round, 0)
+        check_integer("attack.from_round", self.from_round, 0)
         if self.clients is not None:
             for client in self.clients:
-                check_whole("attack.clients: an id", client, 0)
+                check_integer("attack.clients: an id", client, 0)
             # A list of the command line cannot be hashed.
             object.__setattr__(self, "clients", tuple(sorted(set(self.clients))))
 
@@ -95,7 +95,7 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         if ids is None:
             share = USUAL_SHARE if self.share is None else self.share
             count = max(1, round(share * num_clients)) if share else 0
-            order = np.argsort(client_keys(seed, Purpose.ATTACK, np.arange(num_clients), 0))
+            order = np.argsort(derive_client_keys(seed, Purpose.ATTACK, np.arange(num_clients), 0))
             ids = tuple(sorted(order[:count].tolist()))
         if ids and max(ids) >= num_clients:
             raise ValueError(
@@ -217,7 +217,7 @@ class UpdateAttack(Attack):
         """Return the forged updates, [m, P] or one row [1, P] for all, and the next state."""
 
 
-def rank_of(ids: IntArray, client: int) -> int | None:
+def find_client_index(ids: IntArray, client: int) -> int | None:
     """Return the position of a client among sorted ids; None if it is not there."""
     found = np.flatnonzero(ids == client)
     return int(found[0]) if len(found) else None

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedlocal.rounds.attacks.base import DataAttack, Overheard, UpdateAttack
 from fedlocal.slots import Guarantee
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import Tree
 
@@ -44,10 +44,10 @@ class LabelFlip(DataAttack):
             )
         for key in ("source", "target"):
             if getattr(self, key) is not None:
-                check_whole(f"attack.{key}", getattr(self, key), 0)
+                check_integer(f"attack.{key}", getattr(self, key), 0)
 
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
-        last, own = last_class(y, self), y[rows]
+        last, own = find_largest_label(y, self), y[rows]
         if self.source is None or self.target is None:
             # Negative targets are ignored by losses.
             return x[rows], torch.where(own >= 0, (last - own.long()).to(y.dtype), own)
@@ -56,7 +56,7 @@ class LabelFlip(DataAttack):
         return x[rows], torch.where(own == self.source, self.target, own).to(y.dtype)
 
 
-def last_class(y: Tensor, attack: DataAttack) -> int:
+def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     """Return the largest label of all clients.
 
     Raises:
@@ -105,8 +105,8 @@ class Backdoor(DataAttack, UpdateAttack):
     def __post_init__(self) -> None:
         """Raise ValueError for numbers out of range."""
         super().__post_init__()
-        check_whole("attack.target", self.target, 0)
-        check_whole("attack.size", self.size, 1)
+        check_integer("attack.target", self.target, 0)
+        check_integer("attack.size", self.size, 1)
         check_number("attack.triggers", self.triggers, above=0)
         if self.triggers > 1:
             raise ValueError(f"attack.triggers must be in (0, 1], got {self.triggers}")
@@ -132,7 +132,7 @@ class Backdoor(DataAttack, UpdateAttack):
                 f" [C, H, W], but an example has shape {list(x.shape[1:])}; use images (digits:"
                 " dataset.flat=false model=cnn) or another attack"
             )
-        check_class("target", self.target, last_class(y, self))
+        check_class("target", self.target, find_largest_label(y, self))
         return self._marked(x[rows], x), torch.full_like(y[rows], self.target)
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor]:

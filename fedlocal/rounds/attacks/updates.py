@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.attacks.base import Overheard, UpdateAttack, rank_of
+from fedlocal.rounds.attacks.base import Overheard, UpdateAttack, find_client_index
 from fedlocal.slots.mixing.robust.distances import squared_distances
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.rng import Purpose, generator, generators
 from fedlocal.vectors.trees import Tree
@@ -112,15 +112,15 @@ class ALIE(UpdateAttack):
             check_number("attack.z", self.z, "; null uses the value from the paper", least=0)
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
-        z = papers_z(len(known.honest), len(known.own)) if self.z is None else self.z
+        z = compute_alie_z(len(known.honest), len(known.own)) if self.z is None else self.z
         deviation = known.honest.std(0, correction=0)
         return (known.honest.mean(0) - z * deviation).unsqueeze(0), state
 
 
-def papers_z(honest: int, dishonest: int) -> float:
+def compute_alie_z(honest: int, dishonest: int) -> float:
     """Return the paper's z: the largest at which most rows are still further out; at least 0.
 
-    >>> round(papers_z(26, 24), 4), round(papers_z(20, 5), 4), papers_z(8, 2)
+    >>> round(compute_alie_z(26, 24), 4), round(compute_alie_z(20, 5), 4), compute_alie_z(8, 2)
     (1.4261, 0.2533, 0.0)
     """
     # Honest clients that are needed for a majority.
@@ -165,10 +165,10 @@ class MinMax(UpdateAttack):
         if not bool(p.any()):
             return mean.unsqueeze(0), state
         p = p / length(p)
-        return (mean + _largest_step(honest, mean, p) * p).unsqueeze(0), state
+        return (mean + _find_largest_gamma(honest, mean, p) * p).unsqueeze(0), state
 
 
-def _largest_step(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
+def _find_largest_gamma(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
     """Return the largest gamma >= 0 with |mean + gamma p - row| <= the honest diameter, [].
 
     For each row it is the larger root of a quadratic equation; p [P] has length 1.
@@ -217,7 +217,7 @@ class Mimic(UpdateAttack):
     def __post_init__(self) -> None:
         """Raise ValueError unless there is at least one warm-up round."""
         super().__post_init__()
-        check_whole("attack.warmup", self.warmup, 1)
+        check_integer("attack.warmup", self.warmup, 1)
 
     def init(self, x: Tensor) -> MimicState:
         return MimicState(0, torch.zeros_like(x), torch.zeros_like(x), -1)
@@ -225,8 +225,8 @@ class Mimic(UpdateAttack):
     def forge(self, state: MimicState, known: Overheard) -> tuple[Tensor, Tree]:
         learns = state.rounds < self.warmup
         if learns:
-            state = _learnt(state, known)
-        place = None if learns else rank_of(known.honest_ids, state.target)
+            state = _step_power_iteration(state, known)
+        place = None if learns else find_client_index(known.honest_ids, state.target)
         if place is None:
             place = int((known.honest @ state.direction).argmax())
         target = int(known.honest_ids[place]) if learns else state.target
@@ -234,7 +234,7 @@ class Mimic(UpdateAttack):
         return row, state._replace(rounds=state.rounds + 1, target=target)
 
 
-def _learnt(state: MimicState, known: Overheard) -> MimicState:
+def _step_power_iteration(state: MimicState, known: Overheard) -> MimicState:
     """Return the state after a step of the power iteration."""
     t = state.rounds
     mean = (t * state.mean + known.honest.mean(0)) / (t + 1)

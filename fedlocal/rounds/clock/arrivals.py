@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fedlocal.rounds.clock.clock import Clock
-from fedlocal.utils.reading import parsing, read_json, read_text
+from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
 from fedlocal.utils.run_layout import ARRIVALS, SUMMARY
 
 HEADER = "seconds,event,client,steps"
@@ -87,7 +87,7 @@ def read_arrivals(path: str | Path) -> Clock:
 
 def _read_sizes(folder: Path) -> tuple[float | None, ...]:
     file = folder / SUMMARY
-    with parsing(file, "the summary of a run"):
+    with explain_parse_errors(file, "the summary of a run"):
         sizes = read_json(file).get("client_weights", ()) if file.exists() else ()
         return tuple(None if size is None else float(size) for size in sizes)
 
@@ -101,7 +101,7 @@ def parse_events(text: str, file: Path) -> list[Event]:
     """Return the events in the text of a file; raise FileRefused unless a run can have them."""
     events = list[Event]()
     busy = set[int]()
-    with parsing(file, "the order of arrivals"):
+    with explain_parse_errors(file, "the order of arrivals"):
         for number, cells in _read_rows(text.split("\n")):
             try:
                 event = _parse_event(cells)

@@ -13,11 +13,11 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal._compat.member_clashes import free_names
+from fedlocal._compat.member_clashes import allow_clashing_fields
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.rng import Purpose, client_keys, generator
+from fedlocal.vectors.rng import Purpose, derive_client_keys, generator
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Law(ABC):
 
     def __init_subclass__(cls) -> None:
         """Protect a subclass's attributes from members that were added to this class later."""
-        free_names(cls)
+        allow_clashing_fields(cls)
 
     @abstractmethod
     def steps(self, count: int, client: int, round_index: int, seed: int) -> FloatArray:
@@ -154,18 +154,20 @@ class Clock:
             self.latency_seconds,
             self.bandwidth_bytes,
         )
-        if not all(_all(times, lambda s: (s >= 0) & (s < inf)) for times in (steps, latency)):
+        if not all(
+            _is_true_for_all(times, lambda s: (s >= 0) & (s < inf)) for times in (steps, latency)
+        ):
             raise ValueError(
                 "clock.seconds_per_step and clock.latency_seconds must be >= 0 and finite, got"
                 f" {steps} and {latency}"
             )
         each = self.seconds_per_example
-        if each is not None and not _all(each, lambda s: (s >= 0) & (s < inf)):
+        if each is not None and not _is_true_for_all(each, lambda s: (s >= 0) & (s < inf)):
             raise ValueError(
                 f"clock.seconds_per_example must be >= 0 and finite, got {each}; null (None) means"
                 " that clock.seconds_per_step is for batch_size examples"
             )
-        if not _all(bandwidth, lambda b: b > 0):
+        if not _is_true_for_all(bandwidth, lambda b: b > 0):
             raise ValueError(
                 f"clock.bandwidth_bytes must be positive, got {bandwidth}; inf"
                 " (.inf in a yaml file) is a link that costs nothing"
@@ -271,7 +273,7 @@ class Clock:
         if self.spread == 0:
             return _of(self.seconds_per_step, clients)
         # Keys that no generator of a round uses.
-        keys = client_keys(seed, Purpose.COMPUTE, clients, 0)
+        keys = derive_client_keys(seed, Purpose.COMPUTE, clients, 0)
         uniforms = ((keys >> np.uint64(12)) + 0.5) / 2.0**52
         normals = np.array([NormalDist().inv_cdf(uniform) for uniform in uniforms.tolist()])
         return _of(self.seconds_per_step, clients) * np.exp(self.spread * normals)
@@ -288,6 +290,8 @@ def _of(values: float | Sequence[float], clients: IntArray) -> FloatArray:
     return each[clients.astype(np.int64) % len(each)]
 
 
-def _all(values: float | Sequence[float], holds: Callable[[FloatArray], NDArray[np.bool_]]) -> bool:
+def _is_true_for_all(
+    values: float | Sequence[float], holds: Callable[[FloatArray], NDArray[np.bool_]]
+) -> bool:
     each = np.atleast_1d(np.asarray(values, dtype=np.float64))
     return len(each) > 0 and bool(holds(each).all())

@@ -13,7 +13,7 @@ from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # The keys of the file besides its format.
 _TYPES = {
@@ -143,7 +143,7 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
     """
     file = Path(path).expanduser()
     entries = read_json(file)
-    with parsing(file, "a fitted clock", "write it with fedlocal-clock"):
+    with explain_parse_errors(file, "a fitted clock", "write it with fedlocal-clock"):
         if not isinstance(entries, dict):
             raise ValueError("it is not a JSON object")
         if not _has_type(number := entries.pop("format", FORMAT), int):

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fedlocal.rounds.clock.clock import FloatArray, Law
-from fedlocal.utils.reading import FileRefused, parsing, read_npy, read_numbers
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_npy, read_numbers
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -70,7 +70,7 @@ def read_trace(path: str) -> Trace:
     file = Path(path)
     if not file.is_file():
         raise FileNotFoundError(f"no file {path}; clock.law.path is a .csv or .npy of step times")
-    with parsing(file, "a trace"):
+    with explain_parse_errors(file, "a trace"):
         if path.endswith(".npy"):
             return Trace.of(read_npy(file))
         trace = Trace.of(read_numbers(file))

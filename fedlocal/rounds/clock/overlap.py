@@ -20,7 +20,7 @@ log = get_logger(__name__)
 
 def resolve_timing(strategy: Strategy) -> Strategy:
     """Return a strategy with a barrier, if each round waits for the messages of the one before."""
-    if strategy.timing is not Timing.OVERLAPPED or not _applies_at_once(strategy):
+    if strategy.timing is not Timing.OVERLAPPED or not _is_aggregation_blocking(strategy):
         return strategy
     log.warning(
         "timing=overlapped is timed as a barrier: mixing=%s applies the updates of a round at its"
@@ -30,7 +30,7 @@ def resolve_timing(strategy: Strategy) -> Strategy:
     return replace(strategy, timing=Timing.BARRIER)
 
 
-def _applies_at_once(strategy: Strategy) -> bool:
+def _is_aggregation_blocking(strategy: Strategy) -> bool:
     if (waits := Hooks(strategy).waits) is not None:
         return waits
     file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")

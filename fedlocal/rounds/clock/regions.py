@@ -30,7 +30,7 @@ class RegionClock(Clock):
         """Raise ValueError for a negative latency, or a bandwidth that is not positive."""
         super().__post_init__()
         try:
-            _link(self)
+            _build_link_clock(self)
         except ValueError:
             raise ValueError(
                 "clock.region_latency_seconds must be >= 0 and finite, and"
@@ -39,7 +39,7 @@ class RegionClock(Clock):
             ) from None
 
 
-def _link(clock: Clock) -> Clock:
+def _build_link_clock(clock: Clock) -> Clock:
     """Return a clock for the regions' links, which treats each region as a client."""
     given = clock if isinstance(clock, RegionClock) else RegionClock
     return Clock(
@@ -47,16 +47,19 @@ def _link(clock: Clock) -> Clock:
     )
 
 
-def region_travel_seconds(clock: Clock, nbytes: IntArray) -> FloatArray:
+def compute_region_transfer(clock: Clock, nbytes: IntArray) -> FloatArray:
     """Return the seconds that `nbytes` [G] take to or from each region, [G]; 0 for no message.
 
-    >>> region_travel_seconds(RegionClock(region_bandwidth_bytes=[10, 100]), np.array([50, 50, 0]))
+    >>> clock = RegionClock(region_bandwidth_bytes=[10, 100])
+    >>> compute_region_transfer(clock, np.array([50, 50, 0]))
     array([5.05, 0.55, 0.  ])
     """
-    return np.where(nbytes > 0, _link(clock).travel_seconds(np.arange(len(nbytes)), nbytes), 0.0)
+    return np.where(
+        nbytes > 0, _build_link_clock(clock).travel_seconds(np.arange(len(nbytes)), nbytes), 0.0
+    )
 
 
-def region_ends(
+def compute_region_end_times(
     clock: Clock, record: RoundRecord, seed: int, begins: FloatArray | float
 ) -> FloatArray:
     """Return the second at which each region ends a synchronous round, [G].
@@ -75,5 +78,5 @@ def region_ends(
     slowest = np.full(len(up), least)
     np.maximum.at(slowest, of_clients[record.clients], clock.client_seconds(record, seed))
     ends = begins + np.minimum(slowest, most)
-    arrived = (ends + region_travel_seconds(clock, up)).max(where=up > 0, initial=0.0)
-    return np.where(down > 0, arrived + region_travel_seconds(clock, down), ends)
+    arrived = (ends + compute_region_transfer(clock, up)).max(where=up > 0, initial=0.0)
+    return np.where(down > 0, arrived + compute_region_transfer(clock, down), ends)

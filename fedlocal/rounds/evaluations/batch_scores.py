@@ -22,14 +22,14 @@ from fedlocal.objective.metrics import AUROC, Evaluated
 from fedlocal.objective.network.evaluation_state import copy_modules, training_mode
 from fedlocal.objective.network.forward import Task, take_scalar_loss
 from fedlocal.objective.scoring.decision import Decision
-from fedlocal.objective.scoring.inference import interpret
-from fedlocal.objective.scoring.metric_counts import MetricCounts, follow_from_counts
+from fedlocal.objective.scoring.inference import interpret_outputs
+from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
 from fedlocal.objective.steps.target_weights import (
     has_known_weights,
     is_mean_over_tokens,
 )
 from fedlocal.objective.widening import call_widened
-from fedlocal.rounds.evaluations.batching import count_fitting, cut_batches
+from fedlocal.rounds.evaluations.batching import compute_max_batch_size, cut_batches
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, value_of
 from fedlocal.rounds.evaluations.scoring import (
     ClientScore,
@@ -38,8 +38,8 @@ from fedlocal.rounds.evaluations.scoring import (
     Scores,
     add_perplexity,
     add_r2,
+    combine_part_scores,
     score_predictions,
-    sum_parts,
     sum_target_weights,
 )
 from fedlocal.rounds.evaluations.unequal_batches import UnequalBatches
@@ -88,7 +88,7 @@ class BatchScorer:
         return score._replace(values=add_perplexity(score.values, self.loss, first[1]))
 
     def _evaluate(self, pair: Pair) -> Evaluated:
-        return interpret(self.decision, self.loss, *pair)
+        return interpret_outputs(self.decision, self.loss, *pair)
 
     def _compute_loss(self, pair: Pair) -> Tensor:
         return call_widened(self.loss, pair[0], pair[1].clone())
@@ -98,13 +98,13 @@ class BatchScorer:
         output, targets = first
         # `forward` may have flattened the sequences.
         is_mean = is_mean_over_tokens(self.loss, targets[None]) or type(self.loss) is CrossEntropy
-        if not is_mean or not follow_from_counts(self.metrics.metrics.values()):
+        if not is_mean or not can_compute_from_counts(self.metrics.metrics.values()):
             return False
         rule = self._evaluate(first).rule
         if rule is None or rule.axis is None or targets.dim() == output.dim():
             return False
         is_plain = is_mean_over_tokens(self.loss, targets) and not self.metrics.metrics
-        return is_plain or count > count_fitting(output.numel())
+        return is_plain or count > compute_max_batch_size(output.numel())
 
     def _score_in_parts(self, pairs: Iterable[Pair]) -> ClientScore:
         counts = MetricCounts(self.metrics.metrics.values())
@@ -116,8 +116,8 @@ class BatchScorer:
             scored = score_predictions(lambda *_: self._compute_loss(pair), part, NO_METRICS, "")
             return PartScores(*scored, sum_target_weights(self.loss, pair[1]))
 
-        values, count = sum_parts(map(score_part, pairs))
-        return attach_count(values | self.metrics.compute_by(counts.value, self.place), count)
+        values, count = combine_part_scores(map(score_part, pairs))
+        return build_client_score(values | self.metrics.compute_by(counts.value, self.place), count)
 
     def _score_together(self, pairs: list[Pair]) -> ClientScore:
         if len({(output.shape[1:], targets.shape[1:]) for output, targets in pairs}) > 1:
@@ -129,7 +129,7 @@ class BatchScorer:
             lambda *_: self._compute_loss(pair), whole, self.metrics, self.place
         )
         states = self.metrics.states(whole) if self.is_pooled else {}
-        return attach_count(add_r2(scores, whole), count, **states)
+        return build_client_score(add_r2(scores, whole), count, **states)
 
     def _score_unequal(self, pairs: list[Pair]) -> ClientScore:
         """Score batches of unequal shapes; a metric that ignores padding gets whole examples."""
@@ -147,13 +147,13 @@ class BatchScorer:
             joined = self._join_for_metric(name, batches)
             scores[name] = self.metrics.compute_one(name, joined, self.place)
             states |= self.metrics.states(joined, name) if self.is_pooled else {}
-        return attach_count(scores, count, **states)
+        return build_client_score(scores, count, **states)
 
     def _join_for_metric(self, name: str, batches: UnequalBatches) -> Evaluated:
         metric = self.metrics.metrics[name]
         flat = batches.flat
         has_classes = flat.rule is not None and flat.rule.axis is not None
-        is_per_target = type(metric) is AUROC or follow_from_counts([metric])
+        is_per_target = type(metric) is AUROC or can_compute_from_counts([metric])
         if (has_classes and is_per_target) or not flat.is_defined:
             return flat
         if (padded := batches.pad_for(partial(value_of, metric))) is not None:
@@ -200,7 +200,7 @@ def score_task(
     if not all(bool(one.isfinite().all()) for one in leaves((x, parts.personal))):
         return ClientScore(dict.fromkeys(("loss", *metrics), nan) | {"accuracy": None}, {})
     model = build_model(objective, x, parts)
-    batches = cut_batches(objective.task, select_all(objective, examples), batch_size)
+    batches = cut_batches(objective.task, to_example_set(objective, examples), batch_size)
     scorer = BatchScorer(
         objective.task, objective.loss, objective.decision, metrics, place, is_pooled
     )
@@ -221,11 +221,11 @@ def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module
     return model
 
 
-def select_all(objective: Objective, examples: Examples) -> ExampleSet:
+def to_example_set(objective: Objective, examples: Examples) -> ExampleSet:
     """Wrap all examples in an `ExampleSet`, from which batches can be read."""
     return ExampleSet(Source(*examples, objective.scale), np.arange(len(examples.x)))
 
 
-def attach_count(scores: Scores, count: Count, /, **states: Any) -> ClientScore:
+def build_client_score(scores: Scores, count: Count, /, **states: Any) -> ClientScore:
     """Return scores with the states of their metrics, including that of the accuracy."""
     return ClientScore(scores, states | {"accuracy": count._asdict()} if count.counted else states)

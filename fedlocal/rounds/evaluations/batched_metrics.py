@@ -16,11 +16,11 @@ from fedlocal.objective.checks.tolerances import differ_by_rounding
 from fedlocal.objective.class_criteria import CrossEntropy
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.precision import comparable
-from fedlocal.objective.scoring.metric_counts import follow_from_counts
+from fedlocal.objective.scoring.metric_counts import can_compute_from_counts
 from fedlocal.objective.steps.target_weights import is_mean_over_tokens
-from fedlocal.rounds.evaluations.batching import count_fitting
+from fedlocal.rounds.evaluations.batching import compute_max_batch_size
 from fedlocal.rounds.evaluations.extra_metrics import OwnMetrics
-from fedlocal.rounds.evaluations.model_outputs import compute_batch, evaluation_key
+from fedlocal.rounds.evaluations.model_outputs import compute_batch, create_evaluation_key
 
 
 def has_perplexity(objective: Objective) -> bool:
@@ -50,7 +50,7 @@ def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
         return True
     are_windows = isinstance(objective.y, LazyWindows) and objective.trimming is None
     is_mean = is_plain or type(loss) is CrossEntropy
-    return are_windows and is_mean and follow_from_counts(metrics.metrics.values())
+    return are_windows and is_mean and can_compute_from_counts(metrics.metrics.values())
 
 
 @comparable()
@@ -65,8 +65,8 @@ def part_size(
     """Return the batch size for a set that `can_be_summed`; None if it is scored whole."""
     if len(inputs) < 2:
         return None
-    first = compute_batch(objective, x, local, inputs[:1], evaluation_key(objective, 0, x))
-    size = count_fitting(first.numel())
+    first = compute_batch(objective, x, local, inputs[:1], create_evaluation_key(objective, 0, x))
+    size = compute_max_batch_size(first.numel())
     if len(inputs) <= size or first.dim() <= objective.y.dim():
         return None
     if metrics.metrics and first.shape[-1] == 1:

@@ -19,14 +19,14 @@ NUMBERS = 1 << 24
 _warned = WeakSet[object]()
 
 
-def count_fitting(logits: int) -> int:
+def compute_max_batch_size(logits: int) -> int:
     """Return how many examples with this number of logits each fit into one batch."""
     return max(1, NUMBERS // max(1, logits))
 
 
 def cut_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
     """Return the batches on which a model is evaluated; `batch_size` is that of `Evaluate`."""
-    size = min(batch_size, count_fitting(task.logit_count))
+    size = min(batch_size, compute_max_batch_size(task.logit_count))
     batches = OrderedBatches(examples, size, task.is_rowwise)
     if not task.is_rowwise:
         wanted = split_rows(examples.source.x, examples.rows, batch_size)

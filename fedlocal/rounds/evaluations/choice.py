@@ -5,12 +5,14 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.rounds.evaluations.client_scores import training_losses
+from fedlocal.rounds.evaluations.client_scores import compute_training_losses
 from fedlocal.rounds.run_state import RoundPlan
 from fedlocal.rounds.simulation import Simulation
 
 
-def chosen_rows(sim: Simulation, anchor: Tensor, plan: RoundPlan, parts: LocalParts) -> Tensor:
+def choose_best_models(
+    sim: Simulation, anchor: Tensor, plan: RoundPlan, parts: LocalParts
+) -> Tensor:
     """Return which of the server's models has the smallest loss for each member, [S].
 
     Args:
@@ -20,12 +22,12 @@ def chosen_rows(sim: Simulation, anchor: Tensor, plan: RoundPlan, parts: LocalPa
         parts: Other parts of the members' models, every tensor [S, ...].
     """
     count = len(plan.members)
-    losses = [training_losses(sim, plan, x.expand(count, -1), parts) for x in anchor]
+    losses = [compute_training_losses(sim, plan, x.expand(count, -1), parts) for x in anchor]
     # A model without a finite loss is the last choice.
     best = np.nan_to_num(np.stack(losses), nan=np.inf).argmin(0)
     return torch.from_numpy(best).to(anchor.device)
 
 
-def row_of(anchor: Tensor, model: Tensor) -> int:
+def find_model_index(anchor: Tensor, model: Tensor) -> int:
     """Return which of the server's models [J, P] a client has chosen, given its choice [P]."""
     return int((anchor == model).all(1).int().argmax())

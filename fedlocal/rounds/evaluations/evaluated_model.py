@@ -7,16 +7,16 @@ import torch
 from torch import Tensor
 
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.choice import chosen_rows
+from fedlocal.rounds.evaluations.choice import choose_best_models
 from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.run_state import ClientState, RoundPlan, RunState, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion, Strategy, Timing
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.running_sums import consecutive_blocks, is_large
+from fedlocal.vectors.running_sums import is_large, split_row_indices
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.stacking import summed
 from fedlocal.vectors.trees import Tree, take, tree_map
@@ -31,28 +31,28 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
     named = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
     if named is not None and not sim.strategy.inner.averages:
         return named
-    if not have_own_rows(sim, state):
+    if not can_client_models_differ(sim, state):
         return state.server.anchor[0]
-    if isinstance(sim.population, SpansRanks) and has_own_models(sim):
+    if isinstance(sim.population, SpansRanks) and has_per_client_models(sim):
         return _average_over_ranks(sim, state, sim.population.ranks)
     honest, size = sim.honest, len(sim.start)
     if not is_large(len(honest), size):
-        return of_honest(sim, client_models(sim, state)).mean(0)
+        return select_honest_rows(sim, client_models(sim, state)).mean(0)
     models = lazy_client_models(sim, state)
-    parts = ((rows, models[honest[rows]]) for rows in consecutive_blocks(len(honest), size))
+    parts = ((rows, models[honest[rows]]) for rows in split_row_indices(len(honest), size))
     return summed(parts, sim.start.new_ones(len(honest))).mean(0)
 
 
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
     """Return the mean of the honest clients' models, of which each rank adds its own, [P]."""
     models, own = sim.population.models(sim, state), ranks.select_own(sim.honest)
-    total = widen(torch.zeros_like(sim.start))
-    for rows in consecutive_blocks(len(own), len(total)) if len(own) else ():
+    total = widen_to_float32(torch.zeros_like(sim.start))
+    for rows in split_row_indices(len(own), len(total)) if len(own) else ():
         total += models[own[rows]].sum(0, dtype=total.dtype)
     return (ranks.add_up(total) / len(sim.honest)).to(sim.start.dtype)
 
 
-def of_honest(sim: Simulation, rows: Tree) -> Tree:
+def select_honest_rows(sim: Simulation, rows: Tree) -> Tree:
     """Return the rows of the honest clients; every tensor has a row for each client, [K, ...]."""
     if not len(sim.dishonest):
         return rows
@@ -73,18 +73,18 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
 def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """See `client_models`; large models that depend on client states are computed lazily."""
     strategy, count = sim.strategy, len(sim.clients)
-    if isinstance(anchor := state.server.anchor, SharedRows) and not has_own_models(sim):
+    if isinstance(anchor := state.server.anchor, SharedRows) and not has_per_client_models(sim):
         return LazyRows(np.arange(count), anchor.__getitem__)
     is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
     is_here = is_here and not isinstance(sim.population, SpansRanks)
-    if not (is_here and has_own_models(sim) and is_large(count, len(sim.start))):
+    if not (is_here and has_per_client_models(sim) and is_large(count, len(sim.start))):
         return client_models(sim, state)
-    rows = _anchor_rows(sim, state)
+    rows = _assign_global_models(sim, state)
     make = partial(_of_table, strategy, state.clients, state.server.anchor, rows)
     return LazyRows(np.arange(count), make)
 
 
-def _anchor_rows(sim: Simulation, state: RunState) -> Tensor:
+def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
     """Return the index of the global model that each client would receive or choose, [K]."""
     everyone = np.arange(len(sim.clients))
     if not sim.hooks.clients_choose:
@@ -93,26 +93,26 @@ def _anchor_rows(sim: Simulation, state: RunState) -> Tensor:
 
     def choices(ids: IntArray) -> Tensor:
         own = take(parts, torch.from_numpy(ids))
-        return chosen_rows(sim, state.server.anchor, evaluation_plan(state, ids), own)
+        return choose_best_models(sim, state.server.anchor, plan_evaluation(state, ids), own)
 
-    return torch.cat([choices(ids) for ids in consecutive_blocks(len(everyone), len(sim.start))])
+    return torch.cat([choices(ids) for ids in split_row_indices(len(everyone), len(sim.start))])
 
 
 def _of_table(
     strategy: Strategy, table: ClientTable, anchor: Tensor, rows: Tensor, ids: IntArray
 ) -> Tensor:
     """Derive the models of the clients `ids` from their stored states and the global models."""
-    return models_of(strategy, table.take(ids), broadcast_rows(anchor, rows[ids]))
+    return derive_client_models(strategy, table.take(ids), broadcast_rows(anchor, rows[ids]))
 
 
-def evaluation_plan(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
+def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
     """Return the plan by which these clients evaluate a model after a round, without steps."""
     nothing = np.zeros_like(ids)
     steps, nobody = nothing, nothing > 0
     return RoundPlan(state.round_index, state.steps, ids, ids, steps, nobody, scores=scores)
 
 
-def models_of(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
+def derive_client_models(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
     """Return the models [S, P] that clients derive from their states and received models [S, P].
 
     Each is the start of the client's next round, unless the inner optimizer has another output.
@@ -121,7 +121,7 @@ def models_of(strategy: Strategy, states: ClientState, received: Tensor) -> Tens
     return torch.vmap(strategy.inner.output)(states.inner, starts)
 
 
-def companion_models(
+def derive_personalized_models(
     companion: Companion | None, states: ClientState, received: Tensor, parts: LocalParts
 ) -> tuple[Tensor, LocalParts] | None:
     """Return the clients' personalized models, [S, P], and the other parts of these models.
@@ -139,13 +139,13 @@ def companion_models(
     return models, parts if buffers == () else parts._replace(buffers=buffers)
 
 
-def have_own_rows(sim: Simulation, state: RunState) -> bool:
+def can_client_models_differ(sim: Simulation, state: RunState) -> bool:
     """Return whether any row of `client_models` may differ from a single broadcast model."""
-    alone = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_own_models(sim)
+    alone = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_per_client_models(sim)
     return len(state.server.anchor) > 1 or alone
 
 
-def has_own_models(sim: Simulation) -> bool:
+def has_per_client_models(sim: Simulation) -> bool:
     """Return whether clients evaluate per-client models instead of the broadcast model."""
     mixing, inner = sim.strategy.mixing, sim.strategy.inner
     return sim.hooks.clients_choose or mixing.memory(sim.start) != () or inner.averages

@@ -17,7 +17,7 @@ from fedlocal.objective.metrics import Evaluated, Metric, Undefined
 from fedlocal.objective.widening import call_widened
 from fedlocal.rounds.directions import find_metric_direction
 from fedlocal.rounds.model_metric import ModelMetric
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.device import to_float64
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -148,7 +148,7 @@ class OwnMetrics:
         for key, like in metric.metric_state.items():
             total = sum(torch.tensor(state[key], dtype=like.dtype) for state in states)
             setattr(metric, key, total.to(like.device))  # type: ignore[union-attr]
-        with _without_warnings():
+        with _suppress_warnings():
             value = float(metric.compute())
         finite = all(total.isfinite().all() for total in metric.metric_state.values())
         return None if isnan(value) and finite else value
@@ -164,7 +164,7 @@ class OwnMetrics:
             _state(metric, outputs[part], targets[part])
             for part in (slice(half), slice(half, None))
         ]
-        sums = _is_sum(_state(metric, outputs, targets), halves)
+        sums = _is_state_additive(_state(metric, outputs, targets), halves)
         if not sums:
             log.warning(
                 "the metric %s cannot be summed over clients; client_%s_pooled stays empty",
@@ -231,7 +231,7 @@ def _by_update(metric: Any, outputs: Tensor, targets: Tensor) -> Any:
     """Compute a stateful metric on one set by calling `reset`, `update` and `compute`."""
     if hasattr(metric, "to"):
         metric = metric.to(outputs.device)
-    with _without_warnings():
+    with _suppress_warnings():
         warnings.filterwarnings("error", UNDEFINED, UserWarning)
         try:
             metric.reset()
@@ -242,7 +242,7 @@ def _by_update(metric: Any, outputs: Tensor, targets: Tensor) -> Any:
 
 
 @contextmanager
-def _without_warnings() -> Iterator[None]:
+def _suppress_warnings() -> Iterator[None]:
     """Suppress warnings of torchmetrics, which would come for every client in every round."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", category=UserWarning)
@@ -251,19 +251,19 @@ def _without_warnings() -> Iterator[None]:
 
 def _state(metric: Any, outputs: Tensor, targets: Tensor) -> dict[str, Any]:
     """Return the state of a metric after one set; {} where it has none that can be read."""
-    with _without_warnings():
+    with _suppress_warnings():
         metric.reset()
         call_widened(metric.update, outputs.clone(), targets.clone())
     return dict(getattr(metric, "metric_state", {}))
 
 
-def _is_sum(whole: dict[str, Any], halves: list[dict[str, Any]]) -> bool:
+def _is_state_additive(whole: dict[str, Any], halves: list[dict[str, Any]]) -> bool:
     """Return whether the states are tensors of one shape that add up to the whole set's state."""
     for key, total in whole.items():
         parts = [half[key] for half in halves]
         if not all(isinstance(t, Tensor) and t.shape == total.shape for t in (total, *parts)):
             return False
-        if not torch.allclose(sum(map(in_float64, parts)), in_float64(total)):  # type: ignore[arg-type]
+        if not torch.allclose(sum(map(to_float64, parts)), to_float64(total)):  # type: ignore[arg-type]
             return False
     return bool(whole)
 

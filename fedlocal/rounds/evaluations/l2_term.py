@@ -6,7 +6,7 @@ from torch import Tensor
 
 from fedlocal.objective.class_means import NearClassMeans
 from fedlocal.objective.gradients import LocalParts
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.coupled_decay import sum_coupled_decay
@@ -36,7 +36,7 @@ def compute_l2_term(sim: Simulation, x: Tensor, parts: LocalParts) -> float:
 def sum_squares(tensors: Iterable[Tensor]) -> float:
     """Return the squared norm of all entries, computed in at least float32."""
     blocks = (block for tensor in tensors for block in tensor.detach().flatten().split(_BLOCK))
-    return float(sum(widen(block).abs().square().sum() for block in blocks))
+    return float(sum(widen_to_float32(block).abs().square().sum() for block in blocks))
 
 
 def _sum_coefficients(sim: Simulation) -> float:

@@ -13,11 +13,11 @@ from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.objective.network.forward import Task
 from fedlocal.objective.network.frozen import (
     compute_checksums,
-    find_changed,
+    find_changed_parameter,
     share_frozen,
     unshare_frozen,
 )
-from fedlocal.rounds.evaluations.batch_scores import select_all
+from fedlocal.rounds.evaluations.batch_scores import to_example_set
 from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.rounds.evaluations.model_metrics import compute_model_metrics
 from fedlocal.rounds.evaluations.model_outputs import outputs
@@ -26,7 +26,7 @@ from fedlocal.rounds.simulation import Simulation
 
 
 @torch.no_grad()
-def score_copies(
+def score_model_copies(
     sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, place: str
 ) -> Scores:
     """Return the scores of the run's model metrics for one model on one set.
@@ -37,15 +37,15 @@ def score_copies(
     if not sim.metrics.of_model or not len(examples.x):
         return {}
     objective = sim.objective
-    task = objective.task or _describe_pairs(objective, x, parts, examples.x)
+    task = objective.task or _build_pair_task(objective, x, parts, examples.x)
     size = sim.evaluate.batch_size
     # The default scores have warned of a set that is scored whole.
     size = size if task.is_rowwise else len(examples.x)
-    batches = cut_batches(task, select_all(objective, examples), size)
+    batches = cut_batches(task, to_example_set(objective, examples), size)
     load = partial(_copy_model, objective, x, parts)
     checksums = compute_checksums(objective.evaluated)
     scores = compute_model_metrics(sim.metrics, load, batches, sim.seed, x.device, place)
-    if changed := find_changed(objective.evaluated, checksums):
+    if changed := find_changed_parameter(objective.evaluated, checksums):
         raise ValueError(
             f"{place}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
             " memory for a copy; do not write to frozen weights, for example by merging adapters"
@@ -53,7 +53,7 @@ def score_copies(
     return scores
 
 
-def _describe_pairs(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
+def _build_pair_task(objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor) -> Task:
     """Build the `Task` that `cut_batches` needs for a model of plain pairs (x, y)."""
     if not objective.separable or has_own_batches(inputs):
         return Task(is_rowwise=objective.separable)

@@ -39,13 +39,13 @@ def compute_model_metrics(
         taken = {*metrics, *metrics.of_model, *scores}
         model = load()
         with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
-            scores |= _compute(metrics, name, model, batches, taken, place)
+            scores |= _run_model_metric(metrics, name, model, batches, taken, place)
         # Two copies of a large model may not fit into memory.
         del model
     return scores
 
 
-def _compute(
+def _run_model_metric(
     metrics: OwnMetrics,
     name: str,
     model: nn.Module,

@@ -45,7 +45,7 @@ def outputs(
 
     `split_rows` states the exceptions. All outputs are NaN if a parameter is not finite.
     """
-    key = evaluation_key(objective, seed, x)
+    key = create_evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
         few = compute_batch(objective, x, other_parts, inputs[:2], key)
         return few.new_full((len(inputs), *few.shape[1:]), nan)
@@ -56,7 +56,7 @@ def outputs(
         keys = (key if key == () else key + number for number in range(len(batches)))
         return torch.cat([output(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
-    if objective.rowwise and key == () and _convolves_on_cpu(objective, inputs):
+    if objective.rowwise and key == () and _is_cpu_convolution(objective, inputs):
         # Cores that share a batch wait for one another at every operation, and for long where other
         # programs run. So each takes batches of its own, unless the model has code of the user,
         # which may keep state.
@@ -66,9 +66,11 @@ def outputs(
         # A model may depend on the layout, or fail.
         with suppress(RuntimeError):
             size = batch_size if shared else min(batch_size, PICTURES)
-            joined = _in_parts(each, output, inputs, size)
+            joined = _compute_in_batches(each, output, inputs, size)
     if objective.separable and joined is None:
-        joined = _in_parts(lambda parts: [*map(output, parts)], output, inputs, batch_size)
+        joined = _compute_in_batches(
+            lambda parts: [*map(output, parts)], output, inputs, batch_size
+        )
     if joined is not None:
         return joined
     if len(inputs) > batch_size:
@@ -83,13 +85,13 @@ def compute_batch(
     return restore_batch_axis(objective.output(x, parts, inputs, key), inputs)
 
 
-def _convolves_on_cpu(objective: Objective, inputs: Tensor) -> bool:
+def _is_cpu_convolution(objective: Objective, inputs: Tensor) -> bool:
     layers = objective.evaluated.modules()
     on_cpu = inputs.device.type == "cpu" and inputs.dim() == 4
     return on_cpu and any(isinstance(layer, nn.Conv2d) for layer in layers)
 
 
-def _in_parts(
+def _compute_in_batches(
     each: Callable[[Sequence[Tensor]], list[Tensor]],
     usual: Callable[[Tensor], Tensor],
     inputs: Tensor,
@@ -153,6 +155,6 @@ class _ViewsAsCopies(TorchFunctionMode):
         return (Tensor.reshape if reshapes else func)(*args, **(kwargs or {}))
 
 
-def evaluation_key(objective: Objective, seed: int, like: Tensor) -> Tree:
+def create_evaluation_key(objective: Objective, seed: int, like: Tensor) -> Tree:
     """Return the random key for eval mode; () if evaluation draws no random numbers."""
     return torch.tensor(seed, device=like.device) if objective.random[1] else ()

@@ -18,7 +18,7 @@ from fedlocal.objective.accuracy import Count, count_right
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import R2, Evaluated
 from fedlocal.objective.scoring.decision import ScoredSet
-from fedlocal.objective.scoring.inference import interpret
+from fedlocal.objective.scoring.inference import interpret_outputs
 from fedlocal.objective.scoring.metric_counts import MetricCounts
 from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.objective.widening import call_widened
@@ -30,10 +30,10 @@ from fedlocal.rounds.evaluations.batched_metrics import (
 )
 from fedlocal.rounds.evaluations.batching import DEFAULT_BATCH_SIZE
 from fedlocal.rounds.evaluations.extra_metrics import NO_METRICS, OwnMetrics, State, value_of
-from fedlocal.rounds.evaluations.model_outputs import evaluation_key, outputs
+from fedlocal.rounds.evaluations.model_outputs import create_evaluation_key, outputs
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_number, check_whole
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.checks import check_integer, check_number
+from fedlocal.utils.device import to_float64
 from fedlocal.vectors.rng import Purpose, generator
 
 
@@ -80,8 +80,8 @@ class Evaluate:
                 f"evaluate.client_fraction must be in (0, 1), got {self.client_fraction}; for"
                 " example 0.2"
             )
-        check_whole("evaluate.client_limit", self.client_limit, 0, "; 0 evaluates all clients")
-        check_whole("evaluate.fine_tune_steps", self.fine_tune_steps, 0)
+        check_integer("evaluate.client_limit", self.client_limit, 0, "; 0 evaluates all clients")
+        check_integer("evaluate.fine_tune_steps", self.fine_tune_steps, 0)
 
     def subset(self, x: Tensor, y: Tensor, held: IntArray, seed: int) -> "Examples":
         """Return the clients' examples that the train loss is measured on."""
@@ -186,7 +186,7 @@ def score_in_parts(
         values, count = score_outputs(objective, evaluated, NO_METRICS, "", part_seed)
         return PartScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
-    values, count = sum_parts(
+    values, count = combine_part_scores(
         scored(group, rows)
         for group, size in zip(groups, sizes, strict=True)
         for rows in _slice_parts(group.x, size)
@@ -213,10 +213,10 @@ def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
 
 def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
     """Return the denominator of a mean loss; the metrics may count other targets."""
-    return float(in_float64(target_weights(loss, targets)).sum())
+    return float(to_float64(target_weights(loss, targets)).sum())
 
 
-def sum_parts(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
+def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
     """Return loss and accuracy of a set from those of its parts."""
     # A set may have millions of parts, so one number of each is kept.
     first, losses, total, weight = next(parts), array("d"), Count(0, 0), 0.0
@@ -269,7 +269,7 @@ def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evalu
     if isinstance(targets, LazyWindows):
         # Metrics receive an ordinary tensor, which is small compared with the outputs.
         targets = targets.clone()
-    return interpret(objective.decision, objective.loss, output, targets)
+    return interpret_outputs(objective.decision, objective.loss, output, targets)
 
 
 def score_outputs(
@@ -278,7 +278,7 @@ def score_outputs(
     """Return `score_predictions` with the objective's loss and its random numbers."""
 
     def compute_loss(output: Tensor, targets: Tensor) -> Tensor:
-        with objective.drawn_from(evaluation_key(objective, seed, output)):
+        with objective.drawn_from(create_evaluation_key(objective, seed, output)):
             return objective.loss(output, targets)
 
     return score_predictions(compute_loss, evaluated, metrics, place)

@@ -29,8 +29,8 @@ class UnequalBatches:
         """All batches with one row for each example; None if no target can mark the padding."""
         if (padding := self._find_padding()) is None:
             return None
-        outputs = _pad([part.outputs for part in self._parts], 0)
-        targets = _pad([part.targets for part in self._parts], padding)
+        outputs = _pad_and_concatenate([part.outputs for part in self._parts], 0)
+        targets = _pad_and_concatenate([part.targets for part in self._parts], padding)
         if not any((part.targets == padding).any() for part in self._parts):
             # Code that has never met this target may index by it, which is fatal on a GPU.
             outputs = outputs.cpu()
@@ -47,8 +47,8 @@ class UnequalBatches:
         )
         has_value = False
         for part, outputs, targets in each:
-            before = _try_value(function, part)
-            after = _try_value(function, part._replace(outputs=outputs, targets=targets))
+            before = _try_metric(function, part)
+            after = _try_metric(function, part._replace(outputs=outputs, targets=targets))
             if before is None and after is None:
                 continue
             if before is None or after is None or not isclose(before, after, rel_tol=1e-5):
@@ -68,7 +68,7 @@ class UnequalBatches:
         return NOTHING if rule.ignored is None else rule.ignored
 
 
-def _try_value(function: Callable[[Evaluated], float], part: Evaluated) -> float | None:
+def _try_metric(function: Callable[[Evaluated], float], part: Evaluated) -> float | None:
     try:
         value = function(part)
     except Exception:  # Functions of users may raise anything.
@@ -76,7 +76,7 @@ def _try_value(function: Callable[[Evaluated], float], part: Evaluated) -> float
     return None if isnan(value) else value
 
 
-def _pad(tensors: list[Tensor], value: int) -> Tensor:
+def _pad_and_concatenate(tensors: list[Tensor], value: int) -> Tensor:
     """Concatenate tensors after padding the end of every axis but the first."""
     sizes = [len(one) for one in tensors]
     shape = map(max, zip(*(one.shape[1:] for one in tensors), strict=True))

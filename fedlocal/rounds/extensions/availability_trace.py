@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.machines.first_line import read_named
+from fedlocal.data.tables.machines.first_line import read_with_header_hint
 from fedlocal.rounds.extensions.availability import Availability
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
-from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_json
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_json
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 from fedlocal.vectors.trees import Tree
@@ -152,11 +152,11 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
     start = read_bytes(file)[:SAMPLE_BYTES]
     mark, encoding = find_encoding(start)
     if start.startswith(b"\x80"):
-        columns, count = _of_fedscale(file, _unpickled(file))
+        columns, count = _parse_fedscale_trace(file, _load_plain_pickle(file))
     elif start[mark:].decode(encoding, "replace").lstrip().startswith("{"):
-        columns, count = _of_fedscale(file, read_json(file))
+        columns, count = _parse_fedscale_trace(file, read_json(file))
     else:
-        columns, count = _of_table(file)
+        columns, count = _read_table_trace(file)
     entries, starts, ends, periods = columns
     order = np.argsort(entries, kind="stable")
     if repeat_seconds is not None:
@@ -170,9 +170,9 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
 Columns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
 
 
-def _of_table(file: Path) -> tuple[Columns, int | None]:
+def _read_table_trace(file: Path) -> tuple[Columns, int | None]:
     """Read a table's intervals and its number of clients, which is None for integer ids."""
-    frame = read_named(file, COLUMNS).frame
+    frame = read_with_header_hint(file, COLUMNS).frame
     names = [str(name).lower() for name in frame]
     if names == ["column 1", "column 2", "column 3"]:
         names = COLUMNS
@@ -198,12 +198,12 @@ def _of_table(file: Path) -> tuple[Columns, int | None]:
     return (ids.astype(np.int64), *times), None if by_id else int(ids.max()) + 1
 
 
-def _of_fedscale(file: Path, stored: Any) -> tuple[Columns, int]:
+def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
     """Return the intervals of a trace in FedScale's format, and its number of clients."""
     entries: list[int] = []
     times: list[tuple[float, float, float]] = []
     advice = "it needs for each client the lists active and inactive, and finish_time"
-    with parsing(file, "a trace of availability", advice):
+    with explain_parse_errors(file, "a trace of availability", advice):
         if not isinstance(stored, Mapping) or not stored:
             raise ValueError("no clients")
         for entry, device in enumerate(stored.values()):
@@ -233,7 +233,7 @@ class _Plain(pickle.Unpickler):
         raise pickle.UnpicklingError(f"it holds a {module_name}.{global_name}")
 
 
-def _unpickled(file: Path) -> Any:
+def _load_plain_pickle(file: Path) -> Any:
     advice = "only dictionaries, lists and numbers are read; write them as JSON"
-    with parsing(file, "a pickled trace", advice):
+    with explain_parse_errors(file, "a pickled trace", advice):
         return _Plain(io.BytesIO(read_bytes(file))).load()

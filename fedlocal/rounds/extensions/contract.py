@@ -7,7 +7,13 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from fedlocal.rounds.extensions.base import Arrival, Extension, Outcome, RoundHooks, defined
+from fedlocal.rounds.extensions.base import (
+    Arrival,
+    Extension,
+    Outcome,
+    RoundHooks,
+    list_overridden_hooks,
+)
 from fedlocal.rounds.run_state import Answers, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
@@ -26,7 +32,9 @@ def points_of(sim: Simulation) -> RoundHooks:
 
     return RoundHooks(
         *(
-            tuple(method(each, point) for each in sim.extensions if defined(each, point))
+            tuple(
+                method(each, point) for each in sim.extensions if list_overridden_hooks(each, point)
+            )
             for point in RoundHooks._fields
         )
     )

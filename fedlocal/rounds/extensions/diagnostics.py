@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.cohort import gradients_at
-from fedlocal.rounds.evaluations.evaluated_model import client_models, consensus, of_honest
+from fedlocal.rounds.cohort import compute_cohort_gradients
+from fedlocal.rounds.evaluations.evaluated_model import client_models, consensus, select_honest_rows
 from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.server import ReceivedUpdates, staleness
@@ -83,13 +83,15 @@ def diagnose(
     """
     asked, columns = (sim.find(Diagnostics) or Diagnostics(())).names, {}
     if due and OF_GRADIENTS.intersection(asked) and sim.train is not None:
-        columns |= _of_gradients(_gradients(sim, state))
+        columns |= _summarize_gradients(_gradients(sim, state))
     if due and "consensus_distance" in asked:
-        columns["consensus_distance"] = _spread(of_honest(sim, client_models(sim, state)))
+        columns["consensus_distance"] = _compute_total_variance(
+            select_honest_rows(sim, client_models(sim, state))
+        )
     if asked and received is not None:
         columns["staleness"] = float(received.ages.mean()) + staleness(sim)
     if received is not None and OF_UPDATES.intersection(asked):
-        columns |= _of_updates(_updates(sim, received))
+        columns |= _summarize_updates(_decode_honest_updates(sim, received))
     return {name: columns.get(name) for name in asked}
 
 
@@ -106,10 +108,10 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
     nothing = np.zeros_like(clients)
     plan = RoundPlan(0, 0, clients, clients, nothing, nothing > 0)
     parts = take(parts, torch.from_numpy(clients))
-    return gradients_at(sim, plan, x.expand(len(clients), -1), parts)
+    return compute_cohort_gradients(sim, plan, x.expand(len(clients), -1), parts)
 
 
-def _updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
+def _decode_honest_updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
     """Decode the updates of the honest members, [S, P]."""
     messages, noise = received.uploads.message, received.noise
     updates = sim.strategy.uplink.decode_rows(messages, noise, len(sim.start))
@@ -118,15 +120,18 @@ def _updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
     return updates[torch.from_numpy(np.isin(received.members, sim.honest)).to(updates.device)]
 
 
-def _of_gradients(gradients: Tensor | None) -> dict[str, float | None]:
+def _summarize_gradients(gradients: Tensor | None) -> dict[str, float | None]:
     if gradients is None:
         return {}
     total = float(gradients.sum(0).square().sum())
     diversity = float(gradients.square().sum()) / total if total else None
-    return {"gradient_diversity": diversity, "gradient_variance": _spread(gradients)}
+    return {
+        "gradient_diversity": diversity,
+        "gradient_variance": _compute_total_variance(gradients),
+    }
 
 
-def _of_updates(updates: Tensor) -> dict[str, float | None]:
+def _summarize_updates(updates: Tensor) -> dict[str, float | None]:
     if len(updates) == 0:
         return {}
     mean, norms = updates.mean(0), length(updates)
@@ -138,7 +143,7 @@ def _of_updates(updates: Tensor) -> dict[str, float | None]:
     }
 
 
-def _spread(rows: Tensor) -> float:
+def _compute_total_variance(rows: Tensor) -> float:
     """Return the mean squared distance of the rows to their mean."""
     mean = rows.mean(0)
     # In blocks: rows may be an expanded view, whose distances must not become a full matrix.

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
-from fedlocal.rounds.messages.packing import dense_layout, nbytes
-from fedlocal.rounds.messages.summed import decoded
+from fedlocal.rounds.messages.packing import build_dense_layout, nbytes
+from fedlocal.rounds.messages.summed import decode_uploads
 from fedlocal.rounds.metrics import EPSILON
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.sampling import Attendance
@@ -31,7 +31,7 @@ class Polls(Extension):
         clients = np.union1d(record.clients, now.plan.asked)
         models = server.anchor[: max(sim.messages.shared, 1)]
         messages = (models, server.buffers), sim.start[:1]
-        down, up = (nbytes(dense_layout(one), sim.start.dtype) for one in messages)
+        down, up = (nbytes(build_dense_layout(one), sim.start.dtype) for one in messages)
         asked, invited = np.isin(clients, now.plan.asked), np.isin(clients, record.clients)
 
         def with_others(values: IntArray, each: int = 0) -> IntArray:
@@ -63,7 +63,7 @@ class SamplerFeedback(Extension):
         in_time = ~np.isin(answers.members, plan.late)
         clients, losses, norms = answers.members[in_time], np.zeros(0), np.zeros(0)
         if (uploads := answers.uploads) is not None:
-            changes = decoded(sim.strategy, uploads, answers.noise, len(sim.start))
+            changes = decode_uploads(sim.strategy, uploads, answers.noise, len(sim.start))
             losses = uploads.loss.cpu().double().numpy()[in_time]
             norms = length(changes).cpu().double().numpy()[in_time]
         sizes, passes = sim.clients.sizes[clients], plan.steps_of(clients)

@@ -5,13 +5,13 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.rounds.extensions.base import Outcome
-from fedlocal.rounds.server import LateUpdates, ReceivedUpdates, by_targets, staleness
+from fedlocal.rounds.server import LateUpdates, ReceivedUpdates, staleness, weigh_by_targets
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round
 from fedlocal.vectors.trees import Tree, concatenate, take
 
 
-def with_late(sim: Simulation, now: Outcome) -> Outcome:
+def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
     """Add the previous round's late updates to this round, and store this round's late updates."""
     before, plan, received = now.before.late, now.plan, now.received
     counted, kept = [] if before == () else [before.received], ()
@@ -23,7 +23,7 @@ def with_late(sim: Simulation, now: Outcome) -> Outcome:
             kept = LateUpdates(_part(received, is_late, age=1), last - plan.duration_bounds[1])
         if not is_late.all():
             counted.append(_part(received, ~is_late))
-    received = _joined(sim, plan.round_index, counted)
+    received = _concatenate_updates(sim, plan.round_index, counted)
     return now._replace(after=now.after._replace(late=kept), received=received)
 
 
@@ -35,7 +35,7 @@ def _part(received: ReceivedUpdates, rows: NDArray[np.bool_], age: int = 0) -> R
     return ReceivedUpdates(received.members[rows], uploads, noise, info, received.ages[rows] + age)
 
 
-def _joined(
+def _concatenate_updates(
     sim: Simulation, round_index: int, all_received: list[ReceivedUpdates]
 ) -> ReceivedUpdates | None:
     """Join updates into those of this round."""
@@ -62,7 +62,7 @@ def _joined(
         staleness=torch.from_numpy(ages + staleness(sim)).to(last.weights),
         batch_sizes=torch.from_numpy(sim.widths[members]).to(last.weights),
     )
-    return ReceivedUpdates(members, uploads, noise, by_targets(sim, info, uploads), ages)
+    return ReceivedUpdates(members, uploads, noise, weigh_by_targets(sim, info, uploads), ages)
 
 
 def _tensors(received: ReceivedUpdates) -> Tree:

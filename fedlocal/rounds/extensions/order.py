@@ -8,7 +8,13 @@ from fedlocal.rounds.directions import TRAIN_OBJECTIVE
 from fedlocal.rounds.evaluations.l2_term import has_objective_column
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.availability import AvailabilityFilter
-from fedlocal.rounds.extensions.base import OF_COHORTS, Extension, RoundHooks, defined, has_cohorts
+from fedlocal.rounds.extensions.base import (
+    OF_COHORTS,
+    Extension,
+    RoundHooks,
+    has_cohorts,
+    list_overridden_hooks,
+)
 from fedlocal.rounds.extensions.deadline import StillBusy, WithinDeadline
 from fedlocal.rounds.extensions.diagnostics import NAMES, Diagnostics
 from fedlocal.rounds.extensions.faults import Failures
@@ -75,31 +81,34 @@ def attach_extensions(sim: Simulation, users: Sequence[Extension]) -> Simulation
     Raises:
         ValueError: An extension is incompatible with the run.
     """
-    sim = replace(sim, extensions=tuple(sorted([*users, *IMPLIED], key=_place)))
+    sim = replace(sim, extensions=tuple(sorted([*users, *IMPLIED], key=_find_order_index)))
     for extension in sim.extensions:
         extension.check(sim)
     sim = replace(sim, extensions=tuple(each for each in sim.extensions if each.is_in(sim)))
     names = [get_stored_name(extension) for extension in sim.extensions]
-    for extension in of_users(sim):
+    for extension in list_custom_extensions(sim):
         if names.count(name := type(extension).__name__) > 1:
             raise ValueError(f"two extensions are called {name}; give one class another name")
-        _check_own(sim, extension)
+        _check_custom_extension(sim, extension)
     return sim
 
 
-def of_users(sim: Simulation) -> list[Extension]:
+def list_custom_extensions(sim: Simulation) -> list[Extension]:
     """Return the extensions of a run that are not fedlocal's."""
-    return [each for each in sim.extensions if ORDER[_place(each)] is Extension]
+    return [each for each in sim.extensions if ORDER[_find_order_index(each)] is Extension]
 
 
-def _place(extension: Extension) -> int:
+def _find_order_index(extension: Extension) -> int:
     kinds = [kind for kind in ORDER if kind is not Extension and isinstance(extension, kind)]
     return ORDER.index(kinds[0] if kinds else Extension)
 
 
-def _check_own(sim: Simulation, extension: Extension) -> None:
+def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
     """Refuse an extension that would not be called, or would make the run's numbers wrong."""
-    name, points = f"extension {type(extension).__name__}", defined(extension, *RoundHooks._fields)
+    name, points = (
+        f"extension {type(extension).__name__}",
+        list_overridden_hooks(extension, *RoundHooks._fields),
+    )
     for method, value in vars(type(extension)).items():
         meant = get_close_matches(method, RoundHooks._fields, 1, 0.85)
         if meant and meant[0] not in points and callable(value) and not method.startswith("_"):
@@ -111,7 +120,7 @@ def _check_own(sim: Simulation, extension: Extension) -> None:
             f"{name} has {points[0]}, which privacy does not account for; in a private run an"
             " extension may only measure"
         )
-    if not has_cohorts(sim) and (lacking := defined(extension, *OF_COHORTS)):
+    if not has_cohorts(sim) and (lacking := list_overridden_hooks(extension, *OF_COHORTS)):
         raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
     others = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
     columns = extension.columns(sim)

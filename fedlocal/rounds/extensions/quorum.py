@@ -8,7 +8,7 @@ import numpy as np
 from fedlocal.rounds.clock import FloatArray
 from fedlocal.rounds.cohort import local_steps
 from fedlocal.rounds.extensions.base import Extension
-from fedlocal.rounds.extensions.deadline import deadline_of, longest_messages
+from fedlocal.rounds.extensions.deadline import compute_max_traffic, get_deadline
 from fedlocal.rounds.ledger import RoundRecord
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
@@ -32,7 +32,7 @@ class AtQuorum(Extension):
             raise ValueError(
                 f"a quorum of {quorum.clients} clients is more than K={len(sim.clients)}; lower it"
             )
-        if (seconds := deadline_of(sim).seconds) is not None:
+        if (seconds := get_deadline(sim).seconds) is not None:
             raise ValueError(
                 f"deadline.seconds={seconds} and period={quorum} would both end a round; leave one"
                 " of the two out"
@@ -43,12 +43,12 @@ class AtQuorum(Extension):
         if quorum is None or len(who) == 0:
             return plan
         clock, t, overlapped = sim.timer, plan.round_index, sim.strategy.timing is Timing.OVERLAPPED
-        up, down = longest_messages(sim, plan)
+        up, down = compute_max_traffic(sim, plan)
         work = RoundRecord(t, who, plan.steps, up, down, overlapped, delay=sim.hooks.delay)
         # Messages that travel during the steps come neither before nor after them.
         waits = not (work.overlapped or work.delay)
         begins, upload = (waits * clock.travel_seconds(who, each) for each in (down, up))
-        finishes = begins + _compute_seconds(sim, state, plan)
+        finishes = begins + _compute_training_seconds(sim, state, plan)
         stop = quorum.stop(finishes, len(plan.invited))
         steps = clock.steps_within(stop - begins, who, plan.steps, t, sim.seed)
         # A client that stops before its first shared step has nothing to send.
@@ -60,7 +60,7 @@ class AtQuorum(Extension):
         return plan._replace(members=who[kept], steps=steps[kept], duration_bounds=(end, end))
 
 
-def _compute_seconds(sim: Simulation, state: RunState, plan: RoundPlan) -> FloatArray:
+def _compute_training_seconds(sim: Simulation, state: RunState, plan: RoundPlan) -> FloatArray:
     """Return how long each member computes, [S]; until the period's limit if that cuts it short."""
     who, t, limit = plan.members, plan.round_index, sim.strategy.period.seconds_limit
     seconds = sim.timer.compute_seconds(who, plan.steps, t, sim.seed)

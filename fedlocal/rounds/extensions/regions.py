@@ -7,10 +7,10 @@ from typing import NamedTuple, cast
 import numpy as np
 import torch
 
-from fedlocal.rounds.clock.regions import region_ends, region_travel_seconds
+from fedlocal.rounds.clock.regions import compute_region_end_times, compute_region_transfer
 from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
 from fedlocal.rounds.extensions.base import Extension, Outcome, has_cohorts
-from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.goal import has_spent_budget
 from fedlocal.rounds.ledger import REGION_BYTES, RegionRecord
 from fedlocal.rounds.run_state import RunState, ServerState
@@ -66,7 +66,7 @@ class RegionLinks(Extension):
                     f"{slot}={part} needs one server that receives the updates of all clients in"
                     f" every round, and {name} has one for each region; leave one of the two out"
                 )
-        if setting := _on_one_clock(sim):
+        if setting := _find_shared_clock_setting(sim):
             raise ValueError(
                 f"{setting} needs one clock for all clients, but with {name} each region has its"
                 " own clock; leave it out"
@@ -85,7 +85,9 @@ class RegionLinks(Extension):
         moved = size * (after.up - before.up), size * (after.down - before.down)
         record = now.record._replace(regions=RegionRecord(sim.once(regions_of), *moved))
         if has_cohorts(sim):
-            after = after._replace(seconds=region_ends(sim.timer, record, sim.seed, before.seconds))
+            after = after._replace(
+                seconds=compute_region_end_times(sim.timer, record, sim.seed, before.seconds)
+            )
             now = now._replace(after=now.after._replace(sim_seconds=float(after.seconds.max())))
         alone = has_cohorts(sim) and len(after.up) == 1
         is_last = now.after.round_index == sim.rounds or has_spent_budget(sim.goal, now.after)
@@ -105,7 +107,7 @@ class RegionLinks(Extension):
         Messages that regions have sent since the last call depart at `state.sim_seconds`.
         """
         up, down, arrives = (each.copy() for each in self.kept(state))
-        travel = region_travel_seconds(sim.timer, np.full(len(up), sim.messages.model.nbytes))
+        travel = compute_region_transfer(sim.timer, np.full(len(up), sim.messages.model.nbytes))
         leaves = (_sent(sim, state) > up) & np.isinf(arrives)
         arrives[leaves] = state.sim_seconds + travel[leaves]
         mixing, server = cast(AsynchronousRegions, sim.strategy.mixing), state.server
@@ -140,10 +142,10 @@ def _answered(sim: Simulation, server: ServerState, region: int) -> ServerState:
     return server._replace(anchor=torch.where(inside[:, None], model, server.anchor), mixing=state)
 
 
-def _on_one_clock(sim: Simulation) -> str:
+def _find_shared_clock_setting(sim: Simulation) -> str:
     """Return a setting that begins or ends the work of all clients at a common second; or ""."""
     period, availability = sim.strategy.period, availability_of(sim)
-    if (seconds := deadline_of(sim).seconds) is not None:
+    if (seconds := get_deadline(sim).seconds) is not None:
         return f"deadline.seconds={seconds}"
     if (
         period.seconds_limit < inf

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.cohort import local_steps, train_cohort, work_of
+from fedlocal.rounds.cohort import build_cohort_work, local_steps, train_cohort
 from fedlocal.rounds.evaluations.scoring import Examples
 from fedlocal.rounds.extensions.base import Extension, Outcome
 from fedlocal.rounds.ranks.group import SpansRanks
@@ -16,7 +16,9 @@ from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import repeat
 
 
-def split_root(count: int, valid: Examples | None, seed: int) -> tuple[Examples, Examples | None]:
+def split_root_dataset(
+    count: int, valid: Examples | None, seed: int
+) -> tuple[Examples, Examples | None]:
     """Return examples for the server, drawn from the validation set, and the rest of that set.
 
     Raises:
@@ -60,7 +62,7 @@ class ServerTrains(Extension):
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         if now.received is None:
             return now
-        change = own_change(sim, now.before, now.plan)
+        change = compute_server_update(sim, now.before, now.plan)
         if isinstance(sim.population, SpansRanks):
             # All ranks need the same bits, which training on a GPU does not guarantee.
             (of_first,) = sim.population.ranks.move([change], source=0, target=None)
@@ -82,7 +84,7 @@ def of_server(sim: Simulation) -> Simulation:
     return replace(alone, objective=objective, seed=seed, restart_seed=None)
 
 
-def own_change(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
+def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     """Return the change of the server's model after a round of plain local steps, [P].
 
     Args:
@@ -104,5 +106,7 @@ def own_change(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
     if state.server.buffers != ():
         client = client._replace(own=client.own._replace(buffers=state.server.buffers))
     broadcast = Broadcast(state.server.anchor, alone.strategy.inner.control(sim.start), ())
-    _, uploads = train_cohort(alone, repeat(client, 1), broadcast, work_of(alone, own_plan))
+    _, uploads = train_cohort(
+        alone, repeat(client, 1), broadcast, build_cohort_work(alone, own_plan)
+    )
     return uploads.message.values[0]

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import torch
 
 from fedlocal.rounds.extensions.base import Extension, Outcome
-from fedlocal.rounds.messages.packing import each_nbytes, nbytes
+from fedlocal.rounds.messages.packing import count_bytes_per_message, nbytes
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import ForwardsUpdates
@@ -30,6 +30,8 @@ class SentStacks(Extension):
         if now.before.broadcast == ():
             return now
         layout, dtype = sim.strategy.downlink.layout(len(sim.start)), sim.start.dtype
-        omitted = nbytes(layout, dtype) - each_nbytes(now.before.broadcast, layout, dtype, 1)
+        omitted = nbytes(layout, dtype) - count_bytes_per_message(
+            now.before.broadcast, layout, dtype, 1
+        )
         down = now.record.downlink_bytes - omitted * now.plan.current
         return now._replace(record=now.record._replace(downlink_bytes=down))

@@ -47,29 +47,31 @@ class Header(NamedTuple):
     loss: float = 0.0
 
 
-def dense_layout(tree: Tree) -> Tree:
+def build_dense_layout(tree: Tree) -> Tree:
     """Return the layout that sends every tensor of a tree uncompressed."""
     return tree_map(lambda t: Field(t.numel()), tree)
 
 
 def nbytes(layout: Tree, dtype: torch.dtype) -> int:
     """Return the length of a message in bytes, header and all optional parts included."""
-    return OVERHEAD + _body_bytes(layout, dtype)
+    return OVERHEAD + _count_body_bytes(layout, dtype)
 
 
-def optional_nbytes(layout: Tree, dtype: torch.dtype) -> int:
+def count_optional_bytes(layout: Tree, dtype: torch.dtype) -> int:
     """Return the length of all optional parts of a message in bytes."""
     if isinstance(layout, Field):
         return 0
     if isinstance(layout, OptionalField):
-        return _body_bytes(layout.body, dtype)
-    return sum(optional_nbytes(part, dtype) for part in layout)
+        return _count_body_bytes(layout.body, dtype)
+    return sum(count_optional_bytes(part, dtype) for part in layout)
 
 
-def each_nbytes(messages: Tree, layout: Tree, dtype: torch.dtype, count: int) -> NDArray[np.int64]:
+def count_bytes_per_message(
+    messages: Tree, layout: Tree, dtype: torch.dtype, count: int
+) -> NDArray[np.int64]:
     """Return the length of each of `count` messages, whose tensors are [count, ...], in bytes."""
     whole = np.full(count, nbytes(layout, dtype))
-    return whole - _omitted_bytes(messages, layout, dtype)
+    return whole - _count_omitted_bytes(messages, layout, dtype)
 
 
 def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
@@ -81,9 +83,9 @@ def pack(header: Header, tree: Tree, layout: Tree, dtype: torch.dtype) -> bytes:
         layout: A `Field` per tensor.
         dtype: Dtype of the floating-point fields.
     """
-    fields = list(_packed(tree, layout, dtype))
+    fields = list(_pack_tree(tree, layout, dtype))
     head = HEADER.pack(MAGIC, VERSION, DTYPES[dtype][0], *header)
-    return b"".join([head, _checksum(head, fields), *fields])
+    return b"".join([head, _compute_checksum(head, fields), *fields])
 
 
 def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]:
@@ -94,7 +96,7 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
             its limit.
     """
     longest = nbytes(layout, dtype)
-    shortest = longest - optional_nbytes(layout, dtype)
+    shortest = longest - count_optional_bytes(layout, dtype)
     if not shortest <= len(data) <= longest:
         wanted = str(longest) if shortest == longest else f"{shortest} to {longest}"
         raise ValueError(f"a message of {wanted} bytes was expected, got {len(data)}")
@@ -105,9 +107,9 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
         raise ValueError(f"not a version {VERSION} message: it begins with {data[:3]!r}")
     if code != DTYPES[dtype][0]:
         raise ValueError(f"the message's dtype code is {code}, {DTYPES[dtype][0]} ({dtype}) wanted")
-    if checksum != _checksum(head, [body]):
+    if checksum != _compute_checksum(head, [body]):
         raise ValueError("the message's checksum is wrong: it was damaged in transit")
-    tree, beyond = _unpacked(body, layout, dtype)
+    tree, beyond = _unpack_tree(body, layout, dtype)
     if beyond:
         raise ValueError(f"the message is {len(beyond)} bytes longer than its flags declare")
     return Header(*rest), tree
@@ -137,7 +139,7 @@ def unpack_rows(
         if isinstance(layout, Field):
             field = _repeat_field(layout, count)
             start = end
-            end += _field_bytes(field, dtype)
+            end += _count_field_bytes(field, dtype)
             values = _unpack_field(data[start:end], field, dtype)
             return values.reshape(count, *sample.shape).to(sample.dtype)
         if isinstance(layout, OptionalField):
@@ -158,45 +160,47 @@ def _insert_zero_rows(rows: Tensor, is_given: Tensor) -> Tensor:
     return rows.new_zeros(len(is_given), *rows.shape[1:]).index_put_((is_given,), rows)
 
 
-def _checksum(head: bytes, body: list[memoryview]) -> bytes:
+def _compute_checksum(head: bytes, body: list[memoryview]) -> bytes:
     checksum = zlib.crc32(head)
     for part in body:
         checksum = zlib.crc32(part, checksum)
     return CHECKSUM.pack(checksum)
 
 
-def _body_bytes(layout: Tree, dtype: torch.dtype) -> int:
+def _count_body_bytes(layout: Tree, dtype: torch.dtype) -> int:
     if isinstance(layout, Field):
-        return _field_bytes(layout, dtype)
-    return sum(_body_bytes(part, dtype) for part in layout)
+        return _count_field_bytes(layout, dtype)
+    return sum(_count_body_bytes(part, dtype) for part in layout)
 
 
-def _omitted_bytes(messages: Tree, layout: Tree, dtype: torch.dtype) -> NDArray[np.int64] | int:
+def _count_omitted_bytes(
+    messages: Tree, layout: Tree, dtype: torch.dtype
+) -> NDArray[np.int64] | int:
     """Count the bytes that each message saves by omitting optional parts whose flag is 0."""
     if isinstance(layout, Field):
         return 0
     if not isinstance(layout, OptionalField):
         pairs = zip(messages, layout, strict=True)
-        return sum((_omitted_bytes(part, wanted, dtype) for part, wanted in pairs), 0)
+        return sum((_count_omitted_bytes(part, wanted, dtype) for part, wanted in pairs), 0)
     set_ = messages.flag.reshape(-1).cpu().numpy() != 0
-    inside = _omitted_bytes(messages.body, layout.body, dtype)
-    return np.where(set_, inside, _body_bytes(layout.body, dtype))
+    inside = _count_omitted_bytes(messages.body, layout.body, dtype)
+    return np.where(set_, inside, _count_body_bytes(layout.body, dtype))
 
 
-def _packed(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
+def _pack_tree(tree: Tree, layout: Tree, dtype: torch.dtype) -> Iterator[memoryview]:
     if isinstance(layout, Field):
         yield _pack_field(tree, layout, dtype)
     elif isinstance(layout, OptionalField) and not tree.flag.any():
         yield _pack_field(tree.flag, layout.flag, dtype)
     else:
         for part, wanted in zip(tree, layout, strict=True):
-            yield from _packed(part, wanted, dtype)
+            yield from _pack_tree(part, wanted, dtype)
 
 
-def _unpacked(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree, memoryview]:
+def _unpack_tree(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree, memoryview]:
     """Return the tree at the beginning of the body, and the rest of the body."""
     if isinstance(layout, Field):
-        size = _field_bytes(layout, dtype)
+        size = _count_field_bytes(layout, dtype)
         if len(body) < size:
             raise ValueError(
                 f"a message of more bytes was expected: {size - len(body)} are missing"
@@ -205,18 +209,18 @@ def _unpacked(body: memoryview, layout: Tree, dtype: torch.dtype) -> tuple[Tree,
     parts: list[Tree] = []
     for part in layout:
         if isinstance(layout, OptionalField) and parts and not parts[0].any():
-            parts.append(_nothing(part, dtype))
+            parts.append(_build_zero_tree(part, dtype))
             continue
-        tree, body = _unpacked(body, part, dtype)
+        tree, body = _unpack_tree(body, part, dtype)
         parts.append(tree)
     return (type(layout)(*parts) if hasattr(layout, "_fields") else tuple(parts)), body
 
 
-def _nothing(layout: Tree, dtype: torch.dtype) -> Tree:
-    return _unpacked(memoryview(bytes(_body_bytes(layout, dtype))), layout, dtype)[0]
+def _build_zero_tree(layout: Tree, dtype: torch.dtype) -> Tree:
+    return _unpack_tree(memoryview(bytes(_count_body_bytes(layout, dtype))), layout, dtype)[0]
 
 
-def _field_bytes(field: Field, dtype: torch.dtype) -> int:
+def _count_field_bytes(field: Field, dtype: torch.dtype) -> int:
     bits = field.bits or 8 * DTYPES[dtype][1].itemsize
     return ceil(field.length * bits / 8)
 

@@ -7,16 +7,21 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.rounds.messages.formats import Format, link_noise, server_controls, upload_parts
+from fedlocal.rounds.messages.formats import (
+    Format,
+    draw_link_noise,
+    get_server_controls,
+    get_upload_body,
+)
 from fedlocal.rounds.messages.packing import Header, pack, unpack
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, broadcast_rows
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.compress.shifted import held_after, held_of
+from fedlocal.slots.compress.shifted import build_receiver_copy, update_receiver_copy
 from fedlocal.vectors.rng import Purpose
 from fedlocal.vectors.trees import Tree, take, tree_map
 
 
-def check_messages(sim: Simulation) -> None:
+def check_flower_messages(sim: Simulation) -> None:
     """Raise ValueError if a round of the strategy needs other messages than broadcast and upload.
 
     The exchange of gradients (`Correction.needs_gradient_exchange`) exists on Flower.
@@ -42,7 +47,7 @@ def check_messages(sim: Simulation) -> None:
 def pack_upload(form: Format, upload: Upload, header: Header, dtype: torch.dtype) -> bytes:
     """Pack one client's upload; its loss goes into the header."""
     header = header._replace(loss=float(upload.loss))
-    return pack(header, upload_parts(upload), form.layout, dtype)
+    return pack(header, get_upload_body(upload), form.layout, dtype)
 
 
 def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like: Tensor) -> Upload:
@@ -63,11 +68,11 @@ def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like:
 def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> bytes:
     """Pack the broadcast of one global model: in full, or as its change since the last round."""
     server, form = state.server, sim.messages
-    controls = server_controls(server, row)
+    controls = get_server_controls(server, row)
     header = Header(row, state.round_index)
     if whole:
         model = broadcast_rows(server.anchor, torch.tensor([row], device=sim.start.device))[0]
-        held = held_of(sim.strategy.downlink, model, take(server.downlink, 0))
+        held = build_receiver_copy(sim.strategy.downlink, model, take(server.downlink, 0))
         return pack(header, (held, controls), form.whole.layout, sim.start.dtype)
     change = take(state.broadcast, row)
     return pack(header, (change, controls), form.change.layout, sim.start.dtype)
@@ -76,7 +81,7 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
 def unpack_broadcast(
     sim: Simulation, data: bytes, row: int, round_index: int, held: Tree | None
 ) -> Broadcast:
-    """Unpack a broadcast; its model is `held_of` the global model `row`, [P].
+    """Unpack a broadcast; its model is `build_receiver_copy` the global model `row`, [P].
 
     Args:
         sim: The run.
@@ -92,8 +97,8 @@ def unpack_broadcast(
     _, (message, controls) = open_message(form.change, data, row, round_index, like)
     downlink = sim.strategy.downlink
     rows = np.array([row])
-    noise = link_noise(downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like)
-    return Broadcast(held_after(downlink, held, message, noise[0]), *controls)
+    noise = draw_link_noise(downlink, Purpose.DOWNLINK, rows, round_index - 1, sim.seed, like)
+    return Broadcast(update_receiver_copy(downlink, held, message, noise[0]), *controls)
 
 
 def pack_model(form: Format, model: Tensor, client: int, round_index: int) -> bytes:

@@ -20,7 +20,7 @@ class SummedMessages:
     Attributes:
         changes: The decoded messages.
         nbytes: Length of each upload, [S].
-        finite: See `finite_reports`.
+        finite: See `has_finite_reports`.
     """
 
     changes: RunningSums
@@ -28,7 +28,7 @@ class SummedMessages:
     finite: Tensor
 
 
-def decoded(strategy: Strategy, uploads: Upload, noise: Tensor, size: int) -> Rows:
+def decode_uploads(strategy: Strategy, uploads: Upload, noise: Tensor, size: int) -> Rows:
     """Return the decoded messages of a cohort, [S, size]."""
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.changes
@@ -42,7 +42,7 @@ def upload_nbytes(formats: MessageFormats, uploads: Upload) -> IntArray:
     return formats.upload_nbytes(uploads)
 
 
-def finite_reports(uploads: Upload) -> Tensor:
+def has_finite_reports(uploads: Upload) -> Tensor:
     """Return whether all values that each client reports with its message are finite, [S]."""
     if isinstance(uploads.message, SummedMessages):
         return uploads.message.finite

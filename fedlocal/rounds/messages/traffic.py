@@ -5,13 +5,13 @@ from typing import NamedTuple
 import numpy as np
 
 from fedlocal.rounds.ledger import RoundRecord
-from fedlocal.rounds.messages.formats import unsent_nbytes
-from fedlocal.rounds.messages.packing import OVERHEAD, nbytes, optional_nbytes
+from fedlocal.rounds.messages.formats import count_unsent_bytes
+from fedlocal.rounds.messages.packing import OVERHEAD, count_optional_bytes, nbytes
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages, TracksDirection
-from fedlocal.slots.mixing.own_controls import has_own
+from fedlocal.slots.mixing.own_controls import has_per_client_part
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.trees import Tree
 
@@ -45,16 +45,16 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     strategy, formats, count = sim.strategy, sim.messages, len(sim.clients)
     links = strategy.mixing.links(plan.round_index, count)
     if links is None:
-        unsent = unsent_nbytes(strategy, formats, plan.round_index)
+        unsent = count_unsent_bytes(strategy, formats, plan.round_index)
         if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
             # The first direction is zero.
-            unsent += optional_nbytes(formats.whole.layout[0], formats.model.sample.dtype)
+            unsent += count_optional_bytes(formats.whole.layout[0], formats.model.sample.dtype)
         up, down = (
             _count_encoded_bytes(sim, uploads),
             formats.broadcast_nbytes(plan.current) - unsent,
         )
         exchanges = strategy.correction.needs_gradient_exchange
-        return _add_exchange(sim, plan, up, down) if exchanges else (up, down)
+        return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
     served = sim.once(measure_server_bytes)
     shortest = formats.upload.shortest - (served.reports - served.optional)
@@ -63,11 +63,11 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
     each = _count_encoded_bytes(sim, uploads - reports)
     if strategy.correction.needs_gradient_exchange and not served.exchanges:
         # The legacy count sends the gradients to the neighbors.
-        each, _ = _add_exchange(sim, plan, each, each)
-    return _add_server(sim, plan, reports, among_them.sum(1) * each, each @ among_them)
+        each, _ = _add_gradient_traffic(sim, plan, each, each)
+    return _add_server_traffic(sim, plan, reports, among_them.sum(1) * each, each @ among_them)
 
 
-def polled_traffic(
+def count_polled_traffic(
     sim: Simulation, plan: RoundPlan, record: RoundRecord, before: Tree, after: Tree
 ) -> Traffic | None:
     """Return the bytes of the record's clients if the aggregation rule decides who sends.
@@ -87,7 +87,7 @@ def polled_traffic(
     down = counts.flags_down * flag + counts.models_down * model
     reports = sim.once(measure_server_bytes).reports * (record.steps > 0)
     of_record = plan._replace(invited=record.clients)
-    return _add_server(sim, of_record, reports, up[record.clients], down[record.clients])
+    return _add_server_traffic(sim, of_record, reports, up[record.clients], down[record.clients])
 
 
 def measure_server_bytes(sim: Simulation) -> ServerBytes:
@@ -95,18 +95,18 @@ def measure_server_bytes(sim: Simulation) -> ServerBytes:
     formats, dtype = sim.messages, sim.start.dtype
     # The last part, the number of targets, belongs to the update.
     reports, controls = [*formats.upload.layout[1][:-1]], [*formats.whole.layout[1]]
-    if has_own(controls[1]) and has_neighbors(sim):
+    if has_per_client_part(controls[1]) and has_neighbors(sim):
         # Each client computes its own control variate from the reports of its neighbors.
         reports[1] = controls[1] = ()
     return ServerBytes(
         reports=nbytes(tuple(reports), dtype) - OVERHEAD,
-        optional=optional_nbytes(tuple(reports), dtype),
+        optional=count_optional_bytes(tuple(reports), dtype),
         controls=nbytes(tuple(controls), dtype) - OVERHEAD,
         exchanges=sim.strategy.correction.needs_gradient_exchange,
     )
 
 
-def differs_from_legacy_count(sim: Simulation) -> bool:
+def is_legacy_count_different(sim: Simulation) -> bool:
     """Return whether versions before 0.6 counted other bytes for this run."""
     mixing = sim.strategy.mixing
     if sim.strategy.timing is Timing.ASYNCHRONOUS or measure_server_bytes(sim) == ServerBytes():
@@ -117,7 +117,7 @@ def differs_from_legacy_count(sim: Simulation) -> bool:
     return any(mixing.links(index, len(sim.clients)) is not None for index in range(sim.rounds))
 
 
-def with_count_of(sim: Simulation, state: RunState) -> Simulation:
+def restore_byte_counting(sim: Simulation, state: RunState) -> Simulation:
     """Return the run with legacy byte counting if the resumed state uses it."""
     if LEGACY_COUNT not in state.extensions:
         return sim
@@ -140,7 +140,7 @@ def _count_encoded_bytes(sim: Simulation, uploads: IntArray) -> IntArray:
     return uploads + nbytes(own, x.dtype) - nbytes(exact, x.dtype)
 
 
-def _add_server(
+def _add_server_traffic(
     sim: Simulation, plan: RoundPlan, reports: IntArray, up: IntArray, down: IntArray
 ) -> Traffic:
     """Add the messages with reports of these lengths [I], the broadcast and a gradient exchange."""
@@ -149,10 +149,12 @@ def _add_server(
         up = up + reports + OVERHEAD * (reports > 0)
     if served.controls:
         down = down + served.controls + OVERHEAD
-    return _add_exchange(sim, plan, up, down) if served.exchanges else (up, down)
+    return _add_gradient_traffic(sim, plan, up, down) if served.exchanges else (up, down)
 
 
-def _add_exchange(sim: Simulation, plan: RoundPlan, up: IntArray, down: IntArray) -> Traffic:
+def _add_gradient_traffic(
+    sim: Simulation, plan: RoundPlan, up: IntArray, down: IntArray
+) -> Traffic:
     """Add the gradient exchange: a model to all sampled clients, a gradient from each member."""
     vector = sim.messages.model.nbytes
     return up + vector * np.isin(plan.invited, plan.members), down + vector

@@ -103,7 +103,7 @@ class PoissonCohorts(Cohorts):
 
     def curve(self, noise: float, delta: float) -> Curve:
         # In a full cohort a client takes the place of another one, which moves the sum by 2 C.
-        unsampled = without_sampling(noise if self._most is None else noise / 2, delta)
+        unsampled = build_unamplified_curve(noise if self._most is None else noise / 2, delta)
         if self._everyone or noise < LEAST_NOISE:
             return unsampled
         from dp_accounting.pld import privacy_loss_distribution as losses
@@ -153,7 +153,7 @@ class FixedSizeCohorts(CohortsOfOneSize):
         return EXACT if self.size == self.num_clients else RENYI
 
     def curve(self, noise: float, delta: float) -> Curve:
-        unsampled = without_sampling(noise / 2, delta)
+        unsampled = build_unamplified_curve(noise / 2, delta)
         if self.size == self.num_clients:
             return unsampled
         from dp_accounting import (
@@ -189,7 +189,7 @@ class KnownCohorts(CohortsOfOneSize):
         return f"{self.name}, with public cohorts (no amplification by sampling)"
 
     def curve(self, noise: float, delta: float) -> Curve:
-        return without_sampling(noise, delta)
+        return build_unamplified_curve(noise, delta)
 
 
 class PrivacyCost(NamedTuple):
@@ -235,7 +235,7 @@ class Account:
         """Return epsilon of the rounds alone; None without noise, which gives no guarantee."""
         if self.noise == 0:
             return None
-        return _epsilon(self.cohorts, self.noise, self.delta, rounds) if rounds else 0.0
+        return _compute_epsilon(self.cohorts, self.noise, self.delta, rounds) if rounds else 0.0
 
     def rounds_within(self, epsilon: float, most: int) -> int:
         """Return the largest number of rounds, at most `most`, that costs no more than epsilon.
@@ -278,12 +278,12 @@ class Account:
 
 
 @lru_cache(maxsize=4096)
-def _epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) -> float:
-    return float(compute_curve(cohorts, noise, delta)(rounds))
+def _compute_epsilon(cohorts: Cohorts, noise: float, delta: float, rounds: int) -> float:
+    return float(compute_epsilon_curve(cohorts, noise, delta)(rounds))
 
 
 @lru_cache(maxsize=16)
-def compute_curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
+def compute_epsilon_curve(cohorts: Cohorts, noise: float, delta: float) -> Curve:
     """Compute epsilon as a function of rounds; setup takes a second, each call milliseconds."""
     return cohorts.curve(noise, delta)
 
@@ -305,7 +305,7 @@ def _composed(one: Any) -> Callable[[int], Any]:
     return of
 
 
-def without_sampling(noise: float, delta: float) -> Curve:
+def build_unamplified_curve(noise: float, delta: float) -> Curve:
     """Return epsilon without amplification by sampling, an upper bound for any sampling."""
     return lambda rounds: gaussian(noise, rounds, delta)
 
@@ -317,7 +317,7 @@ def gaussian(noise: float, releases: int, delta: float) -> float:
     return get_epsilon_gaussian(noise / sqrt(releases), delta)
 
 
-def check_installed() -> None:
+def check_accountant_installed() -> None:
     """Raise ValueError if dp-accounting (the extra `privacy`) is not installed."""
     try:
         import dp_accounting  # noqa: F401
@@ -328,7 +328,7 @@ def check_installed() -> None:
 
 
 @lru_cache(maxsize=64)
-def noise_for(epsilon: float, cohorts: Cohorts, delta: float, rounds: int) -> float:
+def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int) -> float:
     """Return the smallest noise multiplier, to four digits, that keeps the rounds within epsilon.
 
     Raises:
@@ -358,13 +358,13 @@ def noise_for(epsilon: float, cohorts: Cohorts, delta: float, rounds: int) -> fl
                 " epsilon of 10 or less, or give privacy.noise"
             )
     exponent: Any = brentq(excess, low, high, xtol=1e-5) if low < high else low
-    return _rounded_up(exp(exponent) * (1 + 2e-5))
+    return _round_up(exp(exponent) * (1 + 2e-5))
 
 
-def _rounded_up(value: float) -> float:
+def _round_up(value: float) -> float:
     """Round up to four significant digits.
 
-    >>> _rounded_up(0.643512)
+    >>> _round_up(0.643512)
     0.6436
     """
     scale = 10 ** (DIGITS - 1 - floor(log10(value)))

@@ -5,9 +5,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedlocal.rounds.privacy.accounting import Account, Cohorts, noise_for
+from fedlocal.rounds.privacy.accounting import Account, Cohorts, calibrate_noise
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 
 if TYPE_CHECKING:
     from fedlocal.rounds.simulation import Simulation
@@ -88,7 +88,7 @@ class GaussianNoise(Privacy):
         if self.epsilon is not None:
             check_number("privacy.epsilon", self.epsilon, above=0)
         if self.rounds is not None:
-            check_whole("privacy.rounds", self.rounds, 1)
+            check_integer("privacy.rounds", self.rounds, 1)
         if self.noise is not None and self.epsilon is not None:
             raise ValueError(
                 f"privacy.noise={self.noise:g} and privacy.epsilon={self.epsilon:g} both set the"
@@ -105,7 +105,7 @@ class GaussianNoise(Privacy):
         if self.epsilon is not None:
             planned = self.rounds or rounds
             planned = min(planned, strategy.rounds or planned)
-            noise = noise_for(self.epsilon, cohorts, self.delta, planned)
+            noise = calibrate_noise(self.epsilon, cohorts, self.delta, planned)
         return Account(cohorts, noise, self.delta, facts, budget=self.epsilon)
 
     def _check_clip(self) -> None:

@@ -5,11 +5,11 @@ from math import inf
 
 from fedlocal.rounds.goal import Goal
 from fedlocal.rounds.metrics import EPSILON
-from fedlocal.rounds.privacy.sites import awaits_sites
+from fedlocal.rounds.privacy.sites import is_awaiting_sites
 from fedlocal.rounds.simulation import Simulation
 
 
-def within_budget(sim: Simulation) -> Simulation:
+def limit_rounds_to_budget(sim: Simulation) -> Simulation:
     """Return the run without the rounds that would exceed the goal's target epsilon.
 
     Raises:
@@ -23,7 +23,7 @@ def within_budget(sim: Simulation) -> Simulation:
             "goal.metric=epsilon ends a run when its budget is spent; give goal.target=8 without"
             " goal.patience"
         )
-    if awaits_sites(sim.account):
+    if is_awaiting_sites(sim.account):
         # The server applies the goal once it knows the sites' noise.
         return replace(sim, goal=Goal())
     rounds = sim.account.rounds_within(goal.target, sim.rounds)

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.clients import held_mask
-from fedlocal.data.target_check import blocks_of
+from fedlocal.data.target_check import iterate_target_blocks
 from fedlocal.objective.checks.dry_run import explain_failure
-from fedlocal.objective.checks.padding_check import is_mean
+from fedlocal.objective.checks.padding_check import is_mean_over_examples
 from fedlocal.objective.checks.trial_memory import limit_forward_trial, run_check
 from fedlocal.objective.context_argument import name_of
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
@@ -20,11 +20,11 @@ from fedlocal.objective.layout import BATCH_NORMS
 from fedlocal.objective.precision import comparable
 from fedlocal.rounds.cost_budget import COST_FIELDS
 from fedlocal.rounds.extensions.availability import Availability, availability_of
-from fedlocal.rounds.extensions.deadline import deadline_of
-from fedlocal.rounds.extensions.guard import guard_of
-from fedlocal.rounds.messages.formats import no_gradient, sample_upload
+from fedlocal.rounds.extensions.deadline import get_deadline
+from fedlocal.rounds.extensions.guard import get_guard
+from fedlocal.rounds.messages.formats import build_sample_upload, no_gradient
 from fedlocal.rounds.population import InProcess
-from fedlocal.rounds.privacy.secrecy import draws_as
+from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.rounds.run_state import init_server
 from fedlocal.slots import Timing
 from fedlocal.slots.adapters.stacks import OwnFactors
@@ -69,7 +69,7 @@ def check_reports(strategy: Strategy) -> None:
     if period.column is not None:
         _refuse(f"period={period}", f"the clients' {period.column}", "a period that reads no loss")
     hooks = Hooks(strategy)
-    if hooks.polls_losses or _any(hooks.init_sampling(1)):
+    if hooks.polls_losses or _has_leaves(hooks.init_sampling(1)):
         _refuse(f"sampling={sampling}", "what clients report", "sampling=poisson")
 
 
@@ -77,28 +77,28 @@ def check_other_releases(sim: "Simulation") -> None:
     """Raise ValueError if anything but the updates leaves the clients or affects aggregation."""
     strategy = sim.strategy
     _, (inner, correction, buffers, loss, *_) = sim.messages.upload.sample
-    if _any(inner):
+    if _has_leaves(inner):
         _refuse(f"inner={strategy.inner}", "the optimizer's buffers", "strategy.buffers=reset")
-    if _any(correction):
+    if _has_leaves(correction):
         mend = "option II in place of option I, or strategy=local_sgd"
         _refuse(f"correction={strategy.correction}", "a report of each client", mend)
-    if _any(buffers):
+    if _has_leaves(buffers):
         mend = "GroupNorm in place of BatchNorm, or model.buffers=personal"
         _refuse("buffers=average", "running statistics of the clients' examples", mend)
-    if _any(loss):
+    if _has_leaves(loss):
         _refuse(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
-    if (factor := guard_of(sim).factor) is not None:
+    if (factor := get_guard(sim).factor) is not None:
         raise ValueError(
             f"guard.factor={factor:g} lets one client's update decide whether other updates are"
             " aggregated, which privacy does not account for; leave it out, as every update is"
             " clipped"
         )
-    if deadline_of(sim).seconds is not None and deadline_of(sim).late == "next_round":
+    if get_deadline(sim).seconds is not None and get_deadline(sim).late == "next_round":
         raise ValueError(
             "deadline.late=next_round lets a client contribute to a round for which it was not"
             " sampled, which privacy does not account for; use late=drop"
         )
-    uniform = draws_as(strategy.sampling, UniformSampling) and sim.participation < 1
+    uniform = is_sampled_like(strategy.sampling, UniformSampling) and sim.participation < 1
     if uniform and (there := availability_of(sim)) != Availability():
         raise ValueError(
             f"with availability={there}, sampling=uniform favors frequently available clients, so"
@@ -119,7 +119,7 @@ def check_columns(sim: "Simulation") -> None:
             _refuse(f"{key}={column}", "a measurement on the clients' examples", "test_accuracy")
 
 
-def check_ranks(strategy: Strategy) -> None:
+def check_adapter_ranks(strategy: Strategy) -> None:
     """Raise ValueError if some client trains only a part of its adapter."""
     if isinstance(strategy.uplink, OwnFactors) and strategy.uplink.has_unused:
         raise ValueError(
@@ -140,9 +140,9 @@ def check_gradients(sim: "Simulation") -> None:
     if strategy.sends_gradients:
         what, mend = f"mixing={strategy.mixing}", "strategy=fedopt H=1, or diloco"
         _refuse(what, "the number of targets in a batch", mend, "the private gradients")
-    if _gradients_in_a_step(sim) > 1:
+    if _count_step_gradients(sim) > 1:
         alone = replace(sim, strategy=replace(strategy, companion=None))
-        part = "correction" if _gradients_in_a_step(alone) > 1 else "companion"
+        part = "correction" if _count_step_gradients(alone) > 1 else "companion"
         what = f"{part}={getattr(strategy, part)}"
         _refuse(what, "a second gradient in a step", "strategy=local_sgd", "the private gradient")
     if strategy.timing is Timing.ASYNCHRONOUS:
@@ -157,7 +157,7 @@ def check_gradients(sim: "Simulation") -> None:
         )
 
 
-def _gradients_in_a_step(sim: "Simulation") -> int:
+def _count_step_gradients(sim: "Simulation") -> int:
     """Return how many gradients of a mini-batch the method reads in a local step."""
     points: list[Tensor] = []
 
@@ -167,11 +167,11 @@ def _gradients_in_a_step(sim: "Simulation") -> int:
 
     server = init_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
     with sim.watch.trial(reports=False):
-        sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, counted)
+        build_sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, counted)
     return len(points)
 
 
-def check_examples(sim: "Simulation") -> None:
+def check_per_example_gradients(sim: "Simulation") -> None:
     """Raise ValueError if the model, loss or data do not allow per-example gradients."""
     objective, clients = sim.objective, sim.clients
     mend = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
@@ -196,8 +196,8 @@ def check_examples(sim: "Simulation") -> None:
             " privacy=example does not account for; use a loss of output and target alone, or"
             " privacy=client"
         )
-    if not is_mean(objective.loss, objective.y):
-        rows = _of_every_kind(objective.y)
+    if not is_mean_over_examples(objective.loss, objective.y):
+        rows = _select_diverse_rows(objective.y)
         subject = "that the loss is a mean over examples, as privacy=example assumes"
         run_check(subject, partial(_check_loss, sim, rows), len(rows), least=2)
     if clients.sizes.sum() != np.count_nonzero(held_mask(clients)):
@@ -244,10 +244,10 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
     )
 
 
-def _of_every_kind(targets: Tensor) -> Tensor:
+def _select_diverse_rows(targets: Tensor) -> Tensor:
     """Return the indices of diverse rows of the targets [n, ...], including rare values."""
     values, firsts, count = [], [], 0
-    for block in blocks_of(targets):
+    for block in iterate_target_blocks(targets):
         found, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)
         values.append(found)
         firsts.append(count + first // block.shape[1:].numel())
@@ -260,7 +260,7 @@ def _of_every_kind(targets: Tensor) -> Tensor:
     return torch.from_numpy(chosen).to(targets.device)
 
 
-def check_repeats(strict: bool) -> None:
+def check_strict_resume(strict: bool) -> None:
     """Raise ValueError if a resumed run may repeat a round with another result.
 
     An identical result reveals nothing new. A different result has the same noise, so the
@@ -280,7 +280,7 @@ def is_on_nodes(sim: "Simulation") -> bool:
     return not isinstance(sim.population, InProcess)
 
 
-def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = False) -> str:
+def find_resume_obstacle(sim: "Simulation", before: str, now: str, restarts: bool = False) -> str:
     """Return why a private run cannot resume from a checkpoint; "" if it can.
 
     The round after the checkpoint may be repeated. It must give the same result, or be restarted
@@ -307,7 +307,7 @@ def why_not_resumed(sim: "Simulation", before: str, now: str, restarts: bool = F
     )
 
 
-def _any(tree: Tree) -> bool:
+def _has_leaves(tree: Tree) -> bool:
     return next(leaves(tree), None) is not None
 
 

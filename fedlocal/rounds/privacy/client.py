@@ -9,15 +9,15 @@ from fedlocal.rounds.privacy.accounting import (
     FixedSizeCohorts,
     KnownCohorts,
     PoissonCohorts,
-    check_installed,
+    check_accountant_installed,
 )
 from fedlocal.rounds.privacy.base import RELEASED, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import check_other_releases, check_strategy
-from fedlocal.rounds.privacy.secrecy import draws_as
+from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, PrivateMean
 from fedlocal.slots.sampling import PoissonSampling, Sampling, UniformSampling, cohort_size
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class NoisySum(GaussianNoise):
     def method(
         self, strategy: Strategy, num_clients: int, participation: float, rounds: int
     ) -> PrivateMethod:
-        check_installed()
+        check_accountant_installed()
         check_strategy(strategy)
         if self.delta >= 1 / num_clients:
             raise ValueError(
@@ -128,7 +128,7 @@ class ClientPrivacy(NoisySum):
         if self.place not in ("server", "clients"):
             raise ValueError(f"privacy.place must be server or clients, got {self.place!r}")
         if self.answers is not None:
-            check_whole("privacy.answers", self.answers, 1)
+            check_integer("privacy.answers", self.answers, 1)
         if self.answers is not None and self.place == "server":
             raise ValueError(
                 f"privacy.answers={self.answers} is for privacy.place=clients; noise added by the"
@@ -145,10 +145,10 @@ class ClientPrivacy(NoisySum):
         return replace(strategy, sampling=PoissonSampling()) if plain else strategy
 
     def cohorts(self, sampling: Sampling, num_clients: int, participation: float) -> Cohorts:
-        if isinstance(sampling, PoissonSampling) and draws_as(sampling, PoissonSampling):
+        if isinstance(sampling, PoissonSampling) and is_sampled_like(sampling, PoissonSampling):
             return PoissonCohorts(num_clients, participation, sampling.bound)
         size = cohort_size(num_clients, participation)
-        if draws_as(sampling, UniformSampling):
+        if is_sampled_like(sampling, UniformSampling):
             return FixedSizeCohorts(num_clients, participation, size)
         return KnownCohorts(num_clients, participation, size, type(sampling).__name__)
 

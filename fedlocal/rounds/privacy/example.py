@@ -16,16 +16,16 @@ from fedlocal.rounds.privacy.accounting import (
     Cohorts,
     Curve,
     PoissonCohorts,
-    check_installed,
+    check_accountant_installed,
 )
 from fedlocal.rounds.privacy.base import RELEASED, GaussianNoise, PrivateMethod
 from fedlocal.rounds.privacy.checks import (
     check_columns,
-    check_examples,
     check_gradients,
+    check_per_example_gradients,
     check_reports,
 )
-from fedlocal.rounds.privacy.secrecy import draws_as
+from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.privacy.tally import Tally
 from fedlocal.slots.mixing import FLTrust
@@ -89,15 +89,15 @@ class LocalBatches(Cohorts):
         """Return the largest epsilon of the clients after these numbers of steps, [K]."""
         costs = (
             Account(PoissonCohorts(1, rate), noise, delta).epsilon(steps) or 0.0
-            for rate, steps in most_exposed(self.rates, taken)
+            for rate, steps in find_most_exposed(self.rates, taken)
         )
         return max(costs, default=0.0)
 
 
-def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
+def find_most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, int]]:
     """Yield sampling rate and steps of each client that no other client exceeds in both.
 
-    >>> list(most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
+    >>> list(find_most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
     [(0.5, 3), (0.1, 9)]
     """
     most = 0
@@ -107,7 +107,7 @@ def most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[float, in
             yield float(rates[client]), most
 
 
-def local_batches(sim: "Simulation") -> LocalBatches:
+def build_local_batches(sim: "Simulation") -> LocalBatches:
     """Build the sampling rates and step counts that the DP-SGD accounting needs.
 
     Clients that were sampled count as if they had taken all of their steps. With varying
@@ -115,13 +115,13 @@ def local_batches(sim: "Simulation") -> LocalBatches:
     examples counts as one more client, which takes part in every round.
     """
     sampling, period = sim.strategy.sampling, sim.strategy.period
-    everyone, sizes = np.arange(len(sim.clients)), sizes_of(sim)
+    everyone, sizes = np.arange(len(sim.clients)), count_private_examples(sim)
     server = np.arange(len(everyone), len(sizes))
     # The closure must not capture `sim`, which cached accounts would keep in memory.
     share, seed = sim.participation, sim.private_seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
-    foreseen = draws_as(sampling, *FORESEEN) and availability_of(sim) == Availability()
+    foreseen = is_sampled_like(sampling, *FORESEEN) and availability_of(sim) == Availability()
 
     def of_round(round_index: int) -> tuple[IntArray, IntArray]:
         clients = everyone
@@ -139,7 +139,7 @@ def local_batches(sim: "Simulation") -> LocalBatches:
     )
 
 
-def sizes_of(sim: "Simulation") -> IntArray:
+def count_private_examples(sim: "Simulation") -> IntArray:
     """Return the number of examples of each client, and of the server if its own are private."""
     server = sim.find(ServerTrains)
     own = [len(server.root.x)] if server is not None and server.is_private else []
@@ -170,7 +170,7 @@ class ExamplePrivacy(GaussianNoise):
     def method(
         self, strategy: Strategy, num_clients: int, participation: float, rounds: int
     ) -> PrivateMethod:
-        check_installed()
+        check_accountant_installed()
         check_reports(strategy)
         return PrivateMethod(strategy, None)
 
@@ -179,7 +179,7 @@ class ExamplePrivacy(GaussianNoise):
         public = isinstance(mixing, FLTrust) and mixing.public
         server = None if public else sim.find(ServerTrains)
         sim = sim if server is None else sim.having(replace(server, is_private=True))
-        largest = int(sizes_of(sim).max())
+        largest = int(count_private_examples(sim).max())
         if self.delta >= 1 / largest:
             raise ValueError(
                 f"privacy.delta={self.delta:g} is large enough to reveal one of the {largest}"
@@ -196,13 +196,13 @@ class ExamplePrivacy(GaussianNoise):
         if sim.clients.here is not None and type(self).applied is ExamplePrivacy.applied:
             account = _create_site_account(self, sim, facts)
         else:
-            account = self.account(local_batches(sim), sim.strategy, sim.rounds, facts)
+            account = self.account(build_local_batches(sim), sim.strategy, sim.rounds, facts)
         private = PrivateGradients(float(self.clip), account.noise, has_float64(sim.start.device))
         return replace(sim, objective=replace(sim.objective, private=private), account=account)
 
     def check(self, sim: "Simulation") -> None:
         check_gradients(sim)
-        check_examples(sim)
+        check_per_example_gradients(sim)
         check_columns(sim)
 
 
@@ -210,7 +210,7 @@ def _create_site_account(
     privacy: ExamplePrivacy, sim: "Simulation", facts: dict[str, Any]
 ) -> SiteAccount:
     """Return the account of a run on the sites' own data, before they have reported their noise."""
-    batches, noise = local_batches(sim), 1.0 if privacy.noise is None else privacy.noise
+    batches, noise = build_local_batches(sim), 1.0 if privacy.noise is None else privacy.noise
     if len(batches.rates) > len(sim.clients):
         raise ValueError(
             "every site knows the seed, so noise cannot protect the server's examples; give"

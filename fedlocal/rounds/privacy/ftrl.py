@@ -9,7 +9,7 @@ import numpy as np
 from fedlocal.rounds.extensions.availability import Availability, availability_of
 from fedlocal.rounds.privacy.accounting import EMPTYING, Cohorts, CohortsOfOneSize, Curve, gaussian
 from fedlocal.rounds.privacy.client import NoisySum
-from fedlocal.rounds.privacy.secrecy import draws_as
+from fedlocal.rounds.privacy.secrecy import is_sampled_like
 from fedlocal.rounds.privacy.tally import Tally
 from fedlocal.slots.mixing import PrivateMean, TreeMean
 from fedlocal.slots.sampling import RoundRobin, Sampling, UniformSampling, cohort_size
@@ -100,7 +100,7 @@ class TreePrivacy(NoisySum):
                 " privacy=client"
             )
         size = cohort_size(num_clients, participation)
-        other = "" if draws_as(sampling, RoundRobin) else type(sampling).__name__
+        other = "" if is_sampled_like(sampling, RoundRobin) else type(sampling).__name__
         return EpochsOfCohorts(num_clients, participation, size, num_clients // size, other)
 
     def mean(self, cohorts: Cohorts, noise: float) -> PrivateMean:

@@ -1,8 +1,8 @@
 """Account for privacy loss outside training: preprocessing, class weights, model selection.
 
-`learnt_before` lists the statistics of the clients' examples that were used to prepare the run, and
-`learnt_by_choice` the decisions based on metrics of these examples. The account adds these privacy
-costs to that of the rounds.
+`list_preprocessing_costs` lists the statistics of the clients' examples that were used to prepare
+the run, and `list_selection_costs` the decisions based on metrics of these examples. The account
+adds these privacy costs to that of the rounds.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,7 +15,7 @@ from torch import nn
 from fedlocal.data.loaders.flamby_heart import LEARNT as OF_HOSPITALS
 from fedlocal.data.loaders.vision.scaling import LEARNT as OF_IMAGES
 from fedlocal.rounds.privacy.accounting import PrivacyCost
-from fedlocal.rounds.privacy.sites import awaits_sites
+from fedlocal.rounds.privacy.sites import is_awaiting_sites
 from fedlocal.slots.period import Period
 from fedlocal.utils.run_warnings import get_logger
 
@@ -31,17 +31,17 @@ _REMEDIES = {
 }
 
 
-def non_private_cost(what: Sequence[str]) -> PrivacyCost:
+def build_non_private_cost(what: Sequence[str]) -> PrivacyCost:
     """Return the infinite privacy cost of noise-free preprocessing statistics; see `Dataset`."""
     mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     named = ", ".join(what)
     return PrivacyCost(named, inf, _REMEDIES.get(named, mend))
 
 
-def learnt_before(sim: "Simulation") -> Iterator[PrivacyCost]:
+def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
     """Yield the privacy costs of preprocessing statistics and of the loss's class weights."""
     if sim.clients.learnt:
-        yield non_private_cost(sim.clients.learnt)
+        yield build_non_private_cost(sim.clients.learnt)
     loss = sim.objective.loss
     parts = loss.modules() if isinstance(loss, nn.Module) else ()
     if any(getattr(part, "class_weights", None) == "balanced" for part in parts):
@@ -49,7 +49,9 @@ def learnt_before(sim: "Simulation") -> Iterator[PrivacyCost]:
         yield PrivacyCost("the number of examples of each class, used as class weights", inf, mend)
 
 
-def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iterator[PrivacyCost]:
+def list_selection_costs(
+    sim: "Simulation", set_aside: Sequence[str] | None
+) -> Iterator[PrivacyCost]:
     """Yield the privacy costs of choosing a round, or its length, by metrics on client data.
 
     Args:
@@ -61,7 +63,7 @@ def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iter
     chosen = {} if best is None else {best.column: "checkpoint.best"}
     if goal.ends_run:
         chosen[goal.column] = "goal.metric"
-    yield from _of_period(sim.strategy.period)
+    yield from _list_period_costs(sim.strategy.period)
     for column, key in chosen.items():
         examples = f"{column.partition('_')[0]} examples"
         if set_aside is None:
@@ -76,7 +78,7 @@ def learnt_by_choice(sim: "Simulation", set_aside: Sequence[str] | None) -> Iter
             )
 
 
-def _of_period(period: Period) -> Iterator[PrivacyCost]:
+def _list_period_costs(period: Period) -> Iterator[PrivacyCost]:
     """Yield the possible privacy cost of a custom period that does not name its metric column."""
     if type(period).observe is not Period.observe and period.column is None:
         mend = (
@@ -92,10 +94,10 @@ def add_privacy_costs(sim: "Simulation", parts: Iterable[PrivacyCost]) -> "Simul
     return replace(sim, account=replace(sim.account, learnt=(*sim.account.learnt, *parts)))
 
 
-def say_learnt(sim: "Simulation") -> None:
+def warn_of_privacy_costs(sim: "Simulation") -> None:
     """Log a warning for each privacy cost outside the training rounds."""
     account = sim.account
-    if account is None or account.noise == 0 or awaits_sites(account):
+    if account is None or account.noise == 0 or is_awaiting_sites(account):
         return
     for part in account.learnt:
         if part.epsilon is None:

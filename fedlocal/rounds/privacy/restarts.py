@@ -22,7 +22,7 @@ from fedlocal.rounds.privacy.accounting import (
     PoissonCohorts,
     gaussian,
 )
-from fedlocal.rounds.privacy.example import LocalBatches, local_batches
+from fedlocal.rounds.privacy.example import LocalBatches, build_local_batches
 from fedlocal.rounds.privacy.ftrl import EpochsOfCohorts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.simulation import Simulation
@@ -96,7 +96,7 @@ def can_restart(sim: Simulation) -> bool:
     return cohorts in (PoissonCohorts, FixedSizeCohorts, KnownCohorts) and mixing in means
 
 
-def restarted(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
+def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
     """Return the run in its last attempt. With a privacy budget it may have fewer rounds."""
     if sim.account is None or not restarts:
         return sim
@@ -106,13 +106,15 @@ def restarted(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
         facts = {**account.facts, **_report_restarts(restarts)}
         return replace(sim, account=replace(account, facts=facts))
     settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
-    attempt, releases = sim, _releases(sim, 0, 0)
+    attempt, releases = sim, _build_release_counter(sim, 0, 0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
-        attempt = _with_seed(sim, _seed(sim.seed, history), restart.after_round)
-        releases = _releases(attempt, restart.after_round, releases(restart.charged_until))
+        attempt = _set_restart_seed(sim, _seed(sim.seed, history), restart.after_round)
+        releases = _build_release_counter(
+            attempt, restart.after_round, releases(restart.charged_until)
+        )
         account = RestartedAccount(**settings, before=account, restarts=history, releases=releases)
-    rounds = _last_round(planned, account, restarts[-1].after_round, sim.rounds)
+    rounds = _find_last_allowed_round(planned, account, restarts[-1].after_round, sim.rounds)
     return replace(attempt, account=account, rounds=rounds)
 
 
@@ -122,14 +124,16 @@ def _seed(seed: int, restarts: Sequence[Restart]) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) >> 1
 
 
-def _with_seed(sim: Simulation, seed: int, first_round: int) -> Simulation:
+def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulation:
     strategy = sim.strategy
     if isinstance(strategy.mixing, PrivateMean):
         strategy = replace(strategy, mixing=replace(strategy.mixing, restart=(seed, first_round)))
     return replace(sim, strategy=strategy, restart_seed=seed)
 
 
-def _releases(attempt: Simulation, first: int, spent: IntArray | int) -> Callable[[int], IntArray]:
+def _build_release_counter(
+    attempt: Simulation, first: int, spent: IntArray | int
+) -> Callable[[int], IntArray]:
     """Return `RestartedAccount.releases` of an attempt that begins after round `first`.
 
     `spent` are the releases of the earlier attempts.
@@ -137,7 +141,7 @@ def _releases(attempt: Simulation, first: int, spent: IntArray | int) -> Callabl
     assert attempt.account is not None
     cohorts = attempt.account.cohorts
     if isinstance(cohorts, LocalBatches):
-        steps = local_batches(attempt).taken
+        steps = build_local_batches(attempt).taken
         offset = spent - steps.after(first)
         return lambda last: offset + steps.after(last)
     if isinstance(cohorts, EpochsOfCohorts):
@@ -146,7 +150,7 @@ def _releases(attempt: Simulation, first: int, spent: IntArray | int) -> Callabl
     return lambda last: spent + np.array([last - first])
 
 
-def _last_round(planned: Account, charged: Account, done: int, most: int) -> int:
+def _find_last_allowed_round(planned: Account, charged: Account, done: int, most: int) -> int:
     """Return the last round, at most `most`, that the budget allows after `done` rounds."""
     if planned.budget is None or most <= done:
         return most

@@ -7,7 +7,7 @@ from fedlocal.slots.sampling import Sampling
 DRAWING = "cohort", "select", "choose"
 
 
-def draws_as(sampling: Sampling, *kinds: type[Sampling]) -> bool:
+def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
     """Return whether a sampling draws its cohorts as one of these classes does.
 
     A subclass with its own selection rule may sample some clients more often, or reveal which

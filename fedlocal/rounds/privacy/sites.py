@@ -10,8 +10,8 @@ from fedlocal.rounds.privacy.accounting import (
     Account,
     Curve,
     PoissonCohorts,
-    compute_curve,
-    noise_for,
+    calibrate_noise,
+    compute_epsilon_curve,
 )
 from fedlocal.rounds.privacy.tally import Tally
 from fedlocal.utils.arrays import FloatArray, IntArray
@@ -56,13 +56,13 @@ class SiteAccount(Account):
     requested: RequestedSteps | None = None
 
     def calibrate(self, client: int) -> SiteNoise:
-        """Return the noise for one site's rows and steps; see `noise_for`."""
+        """Return the noise for one site's rows and steps; see `calibrate_noise`."""
         rate = float(self.rates[client])
         if self.calibration is None:
             return SiteNoise(float(self.noise), rate)
         epsilon, rounds = self.calibration
         steps = max(1, int(self.planned.after(rounds)[client]))
-        return SiteNoise(noise_for(epsilon, PoissonCohorts(1, rate), self.delta, steps), rate)
+        return SiteNoise(calibrate_noise(epsilon, PoissonCohorts(1, rate), self.delta, steps), rate)
 
     def compute_epsilons(self, steps: IntArray) -> list[float]:
         """Return each site's epsilon after its number of steps [K]."""
@@ -96,11 +96,13 @@ class SiteAccount(Account):
         def find_curve(site: SiteNoise) -> Curve:
             if site.noise == 0:
                 return lambda steps: inf
-            return cache(compute_curve(PoissonCohorts(1, site.rate), site.noise, self.delta))
+            return cache(
+                compute_epsilon_curve(PoissonCohorts(1, site.rate), site.noise, self.delta)
+            )
 
         return find_curve
 
 
-def awaits_sites(account: Account | None) -> bool:
+def is_awaiting_sites(account: Account | None) -> bool:
     """Return whether an account has no epsilon yet, because the sites' noise is unknown."""
     return isinstance(account, SiteAccount) and not account.sites

@@ -10,14 +10,14 @@ from torch import Tensor
 from fedlocal.objective.precision import products_in
 from fedlocal.rounds.client import encode_start_model
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import for_each
+from fedlocal.rounds.cohort import expand_broadcast
 from fedlocal.rounds.receivers import Receivers
-from fedlocal.rounds.runtime_interface import CohortWork, longest_first
+from fedlocal.rounds.runtime_interface import CohortWork, order_longest_first
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.base import Dense
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.running_sums import is_large, rows_per_block
+from fedlocal.vectors.running_sums import count_rows_per_block, is_large
 from fedlocal.vectors.stacking import pick_rows
 from fedlocal.vectors.trees import Tree, map_rows, take, tree_map
 
@@ -48,8 +48,12 @@ def encode_early(
     is_uncompressed = isinstance(sample, Dense) and sim.strategy.uplink.lossless
     is_kept = not (is_uncompressed and is_large(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
-    inputs = for_each(cohort.starts(lazy=True)), _count_shared_steps(work, sim.start), work.noise
-    order = longest_first(work.steps)
+    inputs = (
+        expand_broadcast(cohort.starts(lazy=True)),
+        _count_shared_steps(work, sim.start),
+        work.noise,
+    )
+    order = order_longest_first(work.steps)
     width = sim.once(_choose_block_size)
     kept = None
     for first in range(0, count, width):
@@ -73,5 +77,7 @@ def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]
 
 def _choose_block_size(sim: Simulation) -> int:
     """Return how many messages are encoded at once; a user's component may not support vmap."""
-    is_custom = find_custom(sim.strategy.mixing) or find_custom(sim.strategy.uplink)
-    return 1 if is_custom else rows_per_block(len(sim.start))
+    is_custom = find_custom_components(sim.strategy.mixing) or find_custom_components(
+        sim.strategy.uplink
+    )
+    return 1 if is_custom else count_rows_per_block(len(sim.start))

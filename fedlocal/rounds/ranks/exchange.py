@@ -3,7 +3,7 @@
 from math import ceil
 from typing import Literal, NamedTuple
 
-from fedlocal.rounds.extensions.base import defined, has_cohorts
+from fedlocal.rounds.extensions.base import has_cohorts, list_overridden_hooks
 from fedlocal.rounds.memory_needs import (
     describe_extension,
     list_state_readers,
@@ -71,6 +71,6 @@ def find_overlap_obstacle(sim: Simulation) -> str:
     if strategy.companion is not None:
         return "a personalized model may change the start of the local steps"
     for extension in sim.extensions:
-        if defined(extension, "train", "arrive", "accept"):
+        if list_overridden_hooks(extension, "train", "arrive", "accept"):
             return f"{describe_extension(sim, extension)} may alter or drop uploads"
     return ""

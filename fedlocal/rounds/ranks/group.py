@@ -181,7 +181,7 @@ class Ranks:
         tensors = [*leaves(own)]
         if not tensors:
             return lambda: own
-        lengths = [sum(_measure_rows(tensors, len(share))) for share in shares]
+        lengths = [sum(_count_row_bytes(tensors, len(share))) for share in shares]
         payload = torch.zeros(lengths[self.rank], dtype=torch.uint8, device=self.via)
         count = len(shares[self.rank])
         for view, tensor in zip(_view_rows(payload, tensors, count), tensors, strict=True):
@@ -297,7 +297,7 @@ def _wait_for(transfers: list[Any]) -> None:
         transfer.wait()
 
 
-def _measure_rows(tensors: list[Tensor], count: int) -> list[int]:
+def _count_row_bytes(tensors: list[Tensor], count: int) -> list[int]:
     """Return the bytes that `count` rows of each tensor take in a payload."""
     lengths = (count * tensor[0].nbytes for tensor in tensors)
     return [length + -length % _ALIGNMENT for length in lengths]
@@ -305,7 +305,7 @@ def _measure_rows(tensors: list[Tensor], count: int) -> list[int]:
 
 def _view_rows(payload: Tensor, tensors: list[Tensor], count: int) -> Iterator[Tensor]:
     """Yield the parts of a payload as `count` rows with the dtype and shape of each tensor's."""
-    parts = payload.split(_measure_rows(tensors, count))
+    parts = payload.split(_count_row_bytes(tensors, count))
     for part, tensor in zip(parts, tensors, strict=True):
         values = part.view(tensor.dtype)[: count * tensor[0].numel()]
         yield values.view(count, *tensor.shape[1:])

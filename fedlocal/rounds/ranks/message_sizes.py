@@ -9,13 +9,13 @@ import torch
 from fedlocal.rounds.cohort import draw_uplink_noise
 from fedlocal.rounds.messages.packing import (
     OVERHEAD,
+    count_optional_bytes,
     nbytes,
-    optional_nbytes,
     pack_rows,
     unpack_rows,
 )
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
 
 
@@ -41,10 +41,10 @@ def measure_message(sim: Simulation) -> MessageSize:
     layout, _ = sim.messages.upload.layout
     unpacked = sum(tensor.nbytes for tensor in leaves(sample))
     longest = nbytes(layout, sim.start.dtype) - OVERHEAD
-    shortest = longest - optional_nbytes(layout, sim.start.dtype)
+    shortest = longest - count_optional_bytes(layout, sim.start.dtype)
     if unpacked <= shortest:
         return MessageSize(unpacked, unpacked, is_packed=False)
-    if find_custom(sim.strategy.uplink) and not _can_pack_probe(sim):
+    if find_custom_components(sim.strategy.uplink) and not _can_pack_probe(sim):
         return MessageSize(unpacked, unpacked, is_packed=False, fits_layout=False)
     return MessageSize(shortest, longest, is_packed=True)
 

@@ -11,7 +11,7 @@ from fedlocal.rounds.ranks.message_sizes import measure_message
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Timing
 from fedlocal.slots.capabilities import EncodesMessages
-from fedlocal.slots.inner.desynced import rounds_between
+from fedlocal.slots.inner.desynced import get_sync_periods
 
 
 def describe_simulated_savings(
@@ -25,14 +25,14 @@ def describe_simulated_savings(
         state_readers: The features for which every rank receives all new client states.
     """
     parts = []
-    if savings := [*_list_bytes(sim, exchange), *_list_waits(sim, exchange)]:
+    if savings := [*_list_byte_savings(sim, exchange), *_list_time_savings(sim, exchange)]:
         parts.append(f"these savings exist only on the simulated clock: {', '.join(savings)}")
     if state_readers:
         parts.append(f"all client states travel in every round, for {', '.join(state_readers)}")
     return f"between ranks, {'; '.join(parts)}" if parts else ""
 
 
-def _list_bytes(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
     mixing = sim.strategy.mixing
     size = sim.once(measure_message)
     if not size.fits_layout:
@@ -46,7 +46,7 @@ def _list_bytes(sim: Simulation, exchange: Exchange) -> Iterator[str]:
         yield "the compressed broadcast (ranks exchange only updates)"
     if isinstance(mixing, EncodesMessages) or mixing.polls:
         yield f"the smaller traffic of mixing={type(mixing).__name__} (ranks send whole updates)"
-    if rounds_between(sim.strategy.inner):
+    if get_sync_periods(sim.strategy.inner):
         yield "rarer averaging of optimizer states (they travel in every round)"
     if sim.find(RegionLinks):
         yield "regions (all ranks exchange updates in every round)"
@@ -55,7 +55,7 @@ def _list_bytes(sim: Simulation, exchange: Exchange) -> Iterator[str]:
             yield "having few or no neighbors (every rank receives all updates)"
 
 
-def _list_waits(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+def _list_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
     if not has_cohorts(sim):
         yield "asynchrony (ranks follow the simulated order of arrivals)"
     is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay

@@ -11,10 +11,10 @@ from torch import Tensor
 
 from fedlocal.rounds.ranks.group import Ranks
 from fedlocal.rounds.ranks.message_sizes import measure_message, pack_exactly, unpack_messages
-from fedlocal.rounds.runtime_interface import longest_first
+from fedlocal.rounds.runtime_interface import order_longest_first
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.running_sums import rows_per_block
+from fedlocal.vectors.running_sums import count_rows_per_block
 from fedlocal.vectors.stacking import Blocks, Stack
 from fedlocal.vectors.trees import Tree, concatenate, leaves, like, tree_map
 
@@ -53,10 +53,10 @@ class PackedOutbox:
         self._ranks = ranks
         self._sim = sim
         self._sample, _ = sim.messages.upload.sample
-        self._width = rows_per_block(len(sim.start))
+        self._width = count_rows_per_block(len(sim.start))
         # Each rank packs its messages in the order in which its clients train.
-        self._orders = [share[longest_first(steps[share])] for share in shares]
-        self._blocks = Blocks(longest_first(steps[shares[ranks.rank]]), self._width)
+        self._orders = [share[order_longest_first(steps[share])] for share in shares]
+        self._blocks = Blocks(order_longest_first(steps[shares[ranks.rank]]), self._width)
         self._payload = bytearray()
         # The block that this rank has packed last, which it need not unpack again.
         self._last_block: Tree = ()

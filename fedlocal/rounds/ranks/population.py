@@ -9,9 +9,9 @@ from torch import Tensor
 
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.cohort import select_members
-from fedlocal.rounds.evaluations.evaluated_model import evaluation_plan, has_own_models
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, plan_evaluation
 from fedlocal.rounds.evaluations.scoring import ClientScore
-from fedlocal.rounds.population import InProcess, receivers
+from fedlocal.rounds.population import InProcess, prepare_broadcast
 from fedlocal.rounds.ranks.group import Ranks, SpansRanks
 from fedlocal.rounds.ranks.tables import PartialTable
 from fedlocal.rounds.run_state import RoundPlan, RunState
@@ -58,11 +58,11 @@ class OnRanks(InProcess, SpansRanks):
 
     def models(self, sim: Simulation, state: RunState) -> Tensor:
         """See `Population.models`. Models that depend on client states are `LazyRows`."""
-        if not has_own_models(sim):
+        if not has_per_client_models(sim):
             return super().models(sim, state)
 
         def compute(ids: IntArray) -> Tensor:
-            return receivers(sim, state, evaluation_plan(state, ids)).models()
+            return prepare_broadcast(sim, state, plan_evaluation(state, ids)).models()
 
         return cast(Tensor, LazyRows(np.arange(len(sim.clients)), compute))
 

@@ -15,7 +15,7 @@ from fedlocal.rounds.ranks.state_file import StateFile
 from fedlocal.rounds.table_writer import TableWriter
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.buffer_pool import BufferPool
-from fedlocal.vectors.running_sums import is_large, rows_per_block
+from fedlocal.vectors.running_sums import count_rows_per_block, is_large
 from fedlocal.vectors.trees import Tree, leaves, like, tree_map
 
 # Ids of some clients, [n], and their states, every tensor [n, ...].
@@ -35,7 +35,7 @@ class PartialTable(ClientTable):
         return super().take(ids)
 
 
-def list_stored(table: ClientTable) -> IntArray:
+def list_stored_clients(table: ClientTable) -> IntArray:
     """Return the ids of the clients whose states are not the initial one."""
     return np.flatnonzero(table.block >= 0)
 
@@ -47,7 +47,7 @@ def distribute_states(
 
     Args:
         table: On rank 0 the complete table; on the other ranks only its initial state is read.
-        stored: `list_stored` of rank 0's table.
+        stored: `list_stored_clients` of rank 0's table.
         ranks: The ranks.
         divides: Whether each rank gets only the states of its own clients.
         spill: Folder for the states; None keeps them in memory.
@@ -60,7 +60,7 @@ def distribute_states(
         empty = PartialTable(empty.fresh, (), empty.block, empty.row, ranks)
         targets = enumerate(stored[share] for share in ranks.divide(stored))
     pieces = (piece for target, ids in targets for piece in _move(table, ids, ranks, 0, target))
-    return _put_pieces(empty, pieces, spill, BufferPool())
+    return _store_state_chunks(empty, pieces, spill, BufferPool())
 
 
 def replicate_states(
@@ -69,7 +69,7 @@ def replicate_states(
     """Return a complete table with the new states of the members that other ranks have trained."""
     shares = [members[share] for share in ranks.divide(members)]
     pieces = _receive(table, shares, ranks, None)
-    return _put_pieces(table, pieces, spill, pool)
+    return _store_state_chunks(table, pieces, spill, pool)
 
 
 def collect_states(
@@ -83,7 +83,7 @@ def collect_states(
         file: Stores the received states, unless they are small or its disk is nearly full.
         stay_mapped: See `Block.spilled`; only a checkpoint may have mapped blocks without it.
     """
-    shares = gather_values(list_stored(table))
+    shares = gather_values(list_stored_clients(table))
     pieces = _receive(table, shares, table.ranks, target)
     if target not in (None, table.ranks.rank):
         for _ in pieces:
@@ -95,7 +95,10 @@ def collect_states(
     if has_room and is_large(count, table.state_nbytes // 4):
         received = [(ids, Block(rows, len(ids), stay_mapped)) for ids, rows in file.store(pieces)]
     else:
-        received = [(ids, Block(_place(rows, table), len(ids), False)) for ids, rows in pieces]
+        received = [
+            (ids, Block(_copy_to_table_device(rows, table), len(ids), False))
+            for ids, rows in pieces
+        ]
     block, row = table.block.copy(), table.row.copy()
     for number, (ids, _) in enumerate(received, len(table.blocks)):
         block[ids], row[ids] = number, np.arange(len(ids))
@@ -118,7 +121,7 @@ def _move(
     """Send states to one rank, or to all if `target` is None; yield them there, on the CPU."""
     if target is not None and ranks.rank not in (source, target):
         return
-    width = 1 if table.has_large_states else rows_per_block(table.state_nbytes // 4)
+    width = 1 if table.has_large_states else count_rows_per_block(table.state_nbytes // 4)
     for first in range(0, len(ids), width):
         some = ids[first : first + width]
         sent = [*leaves(table.take(some))] if ranks.rank == source else []
@@ -127,15 +130,15 @@ def _move(
             yield some, like(table.fresh, tensors)
 
 
-def _put_pieces(
+def _store_state_chunks(
     table: ClientTable, pieces: Iterable[Piece], spill: str | None, pool: BufferPool
 ) -> ClientTable:
     writer = TableWriter(table, spill, pool)
     for ids, states in pieces:
-        writer.put(ids, _place(states, table))
+        writer.put(ids, _copy_to_table_device(states, table))
     return writer.flush()
 
 
-def _place(states: Tree, table: ClientTable) -> Tree:
+def _copy_to_table_device(states: Tree, table: ClientTable) -> Tree:
     """Return a copy of states on the table's device, which is not mapped from a checkpoint."""
     return tree_map(lambda t, fresh: t.to(fresh.device, copy=True), states, table.fresh)

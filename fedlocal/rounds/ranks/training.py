@@ -4,9 +4,9 @@ import numpy as np
 
 from fedlocal.rounds.batch_positions import read_positions
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.cohort import select_members, work_of
+from fedlocal.rounds.cohort import build_cohort_work, select_members
 from fedlocal.rounds.memory_needs import single_update_readers
-from fedlocal.rounds.population import receivers
+from fedlocal.rounds.population import prepare_broadcast
 from fedlocal.rounds.ranks.early_messages import encode_early
 from fedlocal.rounds.ranks.exchange import choose_exchange
 from fedlocal.rounds.ranks.population import OnRanks
@@ -17,7 +17,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.streaming import create_pool, train_groups
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.shared_rows import distinct_rows
+from fedlocal.vectors.shared_rows import get_distinct_rows
 from fedlocal.vectors.trees import Tree
 
 
@@ -28,16 +28,16 @@ def train_share(
     ranks = population.ranks
     members = plan.members
     table = state.clients
-    ranks.check_agreement(distinct_rows(state.server.anchor), members)
+    ranks.check_agreement(get_distinct_rows(state.server.anchor), members)
     # Clients without a state can train on any rank, so their cohort is divided evenly.
     shares = ranks.divide(np.arange(len(members)) if table.is_empty else members)
     places = ranks.select_rows(shares)
     # A rank without a member trains a throwaway client to get the shapes of the uploads.
     is_idle = len(shares[ranks.rank]) == 0
     before = ClientTable.of(table.fresh, len(table)) if is_idle else table
-    cohort = receivers(sim, state._replace(clients=before), select_members(plan, places))
+    cohort = prepare_broadcast(sim, state._replace(clients=before), select_members(plan, places))
     positions = read_positions(sim, state, cohort.plan.members)
-    work = work_of(sim, plan, lazy=True, places=places, positions=positions)
+    work = build_cohort_work(sim, plan, lazy=True, places=places, positions=positions)
 
     uploads = _create_uploads(sim, population, state, plan, shares, cohort.choice)
     early = None

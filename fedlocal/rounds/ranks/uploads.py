@@ -19,7 +19,7 @@ from fedlocal.rounds.run_state import RoundPlan, Upload
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.upload_sums import UploadSums
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.running_sums import rows_per_block
+from fedlocal.vectors.running_sums import count_rows_per_block
 from fedlocal.vectors.stacking import Stack, gathered
 from fedlocal.vectors.trees import Tree, take
 
@@ -117,7 +117,7 @@ class EncodedMessages(RankUploads):
     def _add_up(self, sums: UploadSums, receive_messages: Receive) -> tuple[Upload, Tensor]:
         # The weights may depend on what the clients of other ranks report.
         sums.join(self._population.ranks, self._shares)
-        width = rows_per_block(len(self._sim.start))
+        width = count_rows_per_block(len(self._sim.start))
         # All ranks need the same bits, and rounding may depend on the number of threads.
         with _limit_threads(self._population.threads):
             for places, messages in receive_messages():

@@ -9,11 +9,11 @@ from typing import Any
 from torch import nn
 
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.progress import Progress, is_finished, with_whole_stacks
+from fedlocal.rounds.progress import Progress, expand_shared_rows, is_finished
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.sites import fetch_client_models
-from fedlocal.runs.slot_trainer import as_trainer
+from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 
 METHODS = ("on_start", "on_round", "on_evaluate", "on_end")
@@ -28,7 +28,7 @@ class Snapshot:
     """
 
     def __init__(self, sim: Simulation | Trainer, progress: Progress) -> None:
-        self._trainer = as_trainer(sim)
+        self._trainer = ensure_trainer(sim)
         self._progress = progress
         self.round = progress.state.round_index
         self.rounds = self._trainer.settings.rounds
@@ -58,12 +58,12 @@ class Snapshot:
     @property
     def progress(self) -> Progress:
         """The state from which the run can be resumed; do not write to its tensors."""
-        return with_whole_stacks(stored_progress(self))
+        return expand_shared_rows(get_stored_progress(self))
 
     @cached_property
     def result(self) -> Result:
         """The result as if the run ended after this round; computed on first access."""
-        return fetch_client_models(self._trainer.build_result(stored_progress(self)))
+        return fetch_client_models(self._trainer.build_result(get_stored_progress(self)))
 
     @property
     def model(self) -> nn.Module:
@@ -75,7 +75,7 @@ class Snapshot:
         return self.result.client_model(client)
 
 
-def stored_progress(run: Snapshot) -> Progress:
+def get_stored_progress(run: Snapshot) -> Progress:
     """Return the progress of a snapshot as the run stores it, possibly with `SharedRows`."""
     _, history, records, *_ = progress = run._progress
     return progress._replace(history=history[: run.round], records=records[: run.round])
@@ -132,7 +132,7 @@ class Callbacks:
     def __init__(
         self, sim: Simulation | Trainer, progress: Progress, callbacks: Iterable[Any]
     ) -> None:
-        self._trainer = as_trainer(sim)
+        self._trainer = ensure_trainer(sim)
         self._progress = progress
         self._callbacks = [*callbacks]
 

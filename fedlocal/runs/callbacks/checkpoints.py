@@ -6,10 +6,10 @@ from pathlib import Path
 
 from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.callbacks.base import Callback, Snapshot, get_trainer, stored_progress
+from fedlocal.runs.callbacks.base import Callback, Snapshot, get_stored_progress, get_trainer
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, Checkpointing, save_checkpoint
 from fedlocal.runs.checkpoints.fingerprint import Identity
-from fedlocal.runs.slot_trainer import as_trainer
+from fedlocal.runs.slot_trainer import ensure_trainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.utils.interrupt import Interrupted
 
@@ -40,12 +40,12 @@ class Checkpoints(Callback):
             held: Deferred signals.
         """
         self._folder, self._schedule = folder, schedule
-        self._trainer = as_trainer(sim)
+        self._trainer = ensure_trainer(sim)
         self._held = held
 
     def on_round(self, run: Snapshot) -> None:
         if self._held or is_checkpoint_due(self._schedule, run):
-            save_checkpoint(self._folder, Checkpoint(self._identity, stored_progress(run)))
+            save_checkpoint(self._folder, Checkpoint(self._identity, get_stored_progress(run)))
 
     @cached_property
     def _identity(self) -> Identity:

@@ -23,7 +23,7 @@ QUIET, SHARE = 10.0, 0.02
 LONGEST = 60
 
 
-def progress_display(name: str = "", console: Console | None = None) -> Callback:
+def create_progress_display(name: str = "", console: Console | None = None) -> Callback:
     """Return the progress callback that suits the output: terminal, notebook or log."""
     console = console or Console()
     if console.is_jupyter:

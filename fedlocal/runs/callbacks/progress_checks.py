@@ -8,8 +8,14 @@ from typing import NamedTuple
 from fedlocal.rounds.clock.arrivals import StoredClock
 from fedlocal.rounds.cost_budget import CostBudget
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.metrics import EPSILON, Row, ends_early
-from fedlocal.runs.callbacks.base import Callback, OnRound, Snapshot, get_trainer, stored_progress
+from fedlocal.rounds.metrics import EPSILON, Row, is_early_stop
+from fedlocal.runs.callbacks.base import (
+    Callback,
+    OnRound,
+    Snapshot,
+    get_stored_progress,
+    get_trainer,
+)
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runs.trainer import Trainer
 from fedlocal.runtime.changed_values import Changes
@@ -111,7 +117,7 @@ class StepsCheck(Callback):
 
     def on_round(self, run: Snapshot) -> None:
         wanted = get_trainer(run).settings.max_steps
-        is_at_limit = run.round == run.rounds and not has_short_order(get_trainer(run))
+        is_at_limit = run.round == run.rounds and not has_short_arrival_order(get_trainer(run))
         if wanted and is_at_limit and run.row["local_steps"] < wanted:
             print_warning(
                 f"the run ends at its limit of rounds={run.rounds}, after"
@@ -123,12 +129,12 @@ class OrderCheck(Callback):
     """Warns when a stored order of arrivals ends before the goal or the requested local steps."""
 
     def on_round(self, run: Snapshot) -> None:
-        if run.round != run.rounds or not has_short_order(get_trainer(run)):
+        if run.round != run.rounds or not has_short_arrival_order(get_trainer(run)):
             return
         settings = get_trainer(run).settings
         steps = settings.max_steps
-        state = stored_progress(run).state
-        if settings.goal.met(run.history) or ends_early(state, steps, settings.goal):
+        state = get_stored_progress(run).state
+        if settings.goal.met(run.history) or is_early_stop(state, steps, settings.goal):
             return
         if steps or settings.goal.ends_run:
             wanted = f"{steps} local steps" if steps else f"its goal for {settings.goal.column}"
@@ -138,7 +144,7 @@ class OrderCheck(Callback):
             )
 
 
-def has_short_order(trainer: Trainer) -> bool:
+def has_short_arrival_order(trainer: Trainer) -> bool:
     """Return whether a run replays a stored arrival order with fewer rounds than requested."""
     clock = trainer.sim.clock if isinstance(trainer, SlotTrainer) else None
     return isinstance(clock, StoredClock) and clock.is_too_short
@@ -223,7 +229,7 @@ class Duration(Callback):
 
 def _times(run: Snapshot) -> _Times:
     """Return the timing fields of a snapshot's state."""
-    state = stored_progress(run).state
+    state = get_stored_progress(run).state
     return _Times(state.round_index, state.wall_seconds, state.evaluation_seconds)
 
 
@@ -256,6 +262,6 @@ class ChangeCheck(Callback):
         self._changes.check(trainer.runner)
 
 
-def snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
+def list_snapshot_keepers(callbacks: Iterable[object]) -> list[str]:
     """Return the class names of the user's callbacks that may keep a `Snapshot` of a round."""
     return [type(each).__name__ for each in callbacks if type(each) not in (OnRound, ChangeCheck)]

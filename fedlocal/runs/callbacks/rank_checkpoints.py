@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedlocal.runs.callbacks.base import Callback, Snapshot, stored_progress
+from fedlocal.runs.callbacks.base import Callback, Snapshot, get_stored_progress
 from fedlocal.runs.callbacks.checkpoints import is_checkpoint_due
 from fedlocal.runs.checkpoints.checkpoint import Checkpointing
 from fedlocal.runs.rank_trainer import RankTrainer
@@ -38,6 +38,6 @@ class RankCheckpoints(Callback):
         own = self._held[0] if self._held else 0, saves, is_due_here
         signal, saves, is_due = self._trainer.ranks.find_largest(own)
         if is_due or (signal and saves):
-            self._trainer.save(stored_progress(run), self._folder and self._folder / CHECKPOINT)
+            self._trainer.save(get_stored_progress(run), self._folder and self._folder / CHECKPOINT)
         if signal:
             self.signals.append(signal)

@@ -27,12 +27,12 @@ def describe_batch_correction(sim: AnySimulation, version: str | None, done: int
                 "custom metrics and losses depended on the evaluation batches if these had unequal"
                 " shapes. If yours do, run it again in a new folder"
             )
-        if _averages_models(sim) and is_token_likelihood(loss, task.targets):
+        if _has_client_models(sim) and is_token_likelihood(loss, task.targets):
             causes.append("the perplexity of several models was their mean, and not exp(mean loss)")
     return [f"may report other scores after round {done}: before 0.8, {cause}" for cause in causes]
 
 
-def _averages_models(sim: AnySimulation) -> bool:
+def _has_client_models(sim: AnySimulation) -> bool:
     if isinstance(sim, MethodSimulation):
         return sim.keeps_models
     return sim.has_personal

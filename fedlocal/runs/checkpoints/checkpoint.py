@@ -29,7 +29,7 @@ from fedlocal.rounds.progress import Progress, map_tables
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format, writing_version
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import CALL_SETTINGS, ORIGIN, RECORD, STATE
 from fedlocal.utils.secret_files import inherit_mode
 from fedlocal.utils.systems import is_windows
@@ -152,7 +152,7 @@ def load_checkpoint(
     if not has_checkpoint(folder):
         return None
     path = folder / STATE
-    with parsing(path, "a checkpoint", "run again in another folder"):
+    with explain_parse_errors(path, "a checkpoint", "run again in another folder"):
         with ZipFile(path) as archive:
             if (member := archive.testzip()) is not None:
                 raise ValueError(f"the checksum of {member} is wrong")
@@ -257,10 +257,10 @@ def from_plain(value: Any) -> Any:
         return tuple(parts)
     if kind == "rows":
         return SharedRows(*parts)
-    return ClientTable(*parts) if kind == "clients" else _named_tuple(kind, parts)
+    return ClientTable(*parts) if kind == "clients" else _restore_named_tuple(kind, parts)
 
 
-def _named_tuple(kind: str, parts: list[Any]) -> Any:
+def _restore_named_tuple(kind: str, parts: list[Any]) -> Any:
     module, _, name = kind.partition(":")
     if renamed := present_name(f"{module}.{name}"):
         module, _, name = renamed.rpartition(".")

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from fedlocal.data.clients import Clients
 from fedlocal.data.lazy.inputs import StreamedInputs
-from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_of
+from fedlocal.data.windows.lazy_windows import LazyWindows, fingerprint_windows
 from fedlocal.data.windows.scan_cache import cached
 from fedlocal.objective.network.frozen import split_into_blocks, split_sparse
 from fedlocal.utils.source_code import list_edited_files, strip_digest
@@ -30,11 +30,11 @@ def params_sha256(params: Tensor) -> str:
     """Return the digest of a parameter vector, in little-endian bytes of its own dtype."""
     if params.layout != torch.strided:
         return _sha256(params_sha256(part).encode() for part in split_sparse(params))
-    blocks = (_as_numpy(block.cpu()) for block in split_into_blocks(params.detach()))
+    blocks = (_convert_to_numpy(block.cpu()) for block in split_into_blocks(params.detach()))
     return _sha256(one.astype(one.dtype.newbyteorder("<")).tobytes() for one in blocks)
 
 
-def _as_numpy(values: Tensor) -> NDArray[Any]:
+def _convert_to_numpy(values: Tensor) -> NDArray[Any]:
     # numpy has no bfloat16; its bits are those of an int16.
     return (values.view(torch.int16) if values.dtype == torch.bfloat16 else values).numpy()
 
@@ -61,12 +61,12 @@ class Identity(NamedTuple):
 
     def difference(self, other: "Identity") -> str:
         """Return what differs in another run, apart from the threads; "" if nothing does."""
-        if self.run != other.run and _describe_runs_alike(self.version, other.version):
+        if self.run != other.run and _can_compare_run_digests(self.version, other.version):
             return SETTINGS
         return "the data" if self.data and self.data != other.data else ""
 
 
-def _describe_runs_alike(before: str, now: str) -> bool:
+def _can_compare_run_digests(before: str, now: str) -> bool:
     """Return whether unequal `Identity.run` digests of two versions mean unequal runs.
 
     A later commit may describe the same run differently. Uncommitted edits get no such allowance.
@@ -84,23 +84,23 @@ def digest_with_partition(
     With `by_scans`, fingerprints stand for the clients' windows of token files, so that another
     partition needs no further pass over the files.
     """
-    pool = [*map(fingerprint_of, arrays[:2])] if by_scans and clients.here is None else [None]
+    pool = [*map(fingerprint_windows, arrays[:2])] if by_scans and clients.here is None else [None]
     if not all(pool):
-        return _sha256(chain(*map(_bytes_of, arrays), _bytes_of_partition(clients)))
+        return _sha256(chain(*map(_iter_array_bytes, arrays), _iter_partition_bytes(clients)))
     described = f"{pool} {examples_digest(*arrays[2:])}".encode()
-    return SCANNED + _sha256(chain([described], _bytes_of_partition(clients)))
+    return SCANNED + _sha256(chain([described], _iter_partition_bytes(clients)))
 
 
 def examples_digest(*arrays: Tensor | NDArray[Any]) -> str:
     """Return the digest of values, shapes and dtypes of arrays, in their order."""
 
     def compute() -> str:
-        return _sha256(chain(*map(_bytes_of, arrays)))
+        return _sha256(chain(*map(_iter_array_bytes, arrays)))
 
     lazy = sum(array.numel() for array in arrays if isinstance(array, LazyWindows))
     if not lazy:
         return compute()
-    each = [fingerprint_of(array) or _sha256(_bytes_of(array)) for array in arrays]
+    each = [fingerprint_windows(array) or _sha256(_iter_array_bytes(array)) for array in arrays]
     return cached(f"digest of {each}", lazy, compute)
 
 
@@ -111,7 +111,7 @@ def _sha256(parts: Iterable[bytes | memoryview]) -> str:
     return digest.hexdigest()
 
 
-def _bytes_of(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
+def _iter_array_bytes(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
     """Yield the dtype and shape of an array, and then its values, some rows at a time.
 
     Windows of a text share their memory or stay in their file, and a copy would not fit.
@@ -122,7 +122,7 @@ def _bytes_of(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
 
     def rows(start: int, stop: int) -> NDArray[Any]:
         part = array[start:stop]
-        return _as_numpy(part.detach().cpu()) if isinstance(part, Tensor) else part
+        return _convert_to_numpy(part.detach().cpu()) if isinstance(part, Tensor) else part
 
     yield f"{rows(0, 0).dtype}{tuple(array.shape)}".encode()
     step = max(1, _BLOCK // max(1, prod(array.shape[1:])))
@@ -130,7 +130,7 @@ def _bytes_of(array: Tensor | NDArray[Any]) -> Iterator[bytes | memoryview]:
         yield np.ascontiguousarray(rows(first, first + step)).data
 
 
-def _bytes_of_partition(clients: Clients) -> Iterator[bytes | memoryview]:
+def _iter_partition_bytes(clients: Clients) -> Iterator[bytes | memoryview]:
     """Yield the bytes of all chunks as one array, each chunk prefixed with its length."""
     chunks = [chunk for own in clients.chunks for chunk in own]
     dtype = np.result_type(*{chunk.dtype for chunk in chunks})

@@ -18,27 +18,29 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
     if not get_writes(sim.objective.model).late_buffers:
         return state
     if isinstance(table := state.clients, ClientTable):
-        blocks = (b._replace(states=_extend_clients(sim, b.states, b.size)) for b in table.blocks)
-        table = replace(table, fresh=_extend_clients(sim, table.fresh), blocks=tuple(blocks))
+        blocks = (
+            b._replace(states=_extend_client_buffers(sim, b.states, b.size)) for b in table.blocks
+        )
+        table = replace(table, fresh=_extend_client_buffers(sim, table.fresh), blocks=tuple(blocks))
         state = state._replace(clients=table)
     if sim.averaged_buffers == ():
         return state
     if (late := state.late) != ():
-        uploads = _extend(sim, late.received.uploads, len(late.received.members))
+        uploads = _extend_buffers(sim, late.received.uploads, len(late.received.members))
         late = late._replace(received=late.received._replace(uploads=uploads))
-    return state._replace(server=_extend(sim, state.server), late=late)
+    return state._replace(server=_extend_buffers(sim, state.server), late=late)
 
 
-def _extend_clients(sim: Simulation, states: ClientState, *rows: int) -> ClientState:
+def _extend_client_buffers(sim: Simulation, states: ClientState, *rows: int) -> ClientState:
     fresh = sim.fresh_client()
     if fresh.own.buffers != ():
-        states = states._replace(own=_extend(sim, states.own, *rows))
+        states = states._replace(own=_extend_buffers(sim, states.own, *rows))
     if fresh.companion != () and fresh.companion.buffers != () and states.companion != ():
-        states = states._replace(companion=_extend(sim, states.companion, *rows))
+        states = states._replace(companion=_extend_buffers(sim, states.companion, *rows))
     return states
 
 
-def _extend(sim: Simulation, holder: Any, *rows: int) -> Tree:
+def _extend_buffers(sim: Simulation, holder: Any, *rows: int) -> Tree:
     """Return a tuple whose field `buffers`, [*rows, B] or (), also has the late buffers."""
     spec, late = sim.objective.layout.buffers, get_writes(sim.objective.model).late_buffers
     is_stored = torch.tensor([name not in late for name in spec.names])

@@ -16,15 +16,15 @@ from fedlocal._compat.later_fields import share_later_fields
 from fedlocal._compat.nested_parts import map_children, map_nested
 from fedlocal._compat.recipes_v5 import ReplacesDefault
 from fedlocal.objective.network.evaluation_state import CopyingObjective
-from fedlocal.rounds.messages.traffic import LEGACY_COUNT, differs_from_legacy_count
+from fedlocal.rounds.messages.traffic import LEGACY_COUNT, is_legacy_count_different
 from fedlocal.rounds.privacy.checks import is_on_nodes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.slots import Compressor, Timing
 from fedlocal.slots.component import Component
 from fedlocal.slots.correction import Chain, NoCorrection
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.slots.strategy import Strategy
 from fedlocal.utils.formats import parse_release
@@ -109,8 +109,12 @@ def keep_legacy_behavior(
         version: Version that wrote the checkpoint or began the run's sweep, or None.
     """
     if version is None or parse_release(version) >= _CORRECTED_IN:
-        state = state or initial_state(sim)
-        return restore_legacy_behavior(sim, state.extensions), state, _describe_kept(state)
+        state = state or init_run_state(sim)
+        return (
+            restore_legacy_behavior(sim, state.extensions),
+            state,
+            _describe_kept_behaviors(state),
+        )
     found = [
         key
         for key, behavior in _BEHAVIORS.items()
@@ -123,16 +127,16 @@ def keep_legacy_behavior(
     lost = [_BEHAVIORS[key].description for key in found if key not in kept]
     lost += _find_unrepeatable_behavior(legacy, is_stacked=hasattr(sim.runtime, "alone"))
     change = f"changes after round {state.round_index}" if state else "differs from earlier jobs"
-    state = state or initial_state(legacy)
-    if differs_from_legacy_count(legacy):
+    state = state or init_run_state(legacy)
+    if is_legacy_count_different(legacy):
         kept.append(LEGACY_COUNT)
     if kept:
         state = state._replace(extensions=dict(state.extensions) | dict.fromkeys(kept, ()))
     changes = [f"{change}, because it cannot keep {_FAULT.format(fault)}" for fault in lost]
-    return legacy, state, [*_describe_kept(state), *changes]
+    return legacy, state, [*_describe_kept_behaviors(state), *changes]
 
 
-def _describe_kept(state: RunState) -> list[str]:
+def _describe_kept_behaviors(state: RunState) -> list[str]:
     faults = {key: behavior.description for key, behavior in _BEHAVIORS.items()}
     faults[LEGACY_COUNT] = "reports and broadcasts are not counted as messages of a server"
     return [f"keeps {_FAULT.format(faults[key])}" for key in faults if key in state.extensions]
@@ -179,7 +183,11 @@ def _find_unrepeatable_behavior(sim: Simulation, is_stacked: bool) -> Iterator[s
     """Describe the legacy behaviors that depend on values which no checkpoint has stored."""
     if isinstance(sim.objective, CopyingObjective):
         yield "scores and the best round use values that the model cached in its first evaluation"
-    custom = [part for _, component in sim.strategy.components() for part in find_custom(component)]
+    custom = [
+        part
+        for _, component in sim.strategy.components()
+        for part in find_custom_components(component)
+    ]
     if not custom:
         return
     # The formats come from a trial of a client's round, which shows state on `self`.

@@ -25,7 +25,7 @@ from fedlocal.objective.network.upcasting import UpcastingForward
 from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import CALL_SETTINGS
 from fedlocal.utils.stable_repr import get_stored_name
 
@@ -147,7 +147,7 @@ def find_changed_settings(place: Path, sim: AnySimulation) -> list[str]:
     """
     if not (place / CALL_SETTINGS).is_file():
         return []
-    with parsing(place / CALL_SETTINGS, "the settings of a run", "remove the file"):
+    with explain_parse_errors(place / CALL_SETTINGS, "the settings of a run", "remove the file"):
         stored = {
             key: str(text) for key, text in read_json(place / CALL_SETTINGS)["settings"].items()
         }
@@ -173,20 +173,20 @@ def _describe_settings(sim: AnySimulation) -> dict[str, str]:
         **{name: getattr(objective, name) for name in ("l2", "augment", "precision", "clip_norm")},
         **{get_stored_name(one): one for one in extensions},
     }
-    return dict(pair for key, value in parts.items() for pair in _flatten(key, value))
+    return dict(pair for key, value in parts.items() for pair in _flatten_setting(key, value))
 
 
-def _flatten(key: str, value: Any) -> Iterator[tuple[str, str]]:
+def _flatten_setting(key: str, value: Any) -> Iterator[tuple[str, str]]:
     """Yield the classes and plain values in a value and its fields, by their dotted keys."""
     if value is None or isinstance(value, int | float | str):
         yield key, str(value)
     elif is_dataclass(value):
         yield key, f"{type(value).__module__}.{type(value).__qualname__}"
         for field in (field for field in fields(value) if field.repr):
-            yield from _flatten(f"{key}.{field.name}", getattr(value, field.name))
+            yield from _flatten_setting(f"{key}.{field.name}", getattr(value, field.name))
     elif isinstance(value, list | tuple):
         for place, item in enumerate(value):
-            yield from _flatten(f"{key}[{place}]", item)
+            yield from _flatten_setting(f"{key}[{place}]", item)
 
 
 def _describe_shared_loss(loss: Any, origin: DataOrigin) -> str:

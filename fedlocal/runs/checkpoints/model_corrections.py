@@ -11,11 +11,11 @@ from torch import Tensor
 from fedlocal._compat.later_fields import list_restored_fields
 from fedlocal.objective.checks.access_log import find_storage, list_storages, updates_statistics
 from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.trial_examples import choose_sizes
+from fedlocal.objective.checks.trial_examples import choose_trial_sizes
 from fedlocal.objective.checks.trial_memory import run_check
 from fedlocal.objective.gradients import Batch
 from fedlocal.objective.network.writes import are_identical, get_writes
-from fedlocal.objective.widening import widen
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
@@ -49,7 +49,9 @@ def correct_progress(
     if not sim.objective.task and isinstance(state.server, ServerState):
         objective = sim.objective
         batch = int(sim.widths.max())
-        sizes = choose_sizes(objective.model, objective.loss, batch, objective.accumulate, False)
+        sizes = choose_trial_sizes(
+            objective.model, objective.loss, batch, objective.accumulate, False
+        )
         faults += run_check(
             "for faults of versions before 0.7",
             lambda size: [*_find_faults(sim, size, was_traced=not is_eager)],
@@ -91,7 +93,7 @@ def _find_faults(sim: Simulation, size: int, was_traced: bool) -> Iterator[str]:
             name for name, one in buffers.items() if any(one is mean for mean in lost)
         )
     yield from (text.format(names[0]) for text, names in faults.items() if names)
-    if widen(output) is not output or widen(sim.start) is not sim.start:
+    if widen_to_float32(output) is not output or widen_to_float32(sim.start) is not sim.start:
         yield "losses, metrics and sums were computed in 16 bits"
 
 

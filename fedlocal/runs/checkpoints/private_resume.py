@@ -6,8 +6,8 @@
 from pathlib import Path
 
 from fedlocal.rounds.metrics import EPSILON, Row, model_metrics
-from fedlocal.rounds.plain_runs import without_ranks
-from fedlocal.rounds.privacy.restarts import Restart, restarted
+from fedlocal.rounds.plain_runs import derive_single_process
+from fedlocal.rounds.privacy.restarts import Restart, apply_restarts
 from fedlocal.rounds.privacy.sites import SiteAccount
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.simulation import Simulation
@@ -16,7 +16,7 @@ from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.checkpoints.legacy_behavior import (
     restore_legacy_behavior,
 )
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.version import __version__
 
@@ -31,15 +31,15 @@ ADVICE = (
 )
 
 
-def restarts_of(progress: Progress) -> list[Restart]:
+def list_restarts(progress: Progress) -> list[Restart]:
     """Return the restarts that a run has had."""
     return [Restart(*each) for each in dict(progress.state.extensions).get(KEY, ())]
 
 
-def as_resumed(sim: Simulation, progress: Progress) -> Simulation:
+def build_resumed_simulation(sim: Simulation, progress: Progress) -> Simulation:
     """Return the run with its legacy behaviors, and the draws and length after its restarts."""
     sim = restore_legacy_behavior(sim, progress.state.extensions)
-    resumed = restarted(sim, restarts_of(progress))
+    resumed = apply_restarts(sim, list_restarts(progress))
     # Callbacks and the final report hold the runner of the run as it was built.
     return sim if resumed is sim else resumed.with_runner_of(sim)
 
@@ -57,8 +57,8 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         ValueError: The stored epsilon is larger than that of these settings, or the run has
             completed no round and the budget allows none.
     """
-    state, done, earlier = progress.state, len(progress.history), restarts_of(progress)
-    _check_stored_epsilon(restarted(sim, earlier), progress.history)
+    state, done, earlier = progress.state, len(progress.history), list_restarts(progress)
+    _check_stored_epsilon(apply_restarts(sim, earlier), progress.history)
     if isinstance(sim.account, SiteAccount) and sim.account.requested is not None:
         until = max(done, sim.account.requested.last_round)
         if done >= sim.rounds > 0:
@@ -66,10 +66,10 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
             last = _update_last_row(sim, progress)
             return progress._replace(history=[*progress.history[:-1], last])
     restarts = [*earlier, Restart(done, until, __version__)]
-    resumed = restarted(sim, restarts)
+    resumed = apply_restarts(sim, restarts)
     if resumed.rounds == 0:
         raise ValueError(
-            f"the run has no checkpoint, and the {count_of(until, 'round')} that it may have"
+            f"the run has no checkpoint, and the {format_count(until, 'round')} that it may have"
             f" computed spend its privacy budget; {ADVICE}"
         )
     # Plain tuples: a checkpoint opens without this module.
@@ -101,7 +101,7 @@ def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     assert sim.account is not None
     done, row = len(progress.history), progress.history[-1]
     if done == sim.rounds:
-        measured = model_metrics(without_ranks(sim), progress.state)
+        measured = model_metrics(derive_single_process(sim), progress.state)
         row = row | {key: value for key, value in measured.items() if row.get(key) is None}
     return row | {EPSILON: sim.account.epsilon(done)}
 
@@ -116,7 +116,8 @@ def _describe_restart(sim: Simulation, restart: Restart, planned: int) -> str:
     ending = f"; to stay within its privacy budget the run ends after round {sim.rounds}"
     return (
         "the private run resumes with new noise, cohorts and mini-batches; epsilon counts"
-        f" {count_of(until - done, 'round')} after round {done} as computed twice, and assumes that"
+        f" {format_count(until - done, 'round')} after"
+        f" round {done} as computed twice, and assumes that"
         f" no earlier attempt that left no trace in the folder computed rounds after round {until}"
         f"{ending if sim.rounds < planned else ''}"
     )

@@ -14,14 +14,14 @@ from typing import Any
 
 from fedlocal.runs.record.mentions import find_mentions, list_wrapped
 from fedlocal.runs.record.modules import digest_modules
-from fedlocal.runs.record.names import get_home
+from fedlocal.runs.record.names import get_module_name
 from fedlocal.runs.record.record import VARIABLE, digest_text
 from fedlocal.runs.record.syntax import (
     UNKNOWN,
     digest_trees,
     find_function,
-    list_changed,
     list_imports,
+    list_mutated_names,
     list_outer_names,
 )
 from fedlocal.runs.record.variables import format_setting, walk_variable
@@ -119,7 +119,7 @@ class _CodeReader:
     def _read_class(self, kind: type) -> None:
         for base in kind.__bases__:
             self.follow(base)
-        home = get_home(kind)
+        home = get_module_name(kind)
         if not is_user_module(home, self._packages):
             return
         if not _is_script(home):
@@ -143,7 +143,7 @@ class _CodeReader:
         self._mentioned |= find_mentions(function)
         if function.__name__ not in ("__init__", "__post_init__"):
             owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
-            changed = {*list_changed(trees)} - {"self"}
+            changed = {*list_mutated_names(trees)} - {"self"}
             self._changed |= {re.sub(r"^(self|cls)\.", f"{owner}.", name) for name in changed}
         variables = dict(_list_captured(function))
         if _is_script(home):

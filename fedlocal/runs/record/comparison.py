@@ -16,7 +16,7 @@ _NO_LAYER = {CLASS: "none"}
 
 def compare_settings(before: RunRecord, now: RunRecord) -> dict[str, str]:
     """Return `old -> new` for each setting that differs; another version may have other keys."""
-    return _compare_shared(before.settings, now.settings)
+    return _compare_common_keys(before.settings, now.settings)
 
 
 def compare_layers(before: RunRecord, now: RunRecord) -> dict[str, str]:
@@ -28,7 +28,7 @@ def compare_layers(before: RunRecord, now: RunRecord) -> dict[str, str]:
     for path in before.layers | now.layers:
         old = before.layers.get(path, _NO_LAYER)
         new = now.layers.get(path, _NO_LAYER)
-        for key, change in _compare_shared(old, new).items():
+        for key, change in _compare_common_keys(old, new).items():
             changes[path if key == CLASS else f"{path}.{key}"] = change
     return changes
 
@@ -38,7 +38,7 @@ def compare_code(before: RunRecord, now: RunRecord) -> list[str]:
     return [name for name in before.code | now.code if before.code.get(name) != now.code.get(name)]
 
 
-def _compare_shared(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
+def _compare_common_keys(before: Mapping[str, str], now: Mapping[str, str]) -> dict[str, str]:
     return {key: f"{old} -> {now[key]}" for key, old in before.items() if now.get(key, old) != old}
 
 
@@ -69,7 +69,7 @@ def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) ->
         )
     settings = compare_settings(before, now)
     # Without an edit, the values of one command differ only by the rounding of two processors.
-    edited = _compare_shared(before.code, now.code)
+    edited = _compare_common_keys(before.code, now.code)
     if edited and settings and before.version == now.version:
         return (
             f"holds another run: {format_changes(settings)}, after a change of"
@@ -86,7 +86,7 @@ def explain_refusal(before: RunRecord, now: RunRecord, computes: bool = True) ->
 
 def _has_same_libraries(before: RunRecord, now: RunRecord) -> bool:
     """Return False if an upgrade may have restructured the layers of one model."""
-    return not _compare_shared(before.libraries, now.libraries)
+    return not _compare_common_keys(before.libraries, now.libraries)
 
 
 def accept_changes(folder: Path, before: RunRecord, now: RunRecord, done: int) -> RunRecord:

@@ -27,7 +27,9 @@ def digest_run_data(sim: AnySimulation) -> str:
     """Return the digest. It reads all examples once, except token files and streamed inputs."""
     if sim not in _digests:
         is_method = isinstance(sim, MethodSimulation)
-        _digests[sim] = _digest_method_data(sim, {}) if is_method else _digest_slot_data(sim, True)
+        _digests[sim] = (
+            _digest_method_data(sim, {}) if is_method else _digest_strategy_data(sim, True)
+        )
     return _digests[sim]
 
 
@@ -39,14 +41,14 @@ def digest_comparable_data(sim: AnySimulation, saved: Identity | None) -> str:
     if not isinstance(sim, MethodSimulation):
         # Version 0.4 digested all windows of token files.
         has_windows = data.startswith(SCANNED) and not saved.data.startswith(SCANNED)
-        return _digest_slot_data(sim, by_scans=False) if has_windows else data
+        return _digest_strategy_data(sim, by_scans=False) if has_windows else data
     if not is_before_corrections(saved):
         return data
     former = {role: digest_first_examples(one) for role, one in sim.origin.lazy.items()}
     return saved.data if _digest_method_data(sim, former) == saved.data else data
 
 
-def _digest_slot_data(sim: Simulation, by_scans: bool) -> str:
+def _digest_strategy_data(sim: Simulation, by_scans: bool) -> str:
     """Return `Identity.data`; see `digest_with_partition` for `by_scans`."""
     clients = sim.clients
     server = sim.find(ServerTrains)

@@ -11,7 +11,7 @@ from fedlocal.rounds.extensions.diagnostics import Diagnostics
 from fedlocal.runs.record.code import digest_code
 from fedlocal.runs.record.data import digest_run_data
 from fedlocal.runs.record.layers import Network
-from fedlocal.runs.record.names import get_full_name, get_home
+from fedlocal.runs.record.names import get_full_name, get_module_name
 from fedlocal.runs.record.record import INITIAL_MODEL, VARIABLE, RunRecord, digest_text
 from fedlocal.runs.record.settings import list_model_state, list_settings
 from fedlocal.runs.record.values import ValueReader
@@ -79,4 +79,6 @@ def _digest_model(sim: AnySimulation) -> str:
 
 def _list_method_packages(definitions: list[Any]) -> set[str]:
     bases = {base for kind in definitions if isinstance(kind, type) for base in kind.__mro__}
-    return {get_package(get_home(base)) for base in bases if issubclass(base, Method | Component)}
+    return {
+        get_package(get_module_name(base)) for base in bases if issubclass(base, Method | Component)
+    }

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 from fedlocal.methods.module_structure import list_hooks
 from fedlocal.runs.record.mentions import find_mentions
 from fedlocal.runs.record.names import (
-    get_home,
+    get_module_name,
     get_stable_name,
     is_definition,
 )
 from fedlocal.runs.record.record import CLASS
 from fedlocal.runs.record.variables import IGNORED, format_setting, walk_variable
 from fedlocal.utils.source_code import identify_code
-from fedlocal.utils.user_code import get_package, is_our_module, is_user_module
+from fedlocal.utils.user_code import get_package, is_fedlocal_module, is_user_module
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Network:
     def read_versions(self) -> dict[str, str]:
         """Return the version of each library that defines a layer."""
         kinds = {one for one in self.definitions if isinstance(one, type)}
-        homes = {get_home(base) for kind in kinds for base in kind.__mro__}
+        homes = {get_module_name(base) for kind in kinds for base in kind.__mro__}
         packages = {get_package(home) for home in homes if not is_user_module(home, ())}
         return {name: _read_version(name) for name in sorted(packages - sys.stdlib_module_names)}
 
@@ -51,12 +51,12 @@ def describe_network(model: Any) -> Network:
     layers = dict(model.named_modules(prefix="model")) if isinstance(model, nn.Module) else {}
     mentions = {kind: find_mentions(kind) for kind in {*map(type, layers.values())}}
     for path, layer in layers.items():
-        settings = network.layers[path] = {CLASS: _name_briefly(type(layer))}
+        settings = network.layers[path] = {CLASS: _get_short_name(type(layer))}
         network.definitions.extend([type(layer), *list_hooks(layer)])
         for name, value in _list_attributes(layer, mentions[type(layer)], configurations):
             if callable(value):
                 network.definitions.append(value)
-            text = _name_briefly(value) if is_definition(value) else format_setting(name, value)
+            text = _get_short_name(value) if is_definition(value) else format_setting(name, value)
             may_be_cache = name.startswith("_") or isinstance(value, Tensor | np.ndarray)
             if text is not None and may_be_cache:
                 network.private[f"{path}.{name}"] = text
@@ -69,7 +69,7 @@ def _list_attributes(
     layer: nn.Module, mentions: set[str], configurations: set[int]
 ) -> Iterator[tuple[str, Any]]:
     """Yield a layer's attributes, and the settings in those that hold several."""
-    is_users = is_user_module(get_home(type(layer)), ())
+    is_users = is_user_module(get_module_name(type(layer)), ())
     for name, value in vars(layer).items():
         if name in IGNORED:
             continue
@@ -83,8 +83,8 @@ def _list_attributes(
             yield from walk_variable(name, value, {f"**{name}"}, depth=int(is_read))
 
 
-def _name_briefly(definition: Any) -> str:
-    is_ours = is_our_module(get_home(definition))
+def _get_short_name(definition: Any) -> str:
+    is_ours = is_fedlocal_module(get_module_name(definition))
     return get_stable_name(definition) if is_ours else definition.__name__
 
 

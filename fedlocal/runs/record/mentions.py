@@ -4,7 +4,7 @@ from functools import cached_property, partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
-from fedlocal.runs.record.names import get_home
+from fedlocal.runs.record.names import get_module_name
 from fedlocal.runs.record.syntax import find_function, list_mentions, list_outer_names
 from fedlocal.utils.user_code import is_user_module
 
@@ -20,9 +20,9 @@ def find_mentions(*definitions: Any) -> set[str]:
             continue
         visited[id(value)] = value
         pending += list_wrapped(value)
-        if isinstance(value, type) and is_user_module(get_home(value)):
+        if isinstance(value, type) and is_user_module(get_module_name(value)):
             pending += [*value.__bases__, *vars(value).values()]
-        elif isinstance(value, FunctionType) and is_user_module(get_home(value)):
+        elif isinstance(value, FunctionType) and is_user_module(get_module_name(value)):
             trees = find_function(value)
             own = {*list_mentions(trees)}
             mentions |= own

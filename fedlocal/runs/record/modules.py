@@ -41,7 +41,7 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
         path = pending.pop()
         seen.add(path)
         if path.endswith(COMPUTED):
-            pending |= {*_list_package(path.removesuffix(COMPUTED), packages)} - seen
+            pending |= {*_list_package_modules(path.removesuffix(COMPUTED), packages)} - seen
         for module, file in _locate_modules(path, packages):
             is_package = file.stem == "__init__"
             name = module.replace(".", "/") + ("/__init__.py" if is_package else ".py")
@@ -56,7 +56,7 @@ def digest_modules(paths: Iterable[str], packages: Collection[str]) -> dict[str,
     return digests
 
 
-def _list_package(package: str, packages: Collection[str]) -> Iterator[str]:
+def _list_package_modules(package: str, packages: Collection[str]) -> Iterator[str]:
     """Yield all modules in one of the user's packages."""
     top, *inner = package.split(".")
     spec = _find_package(top)

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from fedlocal.runs.record.record import digest_text
-from fedlocal.utils.user_code import SCRIPT_NAMES, get_package, is_our_module
+from fedlocal.utils.user_code import SCRIPT_NAMES, get_package, is_fedlocal_module
 
 _SCALARS = type(None), int, float, complex, str, bytes, range, np.dtype, torch.dtype
 _LIBRARIES = {*sys.stdlib_module_names, "numpy", "torch"}
@@ -44,7 +44,7 @@ def format_plain(value: Any) -> str | None:
 
 def unwrap_config(value: Any) -> Any:
     """Return a container of OmegaConf as a dict or list, and any other value unchanged."""
-    if not get_home(type(value)).startswith("omegaconf."):
+    if not get_module_name(type(value)).startswith("omegaconf."):
         return value
     from omegaconf import OmegaConf
     from omegaconf.errors import OmegaConfBaseException
@@ -65,7 +65,7 @@ def is_definition(value: Any) -> bool:
     return callable(value) and not isinstance(value, nn.Module) and hasattr(value, "__name__")
 
 
-def get_home(definition: Any) -> str:
+def get_module_name(definition: Any) -> str:
     """Return the name of the module that defines a class or function."""
     module = str(getattr(definition, "__module__", None) or "builtins")
     return "__main__" if module in SCRIPT_NAMES else module
@@ -74,7 +74,7 @@ def get_home(definition: Any) -> str:
 def get_full_name(definition: Any) -> str:
     """Return the dotted path of a class or function, without the inner modules of a library."""
     # Our `strategies` has a longer name if a user's module hides it.
-    home = get_home(definition).replace("fedlocal.strategies.", "strategies.")
+    home = get_module_name(definition).replace("fedlocal.strategies.", "strategies.")
     if get_package(home) in _LIBRARIES:
         home = get_package(home)
     return f"{home}.{getattr(definition, '__qualname__', definition.__name__)}"
@@ -87,8 +87,8 @@ def get_stable_name(definition: Any) -> str:
     >>> [get_stable_name(type(part)) for part in (vrl_sgd().inner, vrl_sgd().correction)]
     ['SGD', 'part of vrl_sgd']
     """
-    home = get_home(definition)
-    if not is_our_module(home):
+    home = get_module_name(definition)
+    if not is_fedlocal_module(home):
         return get_full_name(definition)
     if home == _LOSSES:
         return definition.__name__

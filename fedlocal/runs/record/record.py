@@ -8,7 +8,7 @@ from typing import Any
 
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import RECORD
 from fedlocal.utils.secret_files import SECRET
 
@@ -64,7 +64,9 @@ def load_record(folder: Path) -> RunRecord | None:
     path = folder / RECORD
     if not path.is_file():
         return None
-    with parsing(path, "the record of a run", "restore it, or remove it to skip its comparison"):
+    with explain_parse_errors(
+        path, "the record of a run", "restore it, or remove it to skip its comparison"
+    ):
         content = json.loads(path.read_bytes())
         check_format(path, content["format"])
         if content.pop(_CHECKSUM) != _digest_content(content):

@@ -13,7 +13,7 @@ from fedlocal.rounds.extensions.availability import AvailabilityFilter
 from fedlocal.rounds.extensions.deadline import WithinDeadline
 from fedlocal.rounds.extensions.faults import Failures
 from fedlocal.rounds.extensions.guard import Guarded
-from fedlocal.rounds.extensions.order import of_users
+from fedlocal.rounds.extensions.order import list_custom_extensions
 from fedlocal.rounds.simulation import Simulation
 
 _EXTENSIONS = {
@@ -32,13 +32,13 @@ def list_settings(sim: AnySimulation) -> dict[str, Any]:
     for name, kind in _EXTENSIONS.items():
         settings[name] = getattr(sim.find(kind), "options", None)
     settings["attack"] = getattr(sim.find(ByzantineAttack), "attack", None)
-    return settings | {"extensions": of_users(sim)}
+    return settings | {"extensions": list_custom_extensions(sim)}
 
 
 def list_client_settings(sim: AnySimulation) -> dict[str, Any]:
     """Return the settings of a client's round, on which a server and its nodes must agree."""
     is_method = isinstance(sim, MethodSimulation)
-    settings = _list_method_settings(sim) if is_method else _list_slot_settings(sim)
+    settings = _list_method_settings(sim) if is_method else _list_strategy_settings(sim)
     task = sim.data.task if is_method else sim.objective.task
     loss = sim.loss if is_method else sim.objective.loss
     return settings | {
@@ -72,7 +72,7 @@ def list_model_state(sim: AnySimulation) -> dict[str, Any]:
     return state | {"model.frozen_dtype": bool(UpcastingForward.find_all(model))}
 
 
-def _list_slot_settings(sim: Simulation) -> dict[str, Any]:
+def _list_strategy_settings(sim: Simulation) -> dict[str, Any]:
     objective = sim.objective
     return {
         "strategy": sim.strategy,

@@ -161,10 +161,10 @@ def list_mentions(trees: list[ast.AST]) -> Iterator[str]:
                 yield f"**{name}"
 
 
-def list_changed(trees: list[ast.AST]) -> Iterator[str]:
+def list_mutated_names(trees: list[ast.AST]) -> Iterator[str]:
     """Yield the outer variables and the attributes that some code changes.
 
-    >>> sorted(list_changed([ast.parse("seen['h'] = 1; self.log.append(2); stats.n += 3")]))
+    >>> sorted(list_mutated_names([ast.parse("seen['h'] = 1; self.log.append(2); stats.n += 3")]))
     ['seen', 'self.log', 'stats.n']
     """
     for node in walk_trees(trees):

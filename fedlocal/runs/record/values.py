@@ -18,7 +18,7 @@ from fedlocal.runs.checkpoints.fingerprint import params_sha256
 from fedlocal.runs.record.mentions import find_mentions
 from fedlocal.runs.record.names import (
     format_plain,
-    get_home,
+    get_module_name,
     get_stable_name,
     is_definition,
     shorten_text,
@@ -27,7 +27,7 @@ from fedlocal.runs.record.names import (
 from fedlocal.runs.record.record import ARRAY, digest_text
 from fedlocal.slots.correction import Chain
 from fedlocal.utils.stable_repr import stable_repr
-from fedlocal.utils.user_code import is_our_module, is_user_module
+from fedlocal.utils.user_code import is_fedlocal_module, is_user_module
 
 Entries = Iterator[tuple[str, str]]
 # Items above which a container gets a single entry.
@@ -121,7 +121,9 @@ class ValueReader:
         yield key, self.name(kind)
         if id(value) in self._visited or isinstance(value, logging.Logger | logging.LoggerAdapter):
             return
-        is_known = is_user_module(get_home(kind)) or is_our_module(get_home(kind))
+        is_known = is_user_module(get_module_name(kind)) or is_fedlocal_module(
+            get_module_name(kind)
+        )
         if not (self.reads_all or is_known or isinstance(value, nn.Module)):
             return
         self._visited[id(value)] = value
@@ -142,8 +144,8 @@ def _label_items(container: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _is_component(value: Any) -> bool:
-    bases = map(get_home, type(value).__mro__)
-    return not isinstance(value, Method) and any(map(is_our_module, bases))
+    bases = map(get_module_name, type(value).__mro__)
+    return not isinstance(value, Method) and any(map(is_fedlocal_module, bases))
 
 
 def _list_members(value: Any, uses_repr: bool) -> dict[str, Any]:

@@ -25,7 +25,7 @@ def request_adapter_only(model: nn.Module) -> None:
         vars(peft)[_ATTRIBUTE] = True
 
 
-def saves_adapter_only(
+def should_save_adapter_only(
     model: nn.Module, trained: Collection[str], is_requested: bool = False
 ) -> bool:
     """Return whether to save only the adapters; warn of a request that would lose trained tensors.

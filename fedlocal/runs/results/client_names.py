@@ -7,7 +7,7 @@ from pathlib import Path
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import CLIENT_NAMES
 
 
@@ -30,7 +30,7 @@ def read_client_names(folder: Path, count: int) -> list[str] | None:
     if not path.exists():
         return None
     check_unchanged(path)
-    with parsing(path, "the names of a run's clients"):
+    with explain_parse_errors(path, "the names of a run's clients"):
         content = read_json(path)
         check_format(path, content["format"])
         names = content["names"]

@@ -14,7 +14,13 @@ import numpy as np
 from fedlocal.data.clients import Clients
 from fedlocal.data.terms import MISSING, Term
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.logistic_fit import Fit, Sums, newton, residuals, sums_of
+from fedlocal.utils.logistic_fit import (
+    Fit,
+    Sums,
+    compute_likelihood_sums,
+    compute_residuals,
+    fit_by_newton,
+)
 from fedlocal.utils.run_layout import COEFFICIENTS
 from fedlocal.utils.run_warnings import get_logger
 
@@ -56,12 +62,12 @@ class Shares(NamedTuple):
         """Return the total of the clients' sums."""
         total = Sums(0.0, 0 * at, np.zeros((len(at), len(at))))
         for _, x, y in self.parts():
-            pairs: Any = zip(total, sums_of(x, y, at), strict=True)
+            pairs: Any = zip(total, compute_likelihood_sums(x, y, at), strict=True)
             total = Sums(*(before + part for before, part in pairs))
         return total
 
 
-def coefficients_of(clients: Clients, terms: Sequence[Term]) -> list[dict[str, Any]]:
+def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[str, Any]]:
     """Return a row for the intercept and for each input; none for data beyond the limits.
 
     Coefficients of numeric columns are per unit; categorical levels are compared with the most
@@ -137,13 +143,15 @@ def _count_groups(clients: Clients) -> int:
 
 def _fit_model(shares: Shares) -> Fit:
     """Return the fit, with a cluster-robust covariance if the examples have groups."""
-    fit, ties = newton(shares.sums, len(shares.columns)), shares.clients.ties
+    fit, ties = fit_by_newton(shares.sums, len(shares.columns)), shares.clients.ties
     if ties is None or not (groups := _count_groups(shares.clients)):
         return fit
     held, size = shares.clients.held, len(shares.columns)
     scores = np.zeros((ties.count, size))
     for rows, x, y in shares.parts():
-        np.add.at(scores, ties.groups[rows], x * residuals(x @ fit.coefficients, y)[:, None])
+        np.add.at(
+            scores, ties.groups[rows], x * compute_residuals(x @ fit.coefficients, y)[:, None]
+        )
     # The sandwich estimator of Liang and Zeger, with the usual factor for small samples.
     factor = groups / max(1, groups - 1) * (len(held) - 1) / max(1, len(held) - size)
     return fit._replace(covariance=factor * fit.covariance @ scores.T @ scores @ fit.covariance)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from torch import Tensor, nn
 
-from fedlocal.runs.results.adapter_only import saves_adapter_only
+from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.pretrained import CLIENTS, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.run_layout import ADAPTER, CLIENT_MODELS, MODEL, insert_suffix
@@ -43,14 +43,14 @@ def get_client_file(folder: Path, client: int, suffix: str = "") -> Path:
     return folder / insert_suffix(CLIENT_MODELS, suffix) / f"{client}.safetensors"
 
 
-def export_module(
+def export_method_models(
     model: nn.Module | None, client_models: Iterable[nn.Module], folder: Path
 ) -> Path:
     """Write the models for peft or Transformers; see `Result.save_pretrained`."""
     if model is not None:
-        _export(model, folder)
+        _export_model(model, folder)
     for client, own in enumerate(client_models):
-        _export(own, folder / CLIENTS / str(client))
+        _export_model(own, folder / CLIENTS / str(client))
     return folder
 
 
@@ -62,11 +62,11 @@ def list_trained_names(model: nn.Module) -> list[str]:
 def _save_model(model: nn.Module, file: Path, adapter_folder: Path, adapter_only: bool) -> None:
     statistics = [name for name, _ in model.named_buffers() if name.endswith("running_mean")]
     trained = list_trained_names(model) + statistics
-    if saves_adapter_only(model, trained, adapter_only):
+    if should_save_adapter_only(model, trained, adapter_only):
         save_pretrained(model, trained, {}, adapter_folder, omits_base=True)
     else:
         save_tensors({k: v for k, v in model.state_dict().items() if isinstance(v, Tensor)}, file)
 
 
-def _export(model: nn.Module, folder: Path) -> None:
+def _export_model(model: nn.Module, folder: Path) -> None:
     save_pretrained(model, list_trained_names(model), {}, folder)

@@ -7,8 +7,8 @@ from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.sources import ExampleSet
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
-from fedlocal.objective.scoring.inference import interpret
-from fedlocal.objective.widening import widen
+from fedlocal.objective.scoring.inference import interpret_outputs
+from fedlocal.objective.widening import widen_to_float32
 from fedlocal.rounds.evaluations.batching import cut_batches
 from fedlocal.runs.results.predictions import build_predictions, count_classes, name_clients
 from fedlocal.runs.results.predictions_file import Predictions
@@ -42,13 +42,15 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
         sets, places, models = [sim.test], [site or "test set"], [result.model]
     else:
         return None
-    pairs = [pair for each in zip(models, sets, strict=True) for pair in _run_on_set(sim, *each)]
+    pairs = [
+        pair for each in zip(models, sets, strict=True) for pair in _compute_outputs(sim, *each)
+    ]
     output, targets = map(torch.cat, zip(*pairs, strict=True))
-    evaluated = interpret(sim.decision, sim.loss, widen(output), targets)
+    evaluated = interpret_outputs(sim.decision, sim.loss, widen_to_float32(output), targets)
     return build_predictions({"": evaluated}, targets, places, [len(one.rows) for one in sets])
 
 
-def _run_on_set(
+def _compute_outputs(
     sim: MethodSimulation, model: nn.Module, examples: ExampleSet
 ) -> list[tuple[Tensor, Tensor]]:
     batches = cut_batches(sim.data.task, examples, sim.evaluate.batch_size)

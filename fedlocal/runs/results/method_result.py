@@ -18,15 +18,15 @@ from fedlocal.methods.server import ServerRunner
 from fedlocal.methods.setup_objects import SetupObjects
 from fedlocal.methods.simulation import MethodSimulation, MethodState
 from fedlocal.objective.network.quantized import alias_quantized
-from fedlocal.rounds.directions import DECLARED, beyond_names
+from fedlocal.rounds.directions import DECLARED, select_direction_overrides
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.progress import Progress, is_finished
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
-from fedlocal.runs.results.method_files import export_module, save_method_models
+from fedlocal.runs.results.method_files import export_method_models, save_method_models
 from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.result_folder import save_tables
-from fedlocal.runs.results.sites import client_sites
+from fedlocal.runs.results.sites import get_client_sites
 from fedlocal.runs.results.training_protocol import attach_protocol
 
 # Returns a client's model and state, which the next call may overwrite.
@@ -66,7 +66,8 @@ class _FinalClients:
         if self.load is None:
             return vars(self)
         copies = [
-            _copy((m if self.kind else None, s)) for m, s in map(self.load, range(self.count))
+            _deep_copy_state((m if self.kind else None, s))
+            for m, s in map(self.load, range(self.count))
         ]
         return vars(self) | {"load": copies.__getitem__}
 
@@ -92,14 +93,16 @@ class MethodResult(Result):
 
     @property
     def client_states(self) -> list[dict[Any, Any]]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return [_copy(self.clients.read(client)[1]) for client in range(self.clients.count)]
+        return [
+            _deep_copy_state(self.clients.read(client)[1]) for client in range(self.clients.count)
+        ]
 
     def client_model(self, client: int) -> nn.Module:
         count = self.clients.count
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
         model = self.clients.read(int(client))[0] if self.clients.kind else self.model
-        return _copy(model).eval()
+        return _deep_copy_state(model).eval()
 
     def personal_tensors(self) -> dict[str, Tensor]:
         count = self.clients.count if self.clients.kind else 0
@@ -119,7 +122,10 @@ class MethodResult(Result):
     def summary(self) -> dict[str, Any]:
         summary, clients = super().summary(), self.clients
         if clients.kind and clients.load is not None:
-            own = [examples_digest(_flatten(model, self.params)) for model in clients.list_models()]
+            own = [
+                examples_digest(_flatten_parameters(model, self.params))
+                for model in clients.list_models()
+            ]
             digests = "".join([summary["params_sha256"], *own]).encode()
             summary["params_sha256"] = examples_digest(np.frombuffer(digests, np.uint8))
         declared = {DECLARED: clients.directions} if clients.directions else {}
@@ -134,15 +140,17 @@ class MethodResult(Result):
         save_tables(self.ledger, self.client_scores, folder)
 
     def save_pretrained(self, folder: str | Path) -> Path:
-        return export_module(self.model, self.clients.list_models(), Path(folder))
+        return export_method_models(self.model, self.clients.list_models(), Path(folder))
 
 
 def build_method_result(sim: MethodSimulation, server: ServerRunner, progress: Progress) -> Result:
     """Return the result of a run that ends with this progress."""
     state: MethodState = progress.state  # type: ignore[assignment]
     server_state = server.load(state.server)
-    model, server_state = _copy((server.model if server.is_used() else None, server_state))
-    params = sim.like if model is None else _flatten(model.eval(), sim.like)
+    model, server_state = _deep_copy_state(
+        (server.model if server.is_used() else None, server_state)
+    )
+    params = sim.like if model is None else _flatten_parameters(model.eval(), sim.like)
     seconds = {"training": state.training_seconds, "evaluation": state.evaluation_seconds}
     unused: Any = None
     result = MethodResult(
@@ -177,14 +185,16 @@ def _collect_clients(
     columns = [name for row in progress.history[-1:] for name in row]
     # The metric's direction does not apply to its count or its standard deviation over clients.
     declared = {c: find_direction(sim, c) for c in columns if not c.endswith(("_n", "_std"))}
-    clients = _FinalClients(len(sim.clients), None, kind, sim.trained_size, beyond_names(declared))
+    clients = _FinalClients(
+        len(sim.clients), None, kind, sim.trained_size, select_direction_overrides(declared)
+    )
     if not isinstance(sim.population, LocalClients):
         return clients
     load = sim.population.get_runner(sim).load
     return replace(clients, load=partial(_load_client, load, progress.state.clients))
 
 
-def _copy(value: Any) -> Any:
+def _deep_copy_state(value: Any) -> Any:
     """Return a deep copy, also of pruned layers and of optimizers that skip their constructor."""
     parts, memo = SetupObjects([("", value)]).by_path.values(), dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
@@ -207,7 +217,7 @@ def _rewind_to_best(progress: Progress) -> Progress:
     return progress._replace(state=state, history=history, records=records, best=None)
 
 
-def _flatten(model: nn.Module, like: Tensor) -> Tensor:
+def _flatten_parameters(model: nn.Module, like: Tensor) -> Tensor:
     """Return the trained parameters as one vector."""
     trained = [one.detach().reshape(-1) for one in model.parameters() if one.requires_grad]
     return torch.cat([like, *trained])
@@ -216,7 +226,11 @@ def _flatten(model: nn.Module, like: Tensor) -> Tensor:
 def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict[str, Any], ...]:
     if sim.client_test is None or not state.client_scores:
         return ()
-    names, sites, scores = sim.clients.names, client_sites(sim), sorted(state.client_scores.items())
+    names, sites, scores = (
+        sim.clients.names,
+        get_client_sites(sim),
+        sorted(state.client_scores.items()),
+    )
     metrics = dict.fromkeys(name for _, one in scores for name in one.values)
     return tuple(
         {

@@ -3,10 +3,10 @@
 import shutil
 from pathlib import Path
 
-from fedlocal.runs.results.adapter_only import saves_adapter_only
+from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import UNPROTECTED, Guarantee
 from fedlocal.runs.results.own_models import (
-    with_tied_names,
+    add_tied_names,
 )
 from fedlocal.runs.results.pretrained import CLIENTS, has_adapters, save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
@@ -17,7 +17,7 @@ from fedlocal.runs.results.save_warnings import (
 from fedlocal.runs.results.trained_models import TrainedModels
 from fedlocal.utils.run_layout import ADAPTER, MODEL, PERSONAL, insert_suffix
 from fedlocal.utils.run_warnings import get_logger
-from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.running_sums import split_row_indices
 
 log = get_logger(__name__)
 
@@ -33,7 +33,7 @@ def save_models(
 
     `suffix` is added to the file names: "" or ".best".
     """
-    if saves_adapter_only(models.model, _list_trained(models), adapter_only):
+    if should_save_adapter_only(models.model, _list_trained_names(models), adapter_only):
         export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee, omits_base=True)
         (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
     else:
@@ -43,8 +43,8 @@ def save_models(
     # Personal tensors of remote clients stay on their machines.
     if models.are_local:
         count = len(models.clients)
-        blocks = map(models.personal_tensors, consecutive_blocks(count, len(models.params)))
-        named = (with_tied_names(block, models.model) for block in blocks)
+        blocks = map(models.personal_tensors, split_row_indices(count, len(models.params)))
+        named = (add_tied_names(block, models.model) for block in blocks)
         save_rows(named, count, folder / insert_suffix(PERSONAL, suffix), guarantee and UNPROTECTED)
 
 
@@ -56,7 +56,7 @@ def export_pretrained(
 ) -> Path:
     """Write the global model and the clients' adapters; see `Result.save_pretrained`."""
     save_pretrained(
-        models.model, _list_trained(models), models.merged, folder, guarantee, omits_base
+        models.model, _list_trained_names(models), models.merged, folder, guarantee, omits_base
     )
     if has_adapters(models.model):
         shutil.rmtree(folder / CLIENTS, ignore_errors=True)
@@ -69,6 +69,6 @@ def export_pretrained(
     return folder
 
 
-def _list_trained(models: TrainedModels) -> list[str]:
+def _list_trained_names(models: TrainedModels) -> list[str]:
     names = {name for spec in models.layout for name in spec.names}
     return sorted(names - models.layout.shared.held)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from safetensors import safe_open
 
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 
 KEYS = ("fedlocal_epsilon", "fedlocal_delta")
 # Key in the privacy report of the best round, whose choice depends on the later rounds too.
@@ -63,7 +63,10 @@ def read_guarantee(path: Path) -> Guarantee | None:
     """
     if path.suffix != ".safetensors":
         return None
-    with parsing(path, "a model with its epsilon and delta"), safe_open(path, "pt") as file:
+    with (
+        explain_parse_errors(path, "a model with its epsilon and delta"),
+        safe_open(path, "pt") as file,
+    ):
         metadata = file.metadata() or {}
         if metadata.keys().isdisjoint(KEYS):
             return None

@@ -18,9 +18,9 @@ from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.objective.network.frozen import share_frozen
 from fedlocal.rounds.companion_learning import train_companions
 from fedlocal.rounds.evaluations.client_scores import fine_tuned
-from fedlocal.rounds.evaluations.evaluated_model import companion_models
+from fedlocal.rounds.evaluations.evaluated_model import derive_personalized_models
 from fedlocal.rounds.evaluations.scoring import Examples
-from fedlocal.rounds.plain_runs import without_ranks
+from fedlocal.rounds.plain_runs import derive_single_process
 from fedlocal.rounds.run_state import ClientState, RoundPlan
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Companion
@@ -28,9 +28,9 @@ from fedlocal.slots.capabilities import LearnsOnReceipt
 from fedlocal.slots.inner.around import Resized
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import warn
-from fedlocal.vectors.trees import ParamSpec, Tree, assign, take
+from fedlocal.vectors.trees import ParamSpec, Tree, load_flat_vector, take
 
 # Number of finished rounds, and of local steps.
 When = tuple[int, int]
@@ -43,7 +43,7 @@ def strip_simulation(sim: Simulation) -> Simulation:
 
     The examples are dropped, unless clients fine-tune personalized models on their examples.
     """
-    sim = without_ranks(sim)
+    sim = derive_single_process(sim)
     if sim.adaptation is not None or isinstance(sim.strategy.companion, LearnsOnReceipt):
         return sim
     first = Examples(*(t[:1].clone() for t in (sim.objective.x, sim.objective.y)))
@@ -85,7 +85,7 @@ def own_models(
             " to the last global model; extract the models before pickling or copying",
             stacklevel=2,
         )
-    found = companion_models(companion, states, received, parts)
+    found = derive_personalized_models(companion, states, received, parts)
     assert found is not None
     if companion.tuning_steps == 0:
         return found
@@ -106,7 +106,7 @@ def adapt_model(
     Raises:
         ValueError: The examples do not fit the model.
     """
-    check_whole("steps", steps, 1)
+    check_integer("steps", steps, 1)
     objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
     x, y = (
         SetOpener(pixels=pixels).open_sets({NEW: given})[:2]
@@ -148,7 +148,7 @@ def fill_model_in_place(
     # The model may have cached values of its earlier parameters.
     with training_mode(model):
         for spec, values in zip_parts_with_specs(layout, x, parts):
-            assign(model, values, spec)
+            load_flat_vector(model, values, spec)
     return model
 
 
@@ -161,7 +161,7 @@ def zip_parts_with_specs(
             yield spec, values
 
 
-def with_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
+def add_tied_names(named: dict[str, Tensor], model: nn.Module) -> dict[str, Tensor]:
     """Return values by name, also under the other names that their tensors have in the model.
 
     `load_state_dict` copies into a tied tensor once for each name, and the last value stays.

@@ -12,14 +12,14 @@ from fedlocal.objective.gradients import LocalParts
 from fedlocal.objective.metrics import Evaluated
 from fedlocal.objective.scoring.decision import Decision
 from fedlocal.rounds.client_table import ClientTable
-from fedlocal.rounds.evaluations.client_scores import client_examples, client_outputs
+from fedlocal.rounds.evaluations.client_scores import compute_client_outputs, list_client_test_sets
 from fedlocal.rounds.evaluations.scoring import Examples, evaluated_on
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.predictions_file import MOST_CLIENTS, NO_CLASS, Predictions
 from fedlocal.runs.results.result import Result, averaged_buffers
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.running_sums import consecutive_blocks
+from fedlocal.vectors.running_sums import split_row_indices
 from fedlocal.vectors.trees import expand, take
 
 # Beyond this logit a probability is 0 or 1.
@@ -28,7 +28,7 @@ CERTAIN = 1e4
 Models = tuple[Tensor, LocalParts] | LazyRows
 
 
-def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
+def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Predictions | None:
     """Return the predictions for the clients' own test examples, or else for the test set.
 
     Returns None if batches are no pairs with classes, the run is private or has diverged,
@@ -50,7 +50,10 @@ def predictions_of(sim: Simulation, result: Result, site: str = "") -> Predictio
         return None
     names = name_clients(sim.clients)
     if by_clients:
-        sets, places = client_examples(sim, sim.client_ids), [names[k] for k in sim.client_ids]
+        sets, places = (
+            list_client_test_sets(sim, sim.client_ids),
+            [names[k] for k in sim.client_ids],
+        )
         used = LazyRows(sim.client_ids, result.evaluated_models)
         used = used if result.own_models else used[:]
     elif sim.test is not None and (site or classes <= 2):
@@ -87,7 +90,7 @@ def _predict_sets(
 ) -> Predictions | None:
     targets = torch.cat([examples.y for examples in sets])
     evaluated = {
-        owner: evaluated_on(sim.objective, _outputs(sim, sets, some), targets)
+        owner: evaluated_on(sim.objective, _compute_outputs(sim, sets, some), targets)
         for owner, some in models.items()
         if some is not None
     }
@@ -129,12 +132,14 @@ def build_predictions(
     )
 
 
-def _outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
+def _compute_outputs(sim: Simulation, sets: list[Examples], models: Models) -> Tensor:
     """Return the outputs on all sets; models that are `LazyRows` are made a few at a time."""
     if not isinstance(models, LazyRows):
-        return torch.cat(client_outputs(sim, sets, *models))
-    blocks = consecutive_blocks(len(sets), len(sim.start))
-    return torch.cat([_outputs(sim, [sets[row] for row in rows], models[rows]) for rows in blocks])
+        return torch.cat(compute_client_outputs(sim, sets, *models))
+    blocks = split_row_indices(len(sets), len(sim.start))
+    return torch.cat(
+        [_compute_outputs(sim, [sets[row] for row in rows], models[rows]) for rows in blocks]
+    )
 
 
 def _extract_classes_and_logits(evaluated: Evaluated) -> tuple[IntArray, FloatArray]:

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checksums import check_unchanged
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 
 # Placeholder for the predictions of a model that the run does not have.
 NO_CLASS = -1
@@ -51,5 +51,5 @@ def load_predictions(path: Path) -> Predictions:
         ValueError: The file is damaged.
     """
     check_unchanged(path)
-    with parsing(path, "the predictions of a run"), np.load(path) as arrays:
+    with explain_parse_errors(path, "the predictions of a run"), np.load(path) as arrays:
         return Predictions(*(arrays[name] for name in Predictions._fields))

@@ -33,7 +33,7 @@ def has_adapters(model: nn.Module) -> bool:
     return any(hasattr(module, "peft_config") for module in model.modules())
 
 
-def merged_changes(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
+def compute_merged_deltas(spec: ParamSpec, start: Tensor, end: Tensor) -> dict[str, Tensor]:
     """Return each merged layer's weight change, [outputs, inputs], between two vectors [P]."""
     changes = spec.named(end - start) if spec.held else {}
     merged = (adapter for adapter in spec.adapters if adapter.merged)
@@ -53,7 +53,7 @@ def save_pretrained(
     Args:
         model: A peft or Transformers model, or a module that contains one.
         trained: Names of the tensors that the run has changed.
-        changes: See `merged_changes`.
+        changes: See `compute_merged_deltas`.
         folder: The output directory, which is created if needed.
         guarantee: Epsilon and delta of a private run's model.
         omits_base: Whether to leave out frozen embeddings that peft would add to the adapters.

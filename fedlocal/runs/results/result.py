@@ -13,7 +13,7 @@ from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.directions import DECLARED
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.metrics import Row
-from fedlocal.rounds.reset_buffers import all_with_buffers
+from fedlocal.rounds.reset_buffers import fill_optimizer_states
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.fingerprint import params_sha256
@@ -24,14 +24,14 @@ from fedlocal.runs.results.own_models import (
     adapt_model,
     fill_model,
 )
-from fedlocal.runs.results.result_files import last_defined
+from fedlocal.runs.results.result_files import find_last_defined
 from fedlocal.runs.results.result_folder import clear_run_folder, save_metrics, save_tables
 from fedlocal.runs.results.save_warnings import (
     warn_of_earlier_scores,
     warn_of_other_broadcast,
     warn_of_replaced_parts,
 )
-from fedlocal.runs.results.shared_model import SharedModel, own_frozen, unshare_model
+from fedlocal.runs.results.shared_model import SharedModel, copy_with_frozen, unshare_model
 from fedlocal.runs.results.summary_metrics import (
     find_declared_directions,
     format_last_metrics,
@@ -41,7 +41,7 @@ from fedlocal.runs.results.summary_metrics import (
 from fedlocal.runs.results.trained_models import Separate, TrainedModels
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.device import product_name
+from fedlocal.utils.device import get_gpu_name
 from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger, get_warning_log
 from fedlocal.utils.warnings_file import write_warnings
 from fedlocal.vectors.lazy_rows import LazyAttribute, all_rows
@@ -182,7 +182,9 @@ class Result:
         if not isinstance(client, int | np.integer) or not 0 <= client < count:
             raise IndexError(f"there is no client {client!r}; clients are 0 to {count - 1}")
         models = self._check_models()
-        return own_frozen(fill_model(models.model, self.layout, *models.parts_of(int(client))))
+        return copy_with_frozen(
+            fill_model(models.model, self.layout, *models.parts_of(int(client)))
+        )
 
     def adapted_model(
         self, x: Any, y: Any, steps: int = 10, lr: float | None = None, client: int | None = None
@@ -211,7 +213,7 @@ class Result:
                 " strategies.local_sgd(lr, steps), 1)"
             )
         model = self._check_models().model if client is None else self.client_model(client)
-        return own_frozen(adapt_model(model, self.sim, (x, y), steps, lr, self._models.end))
+        return copy_with_frozen(adapt_model(model, self.sim, (x, y), steps, lr, self._models.end))
 
     def personal_tensors(self) -> dict[str, Tensor]:
         """Return the clients' personal parameters and buffers by name, each [K, ...].
@@ -230,7 +232,7 @@ class Result:
     def summary(self) -> dict[str, Any]:
         """Return the last defined value of each metric, and metadata of the run."""
         return {
-            **{key: last_defined(self.history, key) for key in self.history[-1]},
+            **{key: find_last_defined(self.history, key) for key in self.history[-1]},
             **summarize_scoring(vars(self).get("scoring_record"), self.history),
             **vars(self).get("exchanged", {}),
             **self.to_target,
@@ -241,7 +243,7 @@ class Result:
             "num_parameters": len(self.params),
             "params_sha256": params_sha256(self.params),
             "device": str(self.params.device),
-            **({"device_name": name} if (name := product_name(self.params.device)) else {}),
+            **({"device_name": name} if (name := get_gpu_name(self.params.device)) else {}),
             "executor": self.executor,
             "divergence": self.divergence,
             **(
@@ -335,7 +337,7 @@ class Result:
         if self.sim is None:
             return table.everyone()
         stored = table.everyone()
-        states = all_with_buffers(stored, self.sim.strategy, self.sim.start, len(table))
+        states = fill_optimizer_states(stored, self.sim.strategy, self.sim.start, len(table))
         if states.inner != () and stored.inner == ():
             log.warning(
                 "client_states.inner is zero: buffers that rounds reset are not stored if the"

@@ -18,7 +18,7 @@ from fedlocal.runs.results.model_privacy import Guarantee, write_guarantee
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import check_unchanged, write_checksums
 from fedlocal.utils.escaping import csv_cell
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import (
     CHECKSUMS,
     CLIENT_SCORES,
@@ -44,7 +44,7 @@ OPTIONAL = (
 )
 
 
-def check_python_folder(folder: Path) -> None:
+def refuse_cli_run_folder(folder: Path) -> None:
     """Raise ValueError if a folder holds a run of the command, whose files belong together."""
     if (folder / ORIGIN).exists():
         raise ValueError(f"{folder} holds a run of the command fedlocal; give another folder")
@@ -91,11 +91,11 @@ def read_divergence(folder: Path) -> str:
     if not path.exists():
         return ""
     check_unchanged(path)
-    with parsing(path, "the summary of a run"):
+    with explain_parse_errors(path, "the summary of a run"):
         return read_json(path).get("divergence", "")
 
 
-def last_defined(history: Sequence[Row], key: str) -> Any:
+def find_last_defined(history: Sequence[Row], key: str) -> Any:
     """Return the last defined value of a column, None if there is none."""
     return next((row[key] for row in reversed(history) if row[key] is not None), None)
 
@@ -105,11 +105,11 @@ def last(history: Sequence[Row], key: str) -> float | None:
 
     Optuna stops at a trial with NaN, but continues after a trial without a value.
     """
-    value = last_defined(history, key)
+    value = find_last_defined(history, key)
     return value if value is not None and isfinite(value) else None
 
 
-def as_csv(rows: Sequence[Mapping[str, Any]]) -> str:
+def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     """Return rows as CSV with a header; a cell is empty where a value is None."""
     text = StringIO(newline="")
     writer = csv.DictWriter(text, fieldnames=list(rows[0]))

@@ -13,8 +13,8 @@ from fedlocal.rounds.metrics import Row
 from fedlocal.runs.results.pretrained import has_stored_base
 from fedlocal.runs.results.result_files import (
     OPTIONAL,
-    as_csv,
-    check_python_folder,
+    format_csv,
+    refuse_cli_run_folder,
     replace_non_finite,
     write_summary,
 )
@@ -37,7 +37,7 @@ def clear_run_folder(folder: Path, model: nn.Module) -> None:
     Raises:
         ValueError: The folder holds a run of the command.
     """
-    check_python_folder(folder)
+    refuse_cli_run_folder(folder)
     folder.mkdir(parents=True, exist_ok=True)
     # Next to a whole model, an adapter is the user's own export.
     had_model = (folder / MODEL).exists() or (folder / CLIENT_MODELS).exists()
@@ -56,14 +56,14 @@ def save_tables(ledger: Ledger, client_scores: Sequence[Row], folder: Path) -> N
     """Write `ledger.npz`, and `clients.csv` where clients were evaluated."""
     write_atomically(folder / LEDGER, partial(save_ledger, ledger))
     if client_scores:
-        write_atomically(folder / CLIENT_SCORES, as_csv(client_scores))
+        write_atomically(folder / CLIENT_SCORES, format_csv(client_scores))
 
 
 def save_metrics(
     history: Sequence[Row], summary: dict[str, Any], settings: Mapping[str, Any], folder: Path
 ) -> None:
     """Write `metrics.csv` of a run from Python, and then the summary that marks it as finished."""
-    write_atomically(folder / METRICS_CSV, as_csv(history))
+    write_atomically(folder / METRICS_CSV, format_csv(history))
     overrides = [f"{key}={value}" for key, value in settings.items()]
     about = {
         "name": ",".join(overrides) or folder.name,

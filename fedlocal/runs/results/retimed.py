@@ -9,11 +9,11 @@ from numpy.typing import NDArray
 
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.clock.regions import region_ends
+from fedlocal.rounds.clock.regions import compute_region_end_times
 from fedlocal.rounds.extensions.availability import Availability, Markov, availability_of
-from fedlocal.rounds.extensions.base import RoundHooks, defined
-from fedlocal.rounds.extensions.deadline import deadline_of
-from fedlocal.rounds.extensions.order import of_users
+from fedlocal.rounds.extensions.base import RoundHooks, list_overridden_hooks
+from fedlocal.rounds.extensions.deadline import get_deadline
+from fedlocal.rounds.extensions.order import list_custom_extensions
 from fedlocal.rounds.goal import find_budget
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.slots import Timing
@@ -37,7 +37,7 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
         return np.cumsum([clock.seconds(record, seed) for record in ledger.records])
     ends, seconds = 0.0, list[float]()
     for record in ledger.records:
-        ends = region_ends(clock, record, seed, ends)
+        ends = compute_region_end_times(clock, record, seed, ends)
         seconds.append(ends.max())
     return np.array(seconds)
 
@@ -54,12 +54,15 @@ def clock_decided(sim: AnySimulation) -> str:
         return ""
     if sim.strategy.timing is Timing.ASYNCHRONOUS:
         return "updates were applied in the order in which they arrived"
-    if deadline_of(sim).seconds is not None:
+    if get_deadline(sim).seconds is not None:
         return "a deadline decided which clients replied, and after how many steps"
     if sim.strategy.period.reads_clock:
         return "the number of local steps depended on the simulated time"
     if sim.hooks.sampling_reads_seconds:
         return "client selection used the simulated seconds of each client"
-    if any(defined(each, *RoundHooks._fields[:-1]) for each in of_users(sim)):
+    if any(
+        list_overridden_hooks(each, *RoundHooks._fields[:-1])
+        for each in list_custom_extensions(sim)
+    ):
         return "an extension could read the simulated time"
     return ""

@@ -8,10 +8,10 @@ from fedlocal.data.clients.batch_sizes import find_base_size
 from fedlocal.objective.class_means import without_class_means
 from fedlocal.objective.network.evaluation_state import training_mode
 from fedlocal.objective.network.frozen import share_frozen
-from fedlocal.rounds.client_columns import list_names
-from fedlocal.rounds.evaluations.choice import row_of
+from fedlocal.rounds.client_columns import list_score_names
+from fedlocal.rounds.evaluations.choice import find_model_index
 from fedlocal.rounds.evaluations.client_scores import GLOBAL
-from fedlocal.rounds.evaluations.evaluated_model import consensus, have_own_rows
+from fedlocal.rounds.evaluations.evaluated_model import can_client_models_differ, consensus
 from fedlocal.rounds.exchanged_bytes import has_exchanged_bytes, summarize_exchanged_bytes
 from fedlocal.rounds.goal import summarize_budget
 from fedlocal.rounds.ledger import Ledger
@@ -20,18 +20,18 @@ from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.model_privacy import EPSILON_OF_RUN
 from fedlocal.runs.results.own_models import strip_simulation
-from fedlocal.runs.results.pretrained import merged_changes
+from fedlocal.runs.results.pretrained import compute_merged_deltas
 from fedlocal.runs.results.result import Result, attach_warnings
 from fedlocal.runs.results.shared_model import SharedModel
-from fedlocal.runs.results.sites import client_sites, defer_client_models
+from fedlocal.runs.results.sites import defer_client_models, get_client_sites
 from fedlocal.runs.results.trained_models import Separate
 from fedlocal.runs.results.training_protocol import attach_protocol
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.trees import assign
+from fedlocal.vectors.trees import load_flat_vector
 
 
-def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Result:
+def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True) -> Result:
     """Return the result of a run that ends with this progress.
 
     Args:
@@ -44,12 +44,12 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     params = consensus(sim, state)
     result = Result(
         history=history,
-        model=SharedModel(consensus_model(sim, state)),  # type: ignore[arg-type]
+        model=SharedModel(build_consensus_model(sim, state)),  # type: ignore[arg-type]
         params=params,
         client_params=models,  # type: ignore[arg-type]
         server_state=state.server,
         clients=state.clients,
-        ledger=_ledger(sim, progress),
+        ledger=_build_ledger(sim, progress),
         layout=sim.objective.layout,
         executor=executor,
         seed=sim.seed,
@@ -57,13 +57,13 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
         is_finished=is_finished(sim, progress),
         divergence=state.divergence,
         best=None if best is None else _build_earlier_result(sim, progress, best.state),
-        client_scores=_client_scores(sim, state, models, evaluate),
+        client_scores=_list_client_scores(sim, state, models, evaluate),
         seconds=state.seconds,
         privacy={} if sim.account is None else sim.account.report(state.round_index),
         companion=sim.strategy.companion,
         sim=strip_simulation(sim),
         separate=_classify_separate_models(sim, state),
-        merged=merged_changes(sim.objective.spec, sim.start, params),
+        merged=compute_merged_deltas(sim.objective.spec, sim.start, params),
     )
     vars(result)["exchanged"] = summarize_exchanged_bytes(state)
     if has_exchanged_bytes(state) and result.is_finished:
@@ -74,7 +74,7 @@ def result_of(sim: Simulation, progress: Progress, evaluate: bool = True) -> Res
     return attach_protocol(result, sim)
 
 
-def _ledger(sim: Simulation, progress: Progress) -> Ledger:
+def _build_ledger(sim: Simulation, progress: Progress) -> Ledger:
     """Return the ledger; it has no example counts if the run uses an earlier version's clock."""
     records = tuple(progress.records)
     if not progress.state.present_clock:
@@ -92,20 +92,20 @@ def copy_initial_model(sim: Simulation) -> nn.Module:
     return model
 
 
-def consensus_model(sim: Simulation, state: RunState) -> nn.Module:
+def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     """Return the evaluated model as a module in eval mode; see `copy_initial_model`."""
     model = copy_initial_model(sim)
     with training_mode(model):
         if sim.hooks.exchanges is None:
-            assign(model, consensus(sim, state), sim.objective.spec)
+            load_flat_vector(model, consensus(sim, state), sim.objective.spec)
         if sim.averaged_buffers != ():
-            assign(model, state.server.buffers, sim.objective.layout.buffers)
+            load_flat_vector(model, state.server.buffers, sim.objective.layout.buffers)
     return model
 
 
 def _classify_separate_models(sim: Simulation, state: RunState) -> Separate:
     """Return the kind of the clients' separate models; see `Result.separate`."""
-    if not have_own_rows(sim, state):
+    if not can_client_models_differ(sim, state):
         return ""
     return "instead" if sim.hooks.suits_clients else "beside"
 
@@ -117,13 +117,13 @@ def _build_earlier_result(sim: Simulation, progress: Progress, state: RunState) 
         state=state, history=progress.history[:done], records=progress.records[:done], best=None
     )
     # Clients are not evaluated again, because the nodes of a deployment keep no earlier state.
-    result = result_of(sim, before, evaluate=False)
+    result = build_run_result(sim, before, evaluate=False)
     if sim.account is not None:
         result.privacy[EPSILON_OF_RUN] = sim.account.epsilon(progress.state.round_index)
     return result
 
 
-def _client_scores(
+def _list_client_scores(
     sim: Simulation, state: RunState, models: Tensor | LazyRows, evaluate: bool
 ) -> tuple[dict[str, Any], ...]:
     scores = state.client_scores
@@ -131,8 +131,8 @@ def _client_scores(
         return ()
     if scores is None:
         scores = sim.population.scores(sim, state, sim.client_ids)
-    names, sites, chosen = sim.clients.names, client_sites(sim), sim.hooks.clients_choose
-    metrics = list_names(scores.values())
+    names, sites, chosen = sim.clients.names, get_client_sites(sim), sim.hooks.clients_choose
+    metrics = list_score_names(scores.values())
     return tuple(
         {
             "client": client,
@@ -140,7 +140,9 @@ def _client_scores(
             **({} if sites is None else {"site": sites[client]}),
             "train_examples": len(sim.clients.examples(client)),
             "test_examples": len(sim.client_test.rows[client]),
-            **({"cluster": row_of(state.server.anchor, models[client])} if chosen else {}),
+            **(
+                {"cluster": find_model_index(state.server.anchor, models[client])} if chosen else {}
+            ),
             **{name.replace(GLOBAL, "global_"): one.values.get(name) for name in metrics},
         }
         for client, one in sorted(scores.items())

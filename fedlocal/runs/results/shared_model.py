@@ -12,7 +12,7 @@ from fedlocal.objective.network.frozen import (
     can_copy,
     compute_checksums,
     count_frozen_bytes,
-    find_changed,
+    find_changed_parameter,
     find_frozen,
     share_frozen,
 )
@@ -34,7 +34,7 @@ class SharedModel:
 
     def check(self) -> None:
         """Raise RuntimeError if a frozen parameter has changed since the run."""
-        if name := find_changed(self.module, self._checksums):
+        if name := find_changed_parameter(self.module, self._checksums):
             raise RuntimeError(
                 f"the frozen parameter {name}, which this result shares with the initial model, has"
                 " changed since the run; read result.model before you change the initial model, or"
@@ -47,10 +47,10 @@ def unshare_model(model: nn.Module | SharedModel) -> nn.Module:
     if not isinstance(model, SharedModel):
         return model
     model.check()
-    return own_frozen(model.module)
+    return copy_with_frozen(model.module)
 
 
-def own_frozen(model: nn.Module) -> nn.Module:
+def copy_with_frozen(model: nn.Module) -> nn.Module:
     """Return the model with private copies of its frozen parameters, if the memory allows."""
     if not (frozen := find_frozen(model)):
         return model

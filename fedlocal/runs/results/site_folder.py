@@ -8,14 +8,14 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from fedlocal.runs.results.adapter_only import saves_adapter_only
+from fedlocal.runs.results.adapter_only import should_save_adapter_only
 from fedlocal.runs.results.model_privacy import Guarantee
 from fedlocal.runs.results.pretrained import save_pretrained
 from fedlocal.runs.results.result_files import save_tensors
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import ADAPTER, MODEL, SITE_MODEL
 
 
@@ -63,7 +63,7 @@ def write_site_model(
         guarantee: Epsilon and delta of a private run's model.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    if saves_adapter_only(model, trained):
+    if should_save_adapter_only(model, trained):
         save_pretrained(model, trained, merged, folder / ADAPTER, guarantee, omits_base=True)
     else:
         # `get_extra_state` adds other values.
@@ -85,7 +85,7 @@ def read_site_model(folder: Path) -> SiteModel | None:
     path = folder / SITE_MODEL
     if not path.is_file():
         return None
-    with parsing(path, "the description of a site's model"):
+    with explain_parse_errors(path, "the description of a site's model"):
         content = read_json(path)
         check_format(path, content.pop("format"))
         return SiteModel(**content)

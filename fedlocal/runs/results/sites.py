@@ -8,7 +8,7 @@ import numpy as np
 from torch import Tensor
 
 from fedlocal.methods.simulation import AnySimulation
-from fedlocal.rounds.evaluations.evaluated_model import has_own_models, lazy_client_models
+from fedlocal.rounds.evaluations.evaluated_model import has_per_client_models, lazy_client_models
 from fedlocal.rounds.ledger import Ledger
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
@@ -34,7 +34,7 @@ class _RowsOnSites(LazyRows):
 
 def defer_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """Return `lazy_client_models`; models at sites are fetched only if one of them is read."""
-    if not (isinstance(sim.population, OnSites) and has_own_models(sim)):
+    if not (isinstance(sim.population, OnSites) and has_per_client_models(sim)):
         return lazy_client_models(sim, state)
     fetch = cache(partial(lazy_client_models, sim, state))
     return _RowsOnSites(np.arange(len(sim.clients)), lambda ids: fetch()[ids])
@@ -48,12 +48,12 @@ def fetch_client_models(result: Result) -> Result:
     return result
 
 
-def client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
+def get_client_sites(sim: AnySimulation) -> tuple[str, ...] | None:
     """Return the name of each client's site, [K]; None if unnamed or named like the clients."""
     names = sim.population._site_names(sim) if isinstance(sim.population, OnSites) else None
     return None if names == sim.clients.names else names
 
 
-def sites_summary(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
+def summarize_sites(sim: AnySimulation, ledger: Ledger) -> dict[str, Any]:
     """Return the summary's entries on the sites; {} if the clients are in this process."""
     return sim.population._summary(sim, ledger) if isinstance(sim.population, OnSites) else {}

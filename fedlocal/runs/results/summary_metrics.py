@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from fedlocal.rounds.directions import beyond_names
+from fedlocal.rounds.directions import select_direction_overrides
 from fedlocal.rounds.metrics import CLIENT_ACCURACY, Row, columns_of
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.runs.results.result_files import last_defined
+from fedlocal.runs.results.result_files import find_last_defined
 
 # Metrics of the last row that a result prints.
 SHOWN = (
@@ -24,7 +24,9 @@ def find_declared_directions(sim: Simulation | None, history: list[Row]) -> dict
     scored = {column: sim.metrics.find_direction(column) for column in found}
     # The metric's direction does not apply to its count or its standard deviation over clients.
     columns = (scored | columns_of(sim)).items()
-    return beyond_names({c: up for c, up in columns if not c.endswith(("_n", "_std"))})
+    return select_direction_overrides(
+        {c: up for c, up in columns if not c.endswith(("_n", "_std"))}
+    )
 
 
 def summarize_best_round(row: Row) -> dict[str, Any]:
@@ -41,7 +43,7 @@ def summarize_scoring(scoring: dict[str, Any] | None, history: list[Row]) -> dic
         return {}
     rows = history[scoring["first_round"] - 1 :] or history
     columns = [key for key in rows[-1] if key.startswith(_SCORED)]
-    return {key: last_defined(rows, key) for key in columns} | {"scoring": scoring}
+    return {key: find_last_defined(rows, key) for key in columns} | {"scoring": scoring}
 
 
 def format_last_metrics(history: list[Row]) -> str:

@@ -9,7 +9,7 @@ import numpy as np
 from fedlocal.methods.simulation import AnySimulation
 from fedlocal.rounds.clock.workload import WORKLOAD, Workload
 from fedlocal.rounds.extensions.base import has_cohorts
-from fedlocal.rounds.extensions.deadline import deadline_of
+from fedlocal.rounds.extensions.deadline import get_deadline
 from fedlocal.rounds.extensions.quorum import AtQuorum
 from fedlocal.rounds.extensions.regions import RegionLinks
 from fedlocal.rounds.memory_needs import single_update_readers
@@ -31,7 +31,7 @@ def summarize_workload(sim: AnySimulation) -> dict[str, Any]:
         obstacle = "a fedlocal.Method"
     elif not has_cohorts(sim):
         obstacle = "asynchronous runs"
-    elif deadline_of(sim).seconds is not None or sim.find(AtQuorum):
+    elif get_deadline(sim).seconds is not None or sim.find(AtQuorum):
         obstacle = "rounds with a deadline or a quorum"
     elif sim.find(RegionLinks):
         obstacle = "methods with regions"

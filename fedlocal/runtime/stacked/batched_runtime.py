@@ -10,12 +10,12 @@ from torch import Tensor
 from fedlocal.objective import Objective
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.rounds.client import Client
-from fedlocal.rounds.component_watch import watch_of
+from fedlocal.rounds.component_watch import get_component_watch
 from fedlocal.rounds.run_state import Broadcast, ClientState, Upload
 from fedlocal.rounds.runtime_interface import CohortWork, Runner, RunSize
 from fedlocal.rounds.trace_status import TraceStatus, TracingRunner, attach_status
 from fedlocal.runtime import Vmapped
-from fedlocal.runtime.stacked.scheduling import ask
+from fedlocal.runtime.stacked.scheduling import submit_and_wait
 from fedlocal.runtime.stacked.varying_numbers import Split, split
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import get_warning_log
@@ -93,10 +93,10 @@ class BatchedRunner(TracingRunner):
         self, states: ClientState, broadcast: Broadcast, plan: CohortWork
     ) -> tuple[ClientState, Upload]:
         """See `Runner.run`. In a stack this waits until the clients of all runs can train."""
-        if (watch := watch_of(self.client)) is not None and watch.reason:
+        if (watch := get_component_watch(self.client)) is not None and watch.reason:
             # A batch calls the components of only one of its runs.
             return self.alone.run(states, broadcast, plan)
-        together = ask(CohortTraining(self, states, broadcast, plan))
+        together = submit_and_wait(CohortTraining(self, states, broadcast, plan))
         return together or self.alone.run(states, broadcast, plan)
 
     def gradients(

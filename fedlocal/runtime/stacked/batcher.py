@@ -155,7 +155,7 @@ class SweepBatcher:
         """Return the index of the run's data, which are compared once."""
         runner, objective = training.runner, training.runner.runtime.objective
         if runner not in self.data_of:
-            equal = (index for index, one in enumerate(self.data) if _same_data(one, objective))
+            equal = (index for index, one in enumerate(self.data) if _has_same_data(one, objective))
             self.data_of[runner] = next(equal, len(self.data))
             if self.data_of[runner] == len(self.data):
                 self.data.append(objective)
@@ -169,7 +169,7 @@ class SweepBatcher:
         if not others or situation in self.said:
             return
         self.said.add(situation)
-        names = min((_differences(dict(key), dict(other)) for other in others), key=len)
+        names = min((_list_differing_keys(dict(key), dict(other)) for other in others), key=len)
         reason = f"jobs that differ in {', '.join(names)} do not share a batch"
         if len(trainings) == 1:
             self._not_stacked([trainings[0].runner], reason)
@@ -213,14 +213,14 @@ def group_key(training: CohortTraining) -> GroupKey:
     )
 
 
-def _differences(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
+def _list_differing_keys(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
     """Return the names of what differs, without those nested in another difference."""
     both = [*one, *(name for name in other if name not in one)]
     differ = [name for name in both if name not in one or one[name] != other.get(name)]
     return [name for name in differ if not any(name.startswith(f"{o}.") for o in differ)]
 
 
-def _same_data(a: Objective, b: Objective) -> bool:
+def _has_same_data(a: Objective, b: Objective) -> bool:
     """Return whether both have the same examples, and models with the same fixed tensors.
 
     Frozen parameters of a random initialization differ between seeds.
@@ -255,12 +255,12 @@ def _plan(plans: list[CohortWork]) -> CohortWork:
     return CohortWork(
         clients=np.concatenate([plan.clients for plan in plans]),
         steps=np.concatenate([plan.steps for plan in plans]),
-        rates=np.concatenate([_as_long(plan.rates, longest) for plan in plans]),
+        rates=np.concatenate([_pad_to_length(plan.rates, longest) for plan in plans]),
         indices=[batches for plan in plans for batches in plan.indices],
         noise=torch.cat([plan.noise for plan in plans]),
         full_batch=[batches for plan in plans for batches in plan.full_batch],
         draws=[batches for plan in plans for batches in plan.draws],
-        keys=np.concatenate([_as_long(plan.keys, longest) for plan in plans]),
+        keys=np.concatenate([_pad_to_length(plan.keys, longest) for plan in plans]),
         full_keys=np.concatenate([plan.full_keys for plan in plans]),
         drawn=[batches for plan in plans for batches in plan.drawn],
         personal_steps=plans[0].personal_steps,
@@ -269,6 +269,6 @@ def _plan(plans: list[CohortWork]) -> CohortWork:
     )
 
 
-def _as_long(rows: np.ndarray, length: int) -> np.ndarray:
+def _pad_to_length(rows: np.ndarray, length: int) -> np.ndarray:
     """Pad learning rates or keys [S, h] with unused columns; empty arrays stay empty."""
     return np.pad(rows, ((0, 0), (0, length - rows.shape[1]))) if rows.size else rows

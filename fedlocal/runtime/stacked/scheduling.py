@@ -13,18 +13,20 @@ from greenlet import getcurrent, greenlet
 T = TypeVar("T")
 
 
-def in_turns(runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list[Any]]) -> list[T]:
+def run_in_lockstep(
+    runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list[Any]]
+) -> list[T]:
     """Run functions in lockstep, answer their requests together, and return their results.
 
     Args:
-        runs: Functions that call `ask`.
+        runs: Functions that call `submit_and_wait`.
         answer: Returns the answers to what the unfinished runs have asked, in order. An exception
             is raised where the run waits.
 
     Raises:
         BaseException: Exception of a run; the others end where they wait.
     """
-    stacks = [_call_stack(run) for run in runs]
+    stacks = [_create_greenlet(run) for run in runs]
     results: dict[int, T] = {}
     answers: dict[int, Any] = dict.fromkeys(range(len(runs)))
     try:
@@ -41,8 +43,8 @@ def in_turns(runs: Sequence[Callable[[], T]], answer: Callable[[list[Any]], list
     return [results[index] for index in range(len(runs))]
 
 
-def ask(question: Any) -> Any:
-    """Suspend the current run until its request is answered; None outside `in_turns`."""
+def submit_and_wait(question: Any) -> Any:
+    """Suspend the current run until its request is answered; None outside `run_in_lockstep`."""
     stack = getcurrent().parent
     answer = None if stack is None else stack.switch(question)
     if isinstance(answer, Exception):
@@ -50,7 +52,7 @@ def ask(question: Any) -> Any:
     return answer
 
 
-def _call_stack(run: Callable[[], Any]) -> greenlet:
+def _create_greenlet(run: Callable[[], Any]) -> greenlet:
     # The first switch passes a value too, which the run ignores.
     stack = greenlet(lambda start: run())
     stack.gr_context = copy_context()

@@ -42,7 +42,7 @@ def split(strategy: Strategy) -> Split:
             if declared and isinstance(value, int | float):
                 numbers.varying[path] = float(value)
             else:
-                numbers.fixed[path] = _fingerprint(value)
+                numbers.fixed[path] = _fingerprint_value(value)
     return numbers
 
 
@@ -78,7 +78,7 @@ def _list_attributes(owner: Any) -> list[str]:
     ]
 
 
-def _fingerprint(value: Any) -> Hashable:
+def _fingerprint_value(value: Any) -> Hashable:
     """Return a hashable key of a whole value; a repr omits weights, digits and array entries."""
     if isinstance(value, Tensor):
         raw = value.detach().cpu().contiguous().flatten().view(torch.uint8)
@@ -86,10 +86,14 @@ def _fingerprint(value: Any) -> Hashable:
     if isinstance(value, np.ndarray):
         return str(value.dtype), value.shape, value.tobytes()
     if isinstance(value, nn.Module):
-        return repr(value), _fingerprint(settings_of(value)), _fingerprint(value.state_dict())
+        return (
+            repr(value),
+            _fingerprint_value(settings_of(value)),
+            _fingerprint_value(value.state_dict()),
+        )
     if isinstance(value, list | tuple | dict):
         items = value.items() if isinstance(value, dict) else value
-        return type(value), tuple(map(_fingerprint, items))
+        return type(value), tuple(map(_fingerprint_value, items))
     return type(value), repr(value)
 
 

@@ -20,7 +20,7 @@ def in_parts(graph: GraphModule) -> None:
     if writes(graph):
         return
     for node in list(graph.graph.nodes):
-        sizes = _part_sizes(node)
+        sizes = _find_part_sizes(node)
         if sizes is None:
             continue
         with graph.graph.inserting_before(node):
@@ -35,7 +35,7 @@ def in_parts(graph: GraphModule) -> None:
     remove_dead_code(graph)
 
 
-def _part_sizes(node: Node) -> list[int] | None:
+def _find_part_sizes(node: Node) -> list[int] | None:
     """Return the columns of the parts, if the node is elementwise and reads a concatenation."""
     if torch.Tag.pointwise not in getattr(node.target, "tags", ()):
         return None
@@ -44,12 +44,14 @@ def _part_sizes(node: Node) -> list[int] | None:
     if len(shape) != 2 or any(s != shape and (s[-1:] or (1,)) != (1,) for s in inputs):
         return None
     whole = [
-        used for used in node.all_input_nodes if _joins(used) and used.meta["val"].shape == shape
+        used
+        for used in node.all_input_nodes
+        if _is_column_concat(used) and used.meta["val"].shape == shape
     ]
     return [part.meta["val"].shape[1] for part in _parts(whole[0])] if whole else None
 
 
-def _joins(node: Node) -> bool:
+def _is_column_concat(node: Node) -> bool:
     return node.target is aten.cat.default and node.args[1:] == (1,)
 
 
@@ -62,7 +64,10 @@ def _split(argument: Any, sizes: list[int]) -> list[Any]:
     """Split an argument of the whole into arguments of its parts."""
     if not isinstance(argument, Node) or argument.meta["val"].shape[-1:] != (sum(sizes),):
         return [argument] * len(sizes)
-    if _joins(argument) and [part.meta["val"].shape[1] for part in _parts(argument)] == sizes:
+    if (
+        _is_column_concat(argument)
+        and [part.meta["val"].shape[1] for part in _parts(argument)] == sizes
+    ):
         return _parts(argument)
     ends = accumulate(sizes)
     cut = argument.graph.call_function

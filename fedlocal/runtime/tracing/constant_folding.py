@@ -8,7 +8,7 @@ from torch.fx.node import map_arg
 from fedlocal.runtime.tracing.graph_passes import (
     VIEWS,
     find_statistics,
-    is_drawn,
+    is_random_op,
     remove_dead_code,
     writes,
 )
@@ -69,7 +69,7 @@ def _is_constant(node: Node, values: dict[Node, Tensor]) -> bool:
     if node.target not in VIEWS and torch.Tag.pointwise not in getattr(node.target, "tags", ()):
         return False
     inputs = node.all_input_nodes
-    return not is_drawn(node) and bool(inputs) and all(used in values for used in inputs)
+    return not is_random_op(node) and bool(inputs) and all(used in values for used in inputs)
 
 
 def _keep(graph: GraphModule, node: Node, value: Tensor) -> None:

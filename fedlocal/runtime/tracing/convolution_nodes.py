@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on_strides, writes
+from fedlocal.runtime.tracing.graph_passes import depends_on_strides, get_convolution_groups, writes
 
 aten = torch.ops.aten
 
@@ -43,7 +43,7 @@ def replace_convolutions(
     if writes(graph) or depends_on_strides(graph):
         return
     for node in graph.graph.nodes:
-        if convolution_groups(node) != 1:
+        if get_convolution_groups(node) != 1:
             continue
         arguments: Any = node.args
         if node.target is aten.convolution.default:

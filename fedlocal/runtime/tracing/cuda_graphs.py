@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.runtime.tracing.device_step import DeviceStep
-from fedlocal.runtime.tracing.trace import in_a_line
+from fedlocal.runtime.tracing.trace import shorten_error
 from fedlocal.runtime.tracing.traced_function import Traced
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.vectors.trees import Tree, leaves, like, rows, take
@@ -29,7 +29,7 @@ MOST_GRAPHS = 32
 _DEVIATION = 0.01
 
 
-def has_graphs(device: torch.device) -> bool:
+def has_cuda_graphs(device: torch.device) -> bool:
     """Return whether steps on a device can be captured as CUDA graphs."""
     return hasattr(torch.get_device_module(device), "CUDAGraph")
 
@@ -74,7 +74,7 @@ class CapturedScan:
             if isinstance(step, DeviceStep) and (graph := self._graph(step, [*leaves(trees)])):
                 # `Traced.scan` takes the step that it checks.
                 replayed = take(each, slice(-1)) if is_due else each
-                state = like(state, _replayed(graph, step.reads, state, replayed, shared))
+                state = like(state, _replay_steps(graph, step.reads, state, replayed, shared))
                 if not is_due:
                     return state
                 each = take(each, slice(-1, None))
@@ -92,7 +92,7 @@ class CapturedScan:
                 self._graphs[key] = self._capture(step, arguments)
             except Exception as error:
                 # An error of the step itself is raised again when it runs without a graph.
-                self._give_up(in_a_line(error))
+                self._give_up(shorten_error(error))
         return self._graphs.get(key)
 
     def _capture(self, step: DeviceStep, arguments: list[Tensor]) -> _Graph:
@@ -101,7 +101,7 @@ class CapturedScan:
             self._pool, self._stream = cuda.graph_pool_handle(), cuda.Stream()
         buffers = [self._buffer(place, like).copy_(like) for place, like in enumerate(arguments)]
         state, graph = buffers[: step.results], cuda.CUDAGraph()
-        with _on_stream(cuda, self._stream), _without_garbage_collection():
+        with _use_stream(cuda, self._stream), _pause_garbage_collection():
             # Libraries choose their algorithms and allocate their workspaces in a first call.
             step.advance(*buffers)
             # Other threads, such as those of trackers, may use the GPU meanwhile.
@@ -144,7 +144,7 @@ def _is_near(found: Tensor, expected: Tensor, before: Tensor) -> bool:
     return bool(2 * wrong.count_nonzero() <= change.count_nonzero())
 
 
-def _replayed(
+def _replay_steps(
     graph: _Graph, reads: Sequence[bool], state: Tree, each: Tree, shared: Tree
 ) -> list[Tensor]:
     """Return the tensors of the state after one replay for each row of `each`."""
@@ -164,7 +164,7 @@ def _replayed(
 
 
 @contextmanager
-def _on_stream(cuda: Any, stream: Any) -> Iterator[None]:
+def _use_stream(cuda: Any, stream: Any) -> Iterator[None]:
     """Run on another stream, in order with the current one; also if a capture fails."""
     current = cuda.current_stream()
     stream.wait_stream(current)
@@ -176,7 +176,7 @@ def _on_stream(cuda: Any, stream: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _without_garbage_collection() -> Iterator[None]:
+def _pause_garbage_collection() -> Iterator[None]:
     """Collect garbage, then pause collection: freeing an earlier run's graph breaks a capture."""
     was_enabled = gc.isenabled()
     gc.collect()

@@ -21,7 +21,7 @@ from fedlocal.runtime.tracing.graph_passes import (
 from fedlocal.runtime.tracing.kernel_needs import pin_layouts
 from fedlocal.runtime.tracing.large_updates import WITH_OUT
 from fedlocal.runtime.tracing.layer_updates import update_by_layer
-from fedlocal.runtime.tracing.split_parts import merge_parts
+from fedlocal.runtime.tracing.split_parts import hoist_ops_before_splits
 from fedlocal.runtime.tracing.trace import Flat, InPlaceStep
 from fedlocal.runtime.tracing.window_reads import HOST_READS
 from fedlocal.utils.torch_private import TO_COPY
@@ -65,19 +65,19 @@ class DeviceStep(InPlaceStep):
 
 def device_step(graph: GraphModule, compiled: Flat | None) -> DeviceStep:
     """Return the step of a recorded graph, which runs by its compiled program if there is one."""
-    obstacle = _obstacle(graph)
+    obstacle = _find_capture_obstacle(graph)
     reads = [bool(node.users) for node in graph.graph.find_nodes(op="placeholder")]
     constants = [getattr(graph, str(node.target)) for node in graph.graph.find_nodes(op="get_attr")]
-    forward, in_place = (compiled, compiled) if compiled else _pure_and_in_place(graph)
-    results = len(_state_of(graph))
+    forward, in_place = (compiled, compiled) if compiled else _build_step_variants(graph)
+    results = len(_list_state_updates(graph))
     return DeviceStep(forward, partial(_advance, in_place), results, reads, constants, obstacle)
 
 
-def _pure_and_in_place(graph: GraphModule) -> tuple[Flat, Flat]:
+def _build_step_variants(graph: GraphModule) -> tuple[Flat, Flat]:
     """Optimize a graph, and return its pure and its in-place step function."""
     pin_layouts(graph)
     keep_layout_of_convolutions(graph)
-    merge_parts(graph)
+    hoist_ops_before_splits(graph)
     fold(graph)
     # The copy shares the constants.
     in_place = GraphModule(graph, deepcopy(graph.graph))
@@ -107,10 +107,10 @@ def _update_in_place(graph: GraphModule) -> None:
         return
     order = {node: place for place, node in enumerate(graph.graph.nodes)}
     updates: dict[Node, Node] = {}
-    for old, new in _state_of(graph):
-        while new.target in VIEWS and _has_entries_of(new, old):
+    for old, new in _list_state_updates(graph):
+        while new.target in VIEWS and _has_same_flat_layout(new, old):
             new = new.all_input_nodes[0]
-        if new.target in WITH_OUT and _may_overwrite(new, old, order):
+        if new.target in WITH_OUT and _can_overwrite(new, old, order):
             updates.setdefault(new, old)
     for new, old in updates.items():
         with graph.graph.inserting_before(new):
@@ -120,28 +120,28 @@ def _update_in_place(graph: GraphModule) -> None:
     update_by_layer(graph)
 
 
-def _may_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
+def _can_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
     """Return whether no entry of `old` is read after the elementwise `new` has written to it."""
     views = aliases(old)
     is_last = all(order[user] <= order[new] for view in views for user in view.users)
     operands = views.intersection(new.all_input_nodes)
-    return is_last and all(_has_entries_of(one, old) for one in (new, *operands))
+    return is_last and all(_has_same_flat_layout(one, old) for one in (new, *operands))
 
 
-def _has_entries_of(node: Node, other: Node) -> bool:
+def _has_same_flat_layout(node: Node, other: Node) -> bool:
     """Return whether both tensors are contiguous, with equal dtypes and numbers of elements."""
     a, b = node.meta["val"], other.meta["val"]
     is_dense = a.is_contiguous() and b.is_contiguous()
     return is_dense and a.numel() == b.numel() and a.dtype == b.dtype
 
 
-def _state_of(graph: GraphModule) -> list[tuple[Node, Node]]:
+def _list_state_updates(graph: GraphModule) -> list[tuple[Node, Node]]:
     """Return each argument of the state with its next value."""
     results: Any = graph.graph.output_node().args[0]
     return [*zip(graph.graph.find_nodes(op="placeholder"), results, strict=False)]
 
 
-def _obstacle(graph: GraphModule) -> str:
+def _find_capture_obstacle(graph: GraphModule) -> str:
     """Return why a step cannot be captured as a CUDA graph; "" if no reason is known."""
     for node in graph.graph.nodes:
         if node.target in HOST_READS:
@@ -150,7 +150,7 @@ def _obstacle(graph: GraphModule) -> str:
             return "the step uses a tensor on the CPU"
         if "linalg" in str(node.target) and node.target not in _PLAIN_LINALG:
             return f"{node.target} waits for the GPU"
-    for old, new in _state_of(graph):
+    for old, new in _list_state_updates(graph):
         before, after = old.meta["val"], new.meta["val"]
         if (before.shape, before.dtype) != (after.shape, after.dtype):
             return "the step changes the shape or dtype of its state"

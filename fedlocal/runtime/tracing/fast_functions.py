@@ -6,7 +6,7 @@ from typing import Any, cast
 import torch
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import find_written
+from fedlocal.runtime.tracing.graph_passes import find_mutated_nodes
 from fedlocal.utils.torch_private import LOG_SOFTMAX, UNSAFE_VIEW
 
 aten = torch.ops.aten
@@ -47,7 +47,7 @@ def bind(graph: GraphModule) -> None:
     """
     # Some kernels lay out their results otherwise than the trace says, and a view may need a copy.
     # A copy would miss a write to its source.
-    written = find_written(graph)
+    written = find_mutated_nodes(graph)
     for node in graph.graph.nodes:
         if node.target in (aten.view.default, UNSAFE_VIEW) and node not in written:
             node.target = torch.reshape

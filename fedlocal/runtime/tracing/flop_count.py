@@ -7,7 +7,7 @@ import torch
 from torch.fx import GraphModule, Node
 from torch.utils.flop_counter import FlopCounterMode
 
-from fedlocal.runtime.tracing.graph_passes import result_of
+from fedlocal.runtime.tracing.graph_passes import infer_result
 from fedlocal.utils.torch_private import call_without_compiler, returns_new
 
 
@@ -22,13 +22,13 @@ def count_flops(function: Callable[[], Any]) -> int:
     return call_without_compiler(count)
 
 
-def graph_flops(graph: GraphModule) -> int:
+def count_graph_flops(graph: GraphModule) -> int:
     """Return the FLOPs of a traced graph from its shapes, without computing any value."""
-    nodes: list[Any] = [node for node in graph.graph.nodes if _may_count(node)]
-    return count_flops(lambda: [result_of(node.target, node) for node in nodes])
+    nodes: list[Any] = [node for node in graph.graph.nodes if _can_have_flops(node)]
+    return count_flops(lambda: [infer_result(node.target, node) for node in nodes])
 
 
-def _may_count(node: Node) -> bool:
+def _can_have_flops(node: Node) -> bool:
     """Return whether a node computes from tensors, and is no view and not elementwise."""
     is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
     # Normalizations have no products, and torch takes long to find their shapes.

@@ -30,26 +30,26 @@ def reuse_state(graph: GraphModule) -> bool:
     with graph.graph.inserting_after(inputs[-1]):
         in_place = graph.graph.placeholder("in_place")
     # All are found first: as an argument of one call, an input would count as read by it.
-    found = [_reusable(graph, call, inputs) for call in calls]
+    found = [_find_reusable_inputs(graph, call, inputs) for call in calls]
     for call, reusable in zip(calls, found, strict=True):
         call.args = (*call.args, reusable, in_place)
     graph.recompile()
     return True
 
 
-def _reusable(graph: GraphModule, call: Node, inputs: list[Node]) -> list[Node | None]:
+def _find_reusable_inputs(graph: GraphModule, call: Node, inputs: list[Node]) -> list[Node | None]:
     """Return for each result of an update the input that it may overwrite, or None."""
     blocks: Any = graph.get_submodule(str(call.target))
     reusable: list[Node | None] = [None] * len(blocks.dtypes)
     for result in call.users:
         index: Any = result.args[1]
-        old = _previous_value(result, inputs)
-        if old is not None and _may_overwrite(old, call, blocks, index):
+        old = _find_state_input(result, inputs)
+        if old is not None and _can_overwrite(old, call, blocks, index):
             reusable[index] = old
     return reusable
 
 
-def _previous_value(result: Node, inputs: list[Node]) -> Node | None:
+def _find_state_input(result: Node, inputs: list[Node]) -> Node | None:
     """Return the input that holds this result in the next step; None unless exactly one does."""
     outputs: Any = result.graph.output_node().args[0]
     views = aliases(result)
@@ -57,7 +57,7 @@ def _previous_value(result: Node, inputs: list[Node]) -> Node | None:
     return holders[0] if len(holders) == 1 else None
 
 
-def _may_overwrite(old: Node, call: Node, blocks: InBlocks, index: int) -> bool:
+def _can_overwrite(old: Node, call: Node, blocks: InBlocks, index: int) -> bool:
     """Return whether no entry of an input is read after result `index` has overwritten it."""
     if not _is_whole(old, blocks.size) or old.meta["val"].dtype != blocks.dtypes[index]:
         return False

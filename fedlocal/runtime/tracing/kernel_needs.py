@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.fx import GraphModule, Node
 
-from fedlocal.runtime.tracing.graph_passes import convolution_groups, depends_on_strides, writes
+from fedlocal.runtime.tracing.graph_passes import depends_on_strides, get_convolution_groups, writes
 from fedlocal.runtime.tracing.poolings import POOLINGS
 
 aten = torch.ops.aten
@@ -26,12 +26,12 @@ _DETERMINANTS = ("linalg_det", "linalg_slogdet")
 def pin_layouts(graph: GraphModule) -> None:
     """Keep the inputs of these kernels valid, before other passes change the layout of images."""
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
-    has_images = any(convolution_groups(node) or node.target in POOLINGS for node in nodes)
+    has_images = any(get_convolution_groups(node) or node.target in POOLINGS for node in nodes)
     if not has_images or writes(graph) or depends_on_strides(graph):
         return
     for node in nodes:
         for source in node.all_input_nodes:
-            if (restore := _choose_restorer(node, source.meta.get("val"))) is not None:
+            if (restore := _choose_layout_restorer(node, source.meta.get("val"))) is not None:
                 with graph.graph.inserting_before(node):
                     pinned = graph.graph.call_function(restore, (source,))
                 pinned.meta["val"] = source.meta["val"]
@@ -39,7 +39,7 @@ def pin_layouts(graph: GraphModule) -> None:
     graph.recompile()
 
 
-def _choose_restorer(node: Node, traced: Tensor | None) -> Callable[[Tensor], Tensor] | None:
+def _choose_layout_restorer(node: Node, traced: Tensor | None) -> Callable[[Tensor], Tensor] | None:
     """Return the function that gives an input the traced layout, if the node relies on that."""
     if traced is None or traced.dim() == 0:
         return None

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.fx import GraphModule, Node
 from torch.fx.node import map_arg
 
-from fedlocal.runtime.tracing.graph_passes import aliases, is_drawn, viewed
+from fedlocal.runtime.tracing.graph_passes import aliases, find_view_source, is_random_op
 
 aten = torch.ops.aten
 
@@ -28,9 +28,9 @@ SHARE = 0.1
 def update_by_layer(graph: GraphModule) -> None:
     """Split the elementwise operations after a concatenation, if they end in writes to `out`."""
     nodes = [node for node in graph.graph.nodes if node.op == "call_function"]
-    written = sum(_nbytes(node) for node in nodes if viewed(node) is None)
+    written = sum(_nbytes(node) for node in nodes if find_view_source(node) is None)
     for node in nodes:
-        if node.target is not aten.cat.default or not _joins_columns(node):
+        if node.target is not aten.cat.default or not _is_last_axis_concat(node):
             continue
         clients = node.meta["val"].shape[:-1].numel()
         if clients * _nbytes(node) >= SHARE * written and (update := _update(node)):
@@ -43,7 +43,7 @@ def _nbytes(node: Node) -> int:
     return value.numel() * value.element_size() if isinstance(value, Tensor) else 0
 
 
-def _joins_columns(node: Node) -> bool:
+def _is_last_axis_concat(node: Node) -> bool:
     """Return whether parts of the result's dtype are concatenated along the last axis."""
     whole = node.meta["val"]
     axis: Any = node.args[1] if len(node.args) > 1 else 0
@@ -56,7 +56,7 @@ def _update(gradient: Node) -> list[Node]:
     shape, update = gradient.meta["val"].shape, [gradient]
     for node in gradient.graph.nodes:
         is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
-        is_elementwise = "out" in node.kwargs or (is_pointwise and not is_drawn(node))
+        is_elementwise = "out" in node.kwargs or (is_pointwise and not is_random_op(node))
         reads = any(one in update for one in node.all_input_nodes)
         if reads and is_elementwise and node.meta["val"].shape == shape:
             update.append(node)

@@ -26,7 +26,7 @@ def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
     """
     for node in list(graph.graph.nodes):
         places = POOLINGS.get(node.target, ())
-        by_client = [_by_client(node.args[place]) for place in places]
+        by_client = [_find_per_client_images(node.args[place]) for place in places]
         sources = [source for source in by_client if source is not None]
         rows = {source.meta["val"].shape[:2] for source in sources}
         if len(rows) != 1 or len(sources) < len(places):
@@ -35,10 +35,10 @@ def pool_together(graph: GraphModule, layout: torch.memory_format) -> None:
             for place, source in zip(places, sources, strict=True):
                 node.update_arg(place, _merged(source, layout))
         for pooled in [node] if "val" in node.meta else list(node.users):
-            _take_apart(pooled, *rows)
+            _unmerge_clients(pooled, *rows)
 
 
-def _by_client(node: Any) -> Node | None:
+def _find_per_client_images(node: Any) -> Node | None:
     """Return the node [K, B, C, H, W] that was reshaped to this node [K B, C, H, W], or None."""
     form = node.meta["val"].shape[1:]
     while node.target in RESHAPES:
@@ -56,7 +56,7 @@ def _merged(pictures: Node, layout: torch.memory_format) -> Node:
     return _node(aten.contiguous.default, merged, memory_format=layout)
 
 
-def _take_apart(pooled: Node, clients_and_size: torch.Size) -> None:
+def _unmerge_clients(pooled: Node, clients_and_size: torch.Size) -> None:
     """Reshape pooled images [B, K C, H, W] back to [K B, C, H, W] for the node's users."""
     before = pooled.meta["val"]
     clients, size = clients_and_size

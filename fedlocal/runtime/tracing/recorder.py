@@ -19,8 +19,8 @@ from fedlocal.utils.torch_private import (
     TO_COPY,
     OperationMode,
     call_without_compiler,
-    is_without_values,
-    without_values,
+    is_fake_tensor,
+    use_fake_tensors,
     writes,
 )
 
@@ -56,7 +56,7 @@ class Recorder(OperationMode):
         if not is_tensor(argument):
             return argument
         tensor = self._empty(argument)
-        node, memory = self._nodes.get(id(tensor)), _locate(tensor)
+        node, memory = self._nodes.get(id(tensor)), _get_memory_key(tensor)
         if node is not None and self._memory[node] == memory:
             return node
         # `tensor.data = other` is no operation, and gives a tensor the memory of another one.
@@ -68,7 +68,7 @@ class Recorder(OperationMode):
     def restore_values(self) -> None:
         """Give each node the layout that its tensor had, before `unsqueeze_` or the like."""
         for node, memory in self._memory.items():
-            if _locate(tensor := node.meta["val"]) != memory:
+            if _get_memory_key(tensor := node.meta["val"]) != memory:
                 storage, dtype, *layout = memory
                 whole = tensor.new_empty(storage.nbytes() // dtype.itemsize, dtype=dtype)
                 node.meta["val"] = whole.as_strided(*layout)
@@ -100,7 +100,7 @@ class Recorder(OperationMode):
 
     def _empty(self, argument: Any) -> Any:
         """Return a tensor without values in place of a constant."""
-        if not is_tensor(argument) or is_without_values(argument):
+        if not is_tensor(argument) or is_fake_tensor(argument):
             return argument
         if argument.layout != torch.strided:
             raise NotImplementedError("a sparse tensor")
@@ -115,10 +115,10 @@ class Recorder(OperationMode):
         """Register a node as the producer of a tensor."""
         # This also keeps the tensor alive, so that its id is not reused.
         node.meta["val"] = tensor
-        self._nodes[id(tensor)], self._memory[node] = node, _locate(tensor)
+        self._nodes[id(tensor)], self._memory[node] = node, _get_memory_key(tensor)
 
 
-def _locate(tensor: Tensor) -> _Memory:
+def _get_memory_key(tensor: Tensor) -> _Memory:
     layout = tensor.shape, tensor.stride(), int(tensor.storage_offset())
     return tensor.untyped_storage(), tensor.dtype, *layout
 
@@ -146,7 +146,7 @@ def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) ->
 
 def _recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
     """Trace a function on fake tensors; see `recorded`."""
-    with without_values():
+    with use_fake_tensors():
         empty = [empty_like(tensor) for tensor in inputs]
         with Recorder(empty) as recorder:
             outputs = function(*empty)

@@ -50,9 +50,9 @@ class EagerCall:
             found: The trace's result.
             epsilon: Machine epsilon of the coarsest dtype in which the function computes.
         """
-        theirs, before = dict(_name_leaves(expected)), self._name_state(self.trees)
+        theirs, before = dict(_iter_named_leaves(expected)), self._name_state(self.trees)
         excess: dict[tuple[str, str], Tensor] = {}
-        for path, ours in _name_leaves(found):
+        for path, ours in _iter_named_leaves(found):
             if (ours.shape, ours.dtype) != (theirs[path].shape, theirs[path].dtype):
                 return path
             if not torch.equal(ours, theirs[path]):
@@ -90,7 +90,7 @@ class EagerCall:
         self, excess: dict[tuple[str, str], Tensor], theirs: dict[str, Tensor], trees: Tree
     ) -> dict[tuple[str, str], Tensor]:
         """Return the differences that are larger than the effect of these perturbed arguments."""
-        other, left = dict(_name_leaves(self.function(*trees))), {}
+        other, left = dict(_iter_named_leaves(self.function(*trees))), {}
         before, moved = self._name_state(self.trees), self._name_state(trees)
         for path in dict.fromkeys(path for path, _ in excess):
             result = other.pop(path)
@@ -118,18 +118,18 @@ class EagerCall:
             return noise.mul_(scale).add_(1).mul_(tensor)
 
         moved = self.trees[:1] if self.is_step else self.trees
-        tensors = (perturb(*leaf) for leaf in _name_leaves(moved))
+        tensors = (perturb(*leaf) for leaf in _iter_named_leaves(moved))
         return *like(moved, tensors), *self.trees[len(moved) :]
 
     def _name_state(self, trees: Tree) -> dict[str, Tensor]:
         """Return a step's state tensors by path; {} if the function is not a step."""
-        return dict(_name_leaves(trees[0])) if self.is_step else {}
+        return dict(_iter_named_leaves(trees[0])) if self.is_step else {}
 
     def _measure(self, path: str, tensor: Tensor, origin: Tensor | None = None) -> Tensor:
         """Return the distance from `origin`, or the norm, of each name and client, [N, G]."""
         parts = self._split(path, tensor).values()
         if origin is not None and origin.shape == tensor.shape:
-            parts = map(_measure_blocks, parts, self._split(path, origin).values())
+            parts = map(_compute_block_distances, parts, self._split(path, origin).values())
         return torch.stack([part.norm(dim=1) for part in parts]).cpu()
 
     def _split(self, path: str, tensor: Tensor) -> dict[str, Tensor]:
@@ -146,7 +146,7 @@ class EagerCall:
         return spec if spec.names and tensor.shape[1:] == (spec.size,) else None
 
 
-def _measure_blocks(one: Tensor, other: Tensor) -> Tensor:
+def _compute_block_distances(one: Tensor, other: Tensor) -> Tensor:
     """Return the distances between the blocks of two tensors [G, n], without copying either."""
     blocks = zip(one.split(_BLOCK, 1), other.split(_BLOCK, 1), strict=True)
     # glibc would not reuse the memory of one block's difference for the next.
@@ -155,10 +155,10 @@ def _measure_blocks(one: Tensor, other: Tensor) -> Tensor:
     return torch.stack(norms, 1)
 
 
-def _name_leaves(tree: Tree, path: str = "") -> Iterator[tuple[str, Tensor]]:
+def _iter_named_leaves(tree: Tree, path: str = "") -> Iterator[tuple[str, Tensor]]:
     """Yield the tensors of a tree with their paths, such as `own.buffers`."""
     if not isinstance(tree, tuple):
         yield path or "the result", tree
         return
     for field, part in zip(getattr(tree, "_fields", range(len(tree))), tree, strict=True):
-        yield from _name_leaves(part, f"{path}.{field}" if path else str(field))
+        yield from _iter_named_leaves(part, f"{path}.{field}" if path else str(field))

@@ -43,8 +43,8 @@ def _convolution(
     padding: Pair,
 ) -> Tensor:
     """Return the convolution of images [B, C, H, W] with a weight [O, C, h, w]."""
-    kernel, padding = _without_padding(x, weight, padding)
-    patches = _patches(x, kernel, stride, padding)
+    kernel, padding = _crop_kernel(x, weight, padding)
+    patches = _extract_patches(x, kernel, stride, padding)
     output = F.linear(patches.flatten(3).contiguous(), kernel.flatten(1), bias)
     return output.permute(0, 3, 1, 2).contiguous(memory_format=layout)
 
@@ -59,7 +59,7 @@ def _gradients(
     padding: Pair,
 ) -> ConvolutionGradients:
     """Return the gradients of `_convolution` for x, weight and bias; None where not wanted."""
-    kernel, remaining = _without_padding(x, weight, padding)
+    kernel, remaining = _crop_kernel(x, weight, padding)
     rows = grad.permute(0, 2, 3, 1).flatten(0, 2)
     by_x = by_weight = None
     if wanted[0]:
@@ -67,24 +67,24 @@ def _gradients(
         by_x = F.fold(columns, x.shape[2:], kernel.shape[2:], 1, remaining, stride)
         by_x = by_x.contiguous(memory_format=layout)
     if wanted[1]:
-        patches = _patches(x, kernel, stride, remaining).reshape(len(rows), -1)
+        patches = _extract_patches(x, kernel, stride, remaining).reshape(len(rows), -1)
         by_weight = (rows.T @ patches).view(kernel.shape)
-        by_weight = by_weight if kernel is weight else _padded(by_weight, padding)
+        by_weight = by_weight if kernel is weight else _pad_images(by_weight, padding)
     return by_x, by_weight, rows.sum(0) if wanted[2] else None
 
 
-def _without_padding(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:
+def _crop_kernel(x: Tensor, weight: Tensor, padding: Pair) -> tuple[Tensor, Pair]:
     """Return a kernel and its padding: only the center, if all other weights meet padding."""
     if x.shape[2:] == (1, 1) and list(weight.shape[2:]) == [2 * side + 1 for side in padding]:
         return weight[:, :, padding[0], padding[1], None, None].contiguous(), (0, 0)
     return weight, padding
 
 
-def _patches(x: Tensor, kernel: Tensor, stride: Pair, padding: Pair) -> Tensor:
+def _extract_patches(x: Tensor, kernel: Tensor, stride: Pair, padding: Pair) -> Tensor:
     """Return a view of what each output pixel reads, [B, H', W', C, h, w]."""
-    rows = _padded(x, padding).unfold(2, kernel.shape[2], stride[0])
+    rows = _pad_images(x, padding).unfold(2, kernel.shape[2], stride[0])
     return rows.unfold(3, kernel.shape[3], stride[1]).permute(0, 2, 3, 1, 4, 5)
 
 
-def _padded(images: Tensor, padding: Pair) -> Tensor:
+def _pad_images(images: Tensor, padding: Pair) -> Tensor:
     return F.pad(images, [padding[1], padding[1], padding[0], padding[0]])

@@ -13,9 +13,9 @@ import torch
 from torch.fx import GraphModule, Node
 
 from fedlocal.runtime.tracing.graph_passes import (
-    is_drawn,
+    infer_result,
+    is_random_op,
     remove_dead_code,
-    result_of,
     writes,
 )
 from fedlocal.utils.torch_private import TO_COPY
@@ -28,7 +28,7 @@ _RESHAPES = (aten.view.default, aten.reshape.default)
 _ANY_SHAPE = (None, torch.preserve_format, torch.contiguous_format)
 
 
-def merge_parts(graph: GraphModule) -> None:
+def hoist_ops_before_splits(graph: GraphModule) -> None:
     """Move an elementwise operation before a split if it is applied to several of the parts.
 
     Results are equal to the bit. A graph that writes into a tensor stays as it is.
@@ -40,11 +40,15 @@ def merge_parts(graph: GraphModule) -> None:
         split = waiting.pop()
         vector = split.all_input_nodes[0].meta["val"]
         if vector.dim() == 1 and len(vector) <= LONGEST:
-            waiting += [_merged(split, alike) for alike in _equal_readers(split) if len(alike) > 1]
+            waiting += [
+                _merged(split, alike)
+                for alike in _group_parts_by_operation(split)
+                if len(alike) > 1
+            ]
     remove_dead_code(graph)
 
 
-def _equal_readers(split: Node) -> list[dict[Node, Node]]:
+def _group_parts_by_operation(split: Node) -> list[dict[Node, Node]]:
     """Group a split's parts by the operation of their only reader, as {part: reader} dicts."""
     groups: dict[Hashable, dict[Node, Node]] = defaultdict(dict)
     for part in split.users:
@@ -53,7 +57,7 @@ def _equal_readers(split: Node) -> list[dict[Node, Node]]:
         while len(node.users) == 1 and (node := next(iter(node.users))).target in _RESHAPES:
             pass
         is_elementwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
-        is_unary = node.all_input_nodes == [*node.args[:1]] and not is_drawn(node)
+        is_unary = node.all_input_nodes == [*node.args[:1]] and not is_random_op(node)
         # A memory format, such as channels last, may need the part's dimensions.
         is_plain = node.kwargs.get("memory_format") in _ANY_SHAPE and "val" in node.meta
         if is_unary and is_plain and (is_elementwise or node.target is TO_COPY):
@@ -66,7 +70,7 @@ def _merged(split: Node, readers: dict[Node, Node]) -> Node:
 
     def call(target: Any, *args: Any, **kwargs: Any) -> Node:
         node = split.graph.call_function(target, args, kwargs)
-        node.meta["val"] = result_of(target, node)
+        node.meta["val"] = infer_result(target, node)
         return node
 
     first = next(iter(readers.values()))

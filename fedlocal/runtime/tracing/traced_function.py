@@ -184,7 +184,7 @@ class Traced:
 
     def _try_function(self, *trees: Tree) -> Tree:
         """Call the function eagerly with a fixed random seed."""
-        with _fix_draws(trees):
+        with _fix_random_seed(trees):
             return self._function(*trees)
 
     def _wrap_function(self, trees: Tree, result: Tree) -> _Program:
@@ -203,10 +203,10 @@ def _try_program(program: _Program, trees: Tree) -> Tree:
     call = program.call
     if isinstance(call, InPlaceStep):
         call, trees = call.in_place, (tree_map(Tensor.clone, trees[0]), trees[1:])
-    with _fix_draws(trees):
+    with _fix_random_seed(trees):
         return like(program.result, call(*leaves(trees)))
 
 
-def _fix_draws(trees: Tree) -> AbstractContextManager[None]:
+def _fix_random_seed(trees: Tree) -> AbstractContextManager[None]:
     """Return a context in which a custom component always draws the same random numbers."""
     return seed_generators(next(leaves(trees)).new_zeros((), dtype=torch.int64))

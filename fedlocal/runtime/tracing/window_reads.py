@@ -15,17 +15,17 @@ aten = torch.ops.aten
 HOST_READS = (READ_WINDOWS, READ_EXAMPLES)
 
 
-def with_indexed_windows(graph: GraphModule) -> GraphModule:
+def index_window_reads(graph: GraphModule) -> GraphModule:
     """Return a copy in which each batch is indexed out of the windows that were read for it.
 
     The compiler orders the sums over an indexed batch differently from those over a contiguous one.
     With the index, windows of a file give the same bits as the same windows in memory.
     """
-    if not _reads(graph):
+    if not _find_host_reads(graph):
         return graph
     copy = GraphModule(graph, deepcopy(graph.graph))
     nodes = copy.graph
-    for read in _reads(copy):
+    for read in _find_host_reads(copy):
         batch, name = read.meta["val"], f"_places_{read.name}"
         lead = cast(Node, read.args[1]).meta["val"].shape
         copy.register_buffer(name, torch.arange(lead.numel(), device=batch.device).view(lead))
@@ -41,5 +41,5 @@ def with_indexed_windows(graph: GraphModule) -> GraphModule:
     return copy
 
 
-def _reads(graph: GraphModule) -> list[Node]:
+def _find_host_reads(graph: GraphModule) -> list[Node]:
     return [node for node in graph.graph.nodes if node.target in HOST_READS]

@@ -53,7 +53,7 @@ def _convolve(
     x: Tensor, weight: Tensor, bias: Tensor | None, layout: torch.memory_format, *_: Pair
 ) -> Tensor:
     """Return the convolution of images [B, C, H, W] with a weight [O, C, 3, 3]."""
-    kernels = _transform_kernels(weight, _on_both_axes(_KERNEL, x)).mT
+    kernels = _transform_kernels(weight, _build_2d_transform(_KERNEL, x)).mT
     output = _allocate_images(x, len(weight))
     for block in _divide_batch(x):
         _write_tiles(output[block], torch.bmm(_transform_patches(x[block]), kernels))
@@ -75,7 +75,7 @@ def _differentiate(
     The gradient by x convolves `grad` with the mirrored kernels. The gradient by the weight is that
     of this second convolution, with x as the gradient of its output. So both read the same patches.
     """
-    mirroring = _on_both_axes(_KERNEL, x).flip(1)
+    mirroring = _build_2d_transform(_KERNEL, x).flip(1)
     kernels = _transform_kernels(weight, mirroring) if wanted[0] else None
     by_x = _allocate_images(x, x.shape[1]) if wanted[0] else None
     sums = x.new_empty(16, *weight.shape[:2]) if wanted[1] else None
@@ -96,7 +96,7 @@ def _differentiate(
     )
 
 
-def _on_both_axes(transform: Sequence[Sequence[float]], like: Tensor) -> Tensor:
+def _build_2d_transform(transform: Sequence[Sequence[float]], like: Tensor) -> Tensor:
     """Return the matrix [16, n^2] that applies a transform [4, n] to rows and to columns."""
     matrix = like.new_tensor(transform)
     return torch.kron(matrix, matrix)
@@ -144,10 +144,10 @@ def _view_tiles(images: Tensor) -> Tensor:
 def _transform_tiles(images: Tensor) -> Tensor:
     """Map the T tiles of images [B, C, H, W] to [16, T, C]."""
     tiles = _view_tiles(images).reshape(4, -1)
-    return (_on_both_axes(_TILE, images) @ tiles).view(16, -1, images.shape[1])
+    return (_build_2d_transform(_TILE, images) @ tiles).view(16, -1, images.shape[1])
 
 
 def _write_tiles(images: Tensor, products: Tensor) -> None:
     """Transform products [16, T, C] back, and write them to the tiles of images [B, C, H, W]."""
     tiles = _view_tiles(images)
-    tiles.copy_((_on_both_axes(_TILE, images).T @ products.flatten(1)).view(tiles.shape))
+    tiles.copy_((_build_2d_transform(_TILE, images).T @ products.flatten(1)).view(tiles.shape))

@@ -11,7 +11,7 @@ from fedlocal.slots.inner.base import Buffered, Rate
 from fedlocal.slots.inner.sgd import check_without, sgd
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.spelling import accept_aliases
-from fedlocal.vectors.lora import Adapter, adapters_of
+from fedlocal.vectors.lora import Adapter, find_adapters
 from fedlocal.vectors.trees import ParamSpec
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Adapters(Component):
         Raises:
             ValueError: The model has no adapters that suit the strategy.
         """
-        return adapters_of(model)
+        return find_adapters(model)
 
     def shared(self, adapter: Adapter) -> tuple[str, ...]:
         """Return the names of the tensors of an adapter that must be in the shared vector."""

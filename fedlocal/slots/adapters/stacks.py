@@ -48,7 +48,9 @@ class FactorLink(Compressor):
     def _rest(self) -> IntArray:
         """Flat indices of the parameters that are neither LoRA factors nor their base weights."""
         adapted = {name for one in self.spec.adapters for name in (one.a, one.b, one.base)}
-        return _coordinates(self.spec, [name for name in self.spec.names if name not in adapted])
+        return _locate_parameters(
+            self.spec, [name for name in self.spec.names if name not in adapted]
+        )
 
     def _layout(self, parts: list[IntArray]) -> Factors:
         fields = (OptionalField(Field(1, bits=1), Field(len(part))) for part in parts)
@@ -62,21 +64,23 @@ class OwnFactors(FactorLink):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors between each pair of consecutive client ranks."""
-        return [_components(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))]
+        return [_locate_rank_slice(self.spec, *ends) for ends in pairwise(sorted({0, *self.ranks}))]
 
     @property
     def has_unused(self) -> bool:
         """Whether some client's rank is below that of the model."""
-        return len(_components(self.spec, min(self.ranks), self.spec.size)) > 0
+        return len(_locate_rank_slice(self.spec, min(self.ranks), self.spec.size)) > 0
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Factors, Tree]:
-        parts = (_at(v, part) for part in self._parts)
+        parts = (_gather_values(v, part) for part in self._parts)
         sent = (OptionalField((part != 0).any()[None].to(torch.uint8), part) for part in parts)
-        return Factors(tuple(sent), _at(v, self._rest)), state
+        return Factors(tuple(sent), _gather_values(v, self._rest)), state
 
     def decode(self, message: Factors, noise: Tensor, size: int) -> Tensor:
         values = torch.cat([*(part.body for part in message.parts), message.rest])
-        return _put(values.new_zeros(size), np.concatenate([*self._parts, self._rest]), values)
+        return _scatter_values(
+            values.new_zeros(size), np.concatenate([*self._parts, self._rest]), values
+        )
 
     def layout(self, size: int) -> Factors:
         return self._layout(self._parts)
@@ -93,7 +97,7 @@ class Stacks(FactorLink, ForwardsUpdates):
     @cached_property
     def _parts(self) -> list[IntArray]:
         """Flat indices of the factors that each client trains."""
-        of_rank = {rank: _components(self.spec, 0, rank) for rank in set(self.ranks)}
+        of_rank = {rank: _locate_rank_slice(self.spec, 0, rank) for rank in set(self.ranks)}
         return [of_rank[rank] for rank in self.ranks]
 
     @property
@@ -104,20 +108,26 @@ class Stacks(FactorLink, ForwardsUpdates):
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Factors, Tree]:
         absent = v.new_zeros(1, dtype=torch.uint8)
         parts = (OptionalField(absent, v.new_zeros(len(part))) for part in self._parts)
-        return Factors(tuple(parts), _at(v, self._rest)), state
+        return Factors(tuple(parts), _gather_values(v, self._rest)), state
 
     def filled(self, message: Factors, received: Tensor, clients: Tensor, info: Round) -> Factors:
         """Return the message [1, ...] with the factors of the cohort; see `Mixing.mix`."""
-        parts, ups = list(message.parts), _coordinates(self.spec, [a.b for a in self.spec.adapters])
+        parts, ups = (
+            list(message.parts),
+            _locate_parameters(self.spec, [a.b for a in self.spec.adapters]),
+        )
         rows = zip(clients.tolist(), info.read, received, info.scale * info.weights, strict=True)
         for client, read, change, weight in rows:
             model = read + change
-            body = _at(_put(model, ups, weight * _at(model, ups)), self._parts[client])
+            body = _gather_values(
+                _scatter_values(model, ups, weight * _gather_values(model, ups)),
+                self._parts[client],
+            )
             parts[client] = OptionalField(torch.ones_like(parts[client].flag), body[None])
         return message._replace(parts=tuple(parts))
 
     def decode(self, message: Factors, noise: Tensor, size: int) -> Tensor:
-        change = _put(message.rest.new_zeros(size), self._rest, message.rest)
+        change = _scatter_values(message.rest.new_zeros(size), self._rest, message.rest)
         named, pairs = self.spec.named(change), zip(message.parts, self.ranks, strict=True)
         of_clients = [self._factors(part.body, rank) for part, rank in pairs]
         for adapter, *factors in zip(self.spec.adapters, *of_clients, strict=True):
@@ -129,7 +139,7 @@ class Stacks(FactorLink, ForwardsUpdates):
         return self._layout(self._parts)
 
     def _factors(self, part: Tensor, rank: int) -> list[tuple[Tensor, Tensor]]:
-        """Return A and B of each adapter, in the order of `_components`."""
+        """Return A and B of each adapter, in the order of `_locate_rank_slice`."""
         shapes, found = dict(zip(self.spec.names, self.spec.shapes, strict=True)), []
         for adapter in self.spec.adapters:
             (most, inputs), (outputs, _) = shapes[adapter.a], shapes[adapter.b]
@@ -174,24 +184,24 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
         return [(part, name in self.spec.held) for name, part in parts]
 
 
-def _components(spec: ParamSpec, first: int, end: int) -> IntArray:
+def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
     """Return the flat indices of rows `first:end` of each A and the same columns of each B."""
     shapes, found = dict(zip(spec.names, spec.shapes, strict=True)), list[IntArray]()
     for one in spec.adapters:
-        a, b = (_coordinates(spec, [name]).reshape(shapes[name]) for name in (one.a, one.b))
+        a, b = (_locate_parameters(spec, [name]).reshape(shapes[name]) for name in (one.a, one.b))
         found += [a[first:end].ravel(), b[:, first:end].ravel()]
     return np.concatenate(found)
 
 
-def _coordinates(spec: ParamSpec, names: list[str]) -> IntArray:
+def _locate_parameters(spec: ParamSpec, names: list[str]) -> IntArray:
     ends = zip(spec.names, spec.sizes, np.cumsum(spec.sizes), strict=True)
     ranges = [np.arange(end - size, end) for name, size, end in ends if name in names]
     return np.concatenate([np.arange(0), *ranges])
 
 
-def _at(v: Tensor, coordinates: IntArray) -> Tensor:
+def _gather_values(v: Tensor, coordinates: IntArray) -> Tensor:
     return v.gather(0, torch.as_tensor(coordinates, device=v.device))
 
 
-def _put(v: Tensor, coordinates: IntArray, values: Tensor) -> Tensor:
+def _scatter_values(v: Tensor, coordinates: IntArray, values: Tensor) -> Tensor:
     return v.scatter(0, torch.as_tensor(coordinates, device=v.device), values)

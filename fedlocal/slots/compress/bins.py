@@ -9,7 +9,7 @@ from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field
 from fedlocal.slots.compress.quantise import nonzero
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import Tree
 
@@ -50,7 +50,7 @@ class BinMeans(Compressor):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless bits is one of 2 to 8, and sigmas is positive."""
-        check_whole("bits", self.bits, 2, "; for one bit use the compressor sign")
+        check_integer("bits", self.bits, 2, "; for one bit use the compressor sign")
         if self.bits > 8:
             raise ValueError(f"bits must be at most 8, got {self.bits}; bf16 and fp16 use 16")
         check_number("sigmas", self.sigmas, "; the papers use 6", above=0)

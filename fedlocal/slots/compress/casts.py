@@ -9,8 +9,8 @@ from torch.nn.functional import pad
 
 from fedlocal.slots.compress.base import Compressor, Field
 from fedlocal.slots.compress.blockwise import apply_in_blocks
-from fedlocal.slots.compress.quantise import Quantised, apply_signs, integer_dtype, nonzero
-from fedlocal.utils.checks import check_whole
+from fedlocal.slots.compress.quantise import Quantised, apply_signs, choose_integer_dtype, nonzero
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree
 
 
@@ -37,7 +37,7 @@ class Format(NamedTuple):
         number = (exponent - self.lowest) * 2**self.mantissa + digits.int()
         if self.top is None:
             number = torch.where(v.isnan(), self.last + 2, number.clamp(max=self.last + 1))
-        return (2 * number + (v < 0)).to(integer_dtype(self.bits))
+        return (2 * number + (v < 0)).to(choose_integer_dtype(self.bits))
 
     def values(self, codes: Tensor, like: Tensor) -> Tensor:
         """Return the numbers [P] of these codes, in the dtype of `like` [1]."""
@@ -86,7 +86,7 @@ class Cast(Compressor):
         """Raise ValueError for an unknown format, or unless block is a whole number >= 1."""
         if self.format not in FORMATS:
             raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
-        check_whole("block", self.block, 1, "; 256 scalars share a scale by default")
+        check_integer("block", self.block, 1, "; 256 scalars share a scale by default")
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
         form, size = FORMATS[self.format], v.shape[0]

@@ -10,7 +10,7 @@ from torch import Tensor
 from fedlocal.slots.compress.base import Compressor, Field, Identity
 from fedlocal.slots.compress.sparse import Sparse, TopK, break_ties
 from fedlocal.slots.compress.wrappers import CompressorWrapper, QuantisedTopK, has_error_feedback
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_field_aliases
 from fedlocal.vectors.trees import ParamSpec, Tree
 
@@ -38,12 +38,12 @@ class Tiling(NamedTuple):
         return grid.transpose(1, 2).flatten()
 
 
-def tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
+def compute_tilings(shapes: Shapes, chunk: int, size: int) -> list[Tiling]:
     """Tile each layer; a chunk's sides are the largest divisors of the layer's up to `chunk`.
 
     A layer is a matrix with its first dimension as rows; a vector is one column.
 
-    >>> tilings(((128, 65),), 64, 128 * 65)
+    >>> compute_tilings(((128, 65),), 64, 128 * 65)
     [Tiling(down=2, height=64, across=5, width=13)]
 
     Raises:
@@ -125,8 +125,8 @@ class ChunkedTopK(Compressor):
                 f"give one of ratio and k, got {self.ratio} and {self.k}; the other is null (None)"
             )
         if self.k is not None:
-            check_whole("k", self.k, 1, "; DeMo keeps 32 values per chunk")
-        check_whole("chunk", self.chunk, 1, "; the papers use 64")
+            check_integer("k", self.k, 1, "; DeMo keeps 32 values per chunk")
+        check_integer("chunk", self.chunk, 1, "; the papers use 64")
         self._kept(1)
 
     @property
@@ -157,7 +157,7 @@ class ChunkedTopK(Compressor):
 
     def _links(self, size: int) -> list[tuple[Compressor, int]]:
         """Return the compressor of each layer, and its number of scalars."""
-        tiled = tilings(self.shapes, self.chunk, size)
+        tiled = compute_tilings(self.shapes, self.chunk, size)
         each = [_TopKOfEach(tiling=one, k=self._kept(one.height * one.width)) for one in tiled]
         return [(QuantisedTopK(one, self.quantiser), prod(one.tiling)) for one in each]
 
@@ -190,7 +190,7 @@ class DCT(CompressorWrapper):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless chunk is a whole number >= 1 and error feedback is outside."""
-        check_whole("chunk", self.chunk, 1, "; the paper uses 64")
+        check_integer("chunk", self.chunk, 1, "; the paper uses 64")
         if has_error_feedback(self.compressor):
             raise ValueError(
                 f"DCT cannot wrap {self.compressor}; put error feedback around the DCT"
@@ -209,15 +209,20 @@ class DCT(CompressorWrapper):
         return self.compressor.encode(torch.cat(waves), state, noise)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
-        return from_coefficients(self, self.compressor.decode(message, noise, size))
+        return invert_dct(self, self.compressor.decode(message, noise, size))
 
     def _cut(self, v: Tensor) -> list[tuple[Tiling, Tensor, Tensor, Tensor]]:
         """Return (tiling, left DCT basis, chunks, right DCT basis) for each layer."""
-        pairs = zip(tilings(self.shapes, self.chunk, len(v)), _layers(v, self.shapes), strict=True)
-        return [(t, _basis(t.height, v), t.cut(part), _basis(t.width, v)) for t, part in pairs]
+        pairs = zip(
+            compute_tilings(self.shapes, self.chunk, len(v)), _layers(v, self.shapes), strict=True
+        )
+        return [
+            (t, _build_dct_basis(t.height, v), t.cut(part), _build_dct_basis(t.width, v))
+            for t, part in pairs
+        ]
 
 
-def coefficients_of(dct: DCT, decoded: Tensor) -> Tensor:
+def recover_coefficients(dct: DCT, decoded: Tensor) -> Tensor:
     """Recover the DCT coefficients [P] of a decoded message [P]; unsent ones are exactly 0."""
     layers = []
     for tiling, left, chunks, right in dct._cut(decoded):
@@ -227,13 +232,15 @@ def coefficients_of(dct: DCT, decoded: Tensor) -> Tensor:
     return torch.cat(layers)
 
 
-def from_coefficients(dct: DCT, coefficients: Tensor) -> Tensor:
+def invert_dct(dct: DCT, coefficients: Tensor) -> Tensor:
     """Return the vector [P] with these coefficients [P]."""
     layers = dct._cut(coefficients)
-    return torch.cat([t.join(_flushed(left @ c @ right.T)) for t, left, c, right in layers])
+    return torch.cat(
+        [t.join(_zero_rounding_errors(left @ c @ right.T)) for t, left, c, right in layers]
+    )
 
 
-def _basis(points: int, like: Tensor) -> Tensor:
+def _build_dct_basis(points: int, like: Tensor) -> Tensor:
     """Return the orthonormal DCT basis vectors as columns, [points, points]."""
     # Reduce the angles modulo 2 pi first: large angles would lose two digits.
     steps = torch.outer(2 * torch.arange(points) + 1, torch.arange(points)) % (4 * points)
@@ -241,7 +248,7 @@ def _basis(points: int, like: Tensor) -> Tensor:
     return (waves / waves.norm(dim=0)).to(like.dtype).to(like.device)
 
 
-def _flushed(chunks: Tensor) -> Tensor:
+def _zero_rounding_errors(chunks: Tensor) -> Tensor:
     sizes = chunks.abs()
     rounding = ROUNDING * torch.finfo(chunks.dtype).eps * sizes.amax((1, 2), keepdim=True)
     return torch.where(sizes < rounding, 0.0, chunks)

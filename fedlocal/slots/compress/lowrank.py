@@ -57,7 +57,7 @@ class PowerSGD(Compressor):
 
     def init(self, x: Tensor) -> tuple[Tree, ...]:
         return tuple(
-            _orthonormal(_cosines(part.numel() // shape[0], self._columns(shape), x))
+            _orthonormalize(_build_cosine_basis(part.numel() // shape[0], self._columns(shape), x))
             if len(shape) > 1
             else ()
             for part, shape in self._layers(x)
@@ -65,14 +65,16 @@ class PowerSGD(Compressor):
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Tree, Tree]:
         pairs = [
-            _factor(part.reshape(shape[0], -1), query) if len(shape) > 1 else (Dense(part), query)
+            _factorize_matrix(part.reshape(shape[0], -1), query)
+            if len(shape) > 1
+            else (Dense(part), query)
             for (part, shape), query in zip(self._layers(v), state, strict=True)
         ]
         return tuple(message for message, _ in pairs), tuple(query for _, query in pairs)
 
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         parts = zip(message, self.shapes, strict=True)
-        return torch.cat([_product(part, self._columns(shape)) for part, shape in parts])
+        return torch.cat([_reconstruct_layer(part, self._columns(shape)) for part, shape in parts])
 
     def layout(self, size: int) -> Tree:
         return tuple(self._fields(shape) for shape in self._check_size(size))
@@ -105,35 +107,35 @@ class PowerSGD(Compressor):
         return self.shapes
 
 
-def _factor(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
+def _factorize_matrix(matrix: Tensor, query: Tensor) -> tuple[Factors, Tensor]:
     """Take one power iteration step from Q = `query`; return the factors and the next Q."""
     # Scale to unit size: float32 cannot hold the square of 1e20 or 1e-23.
     largest = torch.maximum(matrix.amax(), -matrix.amin()).abs()
     scale = torch.where(largest > 0, largest, 1.0)
     unit = matrix / scale
-    left = _orthonormal(unit @ query)
+    left = _orthonormalize(unit @ query)
     right = unit.T @ left
     # The orthonormal basis spans the same space as M^T P, so the next P is the same.
-    return Factors(left.reshape(-1), scale * right.reshape(-1)), _orthonormal(right)
+    return Factors(left.reshape(-1), scale * right.reshape(-1)), _orthonormalize(right)
 
 
-def _product(message: Factors | Dense, columns: int) -> Tensor:
+def _reconstruct_layer(message: Factors | Dense, columns: int) -> Tensor:
     if isinstance(message, Dense):
         return message.values
     left, right = (factor.reshape(-1, columns) for factor in message)
     return (left @ right.T).reshape(-1)
 
 
-def _orthonormal(columns: Tensor) -> Tensor:
+def _orthonormalize(columns: Tensor) -> Tensor:
     """Return an orthonormal basis of the columns [n, r], n >= r, completed by cosines."""
     sizes = torch.linalg.qr(columns, mode="r").R.diagonal().abs()
     dependent = sizes <= torch.finfo(columns.dtype).eps ** 0.75 * sizes.amax()
-    waves = _cosines(columns.shape[0], columns.shape[1], columns)
+    waves = _build_cosine_basis(columns.shape[0], columns.shape[1], columns)
     spanning = torch.where(dependent, waves, columns)
     return torch.linalg.qr(spanning).Q
 
 
-def _cosines(rows: int, columns: int, like: Tensor) -> Tensor:
+def _build_cosine_basis(rows: int, columns: int, like: Tensor) -> Tensor:
     """Return the first `columns` DCT basis vectors of length `rows`, without normalization."""
     points = torch.arange(rows, dtype=like.dtype, device=like.device) + 0.5
     waves = torch.arange(columns, dtype=like.dtype, device=like.device)

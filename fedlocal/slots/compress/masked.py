@@ -12,7 +12,7 @@ from fedlocal.slots.capabilities import SharesNoise
 from fedlocal.slots.compress.base import Compressor, Identity
 from fedlocal.slots.compress.sparse import RandomK
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import ParamSpec, Tree
 
@@ -51,7 +51,7 @@ class Mask(ABC):
     def covers(self, noise: Tensor, size: int) -> Tensor:
         """Return whether each coordinate is in the mask that the noise identifies, [size]."""
         indices = self.of_noise(noise, size)
-        return _spread(torch.ones_like(indices, dtype=torch.bool), indices, size)
+        return _scatter_into_zeros(torch.ones_like(indices, dtype=torch.bool), indices, size)
 
 
 @dataclass(frozen=True)
@@ -73,8 +73,8 @@ class Fragments(Mask):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless both are whole numbers >= 1."""
-        check_whole("fragments", self.count, 1)
-        check_whole("stripes", self.stripes, 1)
+        check_integer("fragments", self.count, 1)
+        check_integer("stripes", self.stripes, 1)
 
     def kept(self, size: int) -> int:
         return self.stripes * self._piece(size)
@@ -164,12 +164,12 @@ class Masked(Compressor, SharesNoise):
     def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
         rest = noise[self.mask.key_size(size) :]
         part = self.compressor.decode(message, rest, self.mask.kept(size))
-        return _spread(part, self.mask.of_noise(noise, size), size)
+        return _scatter_into_zeros(part, self.mask.of_noise(noise, size), size)
 
     def layout(self, size: int) -> Tree:
         return self.compressor.layout(self.mask.kept(size))
 
 
-def _spread(values: Tensor, indices: Tensor, size: int) -> Tensor:
+def _scatter_into_zeros(values: Tensor, indices: Tensor, size: int) -> Tensor:
     """Scatter the values into a zero vector [size]; values with the index `size` are dropped."""
     return values.new_zeros(size + 1).scatter(0, indices, values)[:size]

@@ -79,7 +79,7 @@ class QSGD(Compressor):
         exact = self.levels * (v.abs() / nonzero(norm))
         level = torch.floor(exact)
         code = level.to(self._integer) + (noise < exact - level)
-        return (2 * code + (v < 0)).to(integer_dtype(1 + self.levels.bit_length()))
+        return (2 * code + (v < 0)).to(choose_integer_dtype(1 + self.levels.bit_length()))
 
     def _values(self, codes: Tensor, scale: Tensor) -> Tensor:
         """Decode levels and signs to floating-point values."""
@@ -182,7 +182,7 @@ class ScaledSign(Compressor):
 def _encode_ternary(v: Tensor, noise: Tensor, scale: Tensor) -> Tensor:
     # The scale is the largest |v_i|, or the clipping bound.
     kept = noise < torch.minimum(v.abs(), scale) / nonzero(scale)
-    return kept.to(integer_dtype(2)) * ((v < 0).to(integer_dtype(2)) + 1)
+    return kept.to(choose_integer_dtype(2)) * ((v < 0).to(choose_integer_dtype(2)) + 1)
 
 
 def _decode_ternary(codes: Tensor, scale: Tensor) -> Tensor:
@@ -191,11 +191,11 @@ def _decode_ternary(codes: Tensor, scale: Tensor) -> Tensor:
 
 
 def _encode_signs(v: Tensor) -> Tensor:
-    return (v < 0).to(integer_dtype(1))
+    return (v < 0).to(choose_integer_dtype(1))
 
 
 def _draw_signs(v: Tensor, noise: Tensor) -> Tensor:
-    return ((v < 0) | ((v == 0) & (noise < 0.5))).to(integer_dtype(1))
+    return ((v < 0) | ((v == 0) & (noise < 0.5))).to(choose_integer_dtype(1))
 
 
 def _decode_signs(codes: Tensor, scale: Tensor) -> Tensor:
@@ -219,10 +219,10 @@ def nonzero(scale: Tensor) -> Tensor:
     return torch.where(scale > 0, scale, 1.0)
 
 
-def integer_dtype(bits: int) -> torch.dtype:
+def choose_integer_dtype(bits: int) -> torch.dtype:
     """Return the smallest integer dtype that holds `bits` bits.
 
-    >>> integer_dtype(2), integer_dtype(9)
+    >>> choose_integer_dtype(2), choose_integer_dtype(9)
     (torch.uint8, torch.int16)
     """
     if bits <= 8:
@@ -284,7 +284,7 @@ def _encode_powers(v: Tensor, noise: Tensor) -> Tensor:
     code = exponent + (noise < 2 * mantissa - 1) + 126
     tiny = magnitude < 2.0**-126
     code = torch.where(tiny, noise < magnitude * 2.0**126, code)
-    return (2 * torch.clamp(code, max=254) + (v < 0)).to(integer_dtype(9))
+    return (2 * torch.clamp(code, max=254) + (v < 0)).to(choose_integer_dtype(9))
 
 
 def _decode_powers(codes: Tensor, like: Tensor) -> Tensor:

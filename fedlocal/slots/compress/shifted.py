@@ -58,7 +58,7 @@ class Shifted(CompressorWrapper):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless `rate` is in (0, 1] and the compressor has no error feedback."""
-        check_share("alpha", self.rate)
+        check_optional_fraction("alpha", self.rate)
         if has_error_feedback(self.compressor):
             raise ValueError(
                 f"{self.compressor} has error feedback, and a shifted link already compensates for"
@@ -133,26 +133,30 @@ class ShiftedBroadcast(Shifted, TracksDirection):
         return state.step_sum.unsqueeze(1) * state.shift
 
 
-def held_of(downlink: Compressor, anchor: Tensor, state: Tree) -> Tree:
+def build_receiver_copy(downlink: Compressor, anchor: Tensor, state: Tree) -> Tree:
     """Return the receivers' copy of the global models [..., P], given the sender's state."""
-    return _tracked(anchor, state.shift) if isinstance(downlink, ShiftedBroadcast) else anchor
+    return (
+        _pack_model_and_shift(anchor, state.shift)
+        if isinstance(downlink, ShiftedBroadcast)
+        else anchor
+    )
 
 
-def held_layout(downlink: Compressor, size: int) -> Tree:
-    """Return the layout of one row of `held_of`."""
+def build_receiver_layout(downlink: Compressor, size: int) -> Tree:
+    """Return the layout of one row of `build_receiver_copy`."""
     if not isinstance(downlink, ShiftedBroadcast):
         return Field(size)
     return Tracked(Field(size), OptionalField(Field(1, bits=1), Field(size)))
 
 
-def held_after(downlink: Compressor, held: Tree, message: Tree, noise: Tensor) -> Tree:
+def update_receiver_copy(downlink: Compressor, held: Tree, message: Tree, noise: Tensor) -> Tree:
     """Apply a downlink message to a receiver's copy of one global model; return the new copy."""
     size = len(model_of(held))
     decoded = downlink.decode(message, noise, size)
     if not isinstance(downlink, ShiftedBroadcast):
         return held + decoded
     shift = held.shift.body + downlink.rate_of(size) * decoded
-    return _tracked(held.model + message.step_sum * shift, shift)
+    return _pack_model_and_shift(held.model + message.step_sum * shift, shift)
 
 
 def model_of(held: Tree) -> Tensor:
@@ -160,18 +164,18 @@ def model_of(held: Tree) -> Tensor:
     return held.model if isinstance(held, Tracked) else held
 
 
-def _tracked(model: Tensor, shift: Tensor) -> Tracked:
+def _pack_model_and_shift(model: Tensor, shift: Tensor) -> Tracked:
     return Tracked(model, OptionalField((shift != 0).any(-1, keepdim=True).to(torch.uint8), shift))
 
 
-def without_feedback(compressor: Compressor) -> Compressor:
+def strip_error_feedback(compressor: Compressor) -> Compressor:
     """Return the compressor without its plain error feedback, which the shift replaces."""
     return compressor.compressor if type(compressor) is ErrorFeedback else compressor
 
 
 def unbiased(method: str, compressor: Compressor) -> Compressor:
     """Strip plain error feedback from a compressor; raise ValueError if the result is biased."""
-    inside = without_feedback(compressor)
+    inside = strip_error_feedback(compressor)
     if not _is_unbiased(inside):
         raise ValueError(
             f"{method} needs an unbiased compressor, which states its variance, got {inside}; take"
@@ -192,7 +196,7 @@ def _is_unbiased(compressor: Compressor) -> bool:
     return compressor.lossless or compressor.variance(1 << 30) > 0
 
 
-def check_share(name: str, value: float | None) -> None:
+def check_optional_fraction(name: str, value: float | None) -> None:
     """Raise ValueError unless the value is in (0, 1], or None for 1 / (1 + omega)."""
     if value is None:
         return

@@ -233,7 +233,7 @@ def _select(key: Key, row: Tensor, k: int) -> NDArray[np.int64]:
     # Use at least k groups, small enough that few contain two of the top k.
     group = max(1, min(16, size // (2 * k)))
     width = size // group
-    maxima = _maxima(key, row[: group * width].view(group, width))
+    maxima = _compute_column_maxima(key, row[: group * width].view(group, width))
     # At least k scalars reach the k-th largest group maximum, all of them in these groups.
     bound = np.partition(maxima, width - k)[width - k]
     # Not >=, which would drop NaN.
@@ -247,7 +247,7 @@ def _select(key: Key, row: Tensor, k: int) -> NDArray[np.int64]:
     return where[np.argsort(values, kind="stable")[::-1][:k]]
 
 
-def _maxima(key: Key, table: Tensor) -> NDArray[Any]:
+def _compute_column_maxima(key: Key, table: Tensor) -> NDArray[Any]:
     """Return the largest key of each column, [width]."""
     parts = table.split(max(1, BLOCK // len(table)), dim=1)
     return np.concatenate([key(part).amax(0).numpy() for part in parts])

@@ -30,7 +30,7 @@ class Steered(Shifted):
     order: Tree = field(default=0.0, repr=False, compare=False, kw_only=True)
 
 
-def steered(uplink: Compressor, control: Tree) -> Compressor:
+def bind_uplink_control(uplink: Compressor, control: Tree) -> Compressor:
     """Return the uplink with the `Order` from the correction's broadcast, if it needs one.
 
     Raises:

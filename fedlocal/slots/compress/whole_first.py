@@ -48,7 +48,7 @@ class WholeFirstBroadcast(ShiftedBroadcast):
         return not bool(state.shift.any())
 
 
-def is_whole(first_message: str) -> bool:
+def is_first_uncompressed(first_message: str) -> bool:
     """Return whether the first message is uncompressed; raise ValueError for an unknown value."""
     if first_message not in ("compressed", "whole"):
         raise ValueError(f"first_message must be compressed or whole, got {first_message!r}")

@@ -9,7 +9,7 @@ from fedlocal.slots.inner.base import InnerOptimiser, descend
 from fedlocal.vectors.trees import Tree
 
 
-def corrects_after_step(correction: Correction) -> bool:
+def has_post_step_shift(correction: Correction) -> bool:
     """Return whether the correction, or a part of its chain, is a `CorrectsAfterStep`."""
     parts = correction.parts if isinstance(correction, Chain) else (correction,)
     return any(isinstance(part, CorrectsAfterStep) for part in parts)
@@ -28,4 +28,4 @@ def shift_model(
 
 def compute_step_lengths(inner: InnerOptimiser, correction: Correction, rates: Tensor) -> Tensor:
     """Return how far a constant correction of 1 moves the model in each step, [H]."""
-    return rates if corrects_after_step(correction) else inner.effective(rates)
+    return rates if has_post_step_shift(correction) else inner.effective(rates)

@@ -46,7 +46,7 @@ class Chain(Correction, Delegates):
         flat = [
             one for part in parts for one in (part.parts if isinstance(part, Chain) else [part])
         ]
-        object.__setattr__(self, "parts", tuple(p for p in flat if not _corrects_nothing(p)))
+        object.__setattr__(self, "parts", tuple(p for p in flat if not _is_no_correction(p)))
         try:
             self._check()
         except ValueError as error:
@@ -134,13 +134,13 @@ class Chain(Correction, Delegates):
         return Chain(*(part.bind(spec) for part in self.parts))
 
     def init(self, x: Tensor) -> Tree:
-        return _joined(part.init(x) for part in self.parts)
+        return _join_trees(part.init(x) for part in self.parts)
 
     def control(self, x: Tensor) -> Tree:
-        return _joined(part.control(x) for part in self.parts)
+        return _join_trees(part.control(x) for part in self.parts)
 
     def begin(self, state: Tree, start: Tensor, control: Tree, full_gradient: Tree) -> Tree:
-        return _joined(
+        return _join_trees(
             part.begin(own, start, sent, full_gradient if part.reads_all_data else ())
             for part, own, sent in self._each(state, control)
         )
@@ -152,10 +152,10 @@ class Chain(Correction, Delegates):
         gradient = view.gradient
         for part, own, control in self._each(state, view.control):
             seen = view._replace(control=control, gradient=gradient)
-            grad, new = _corrected(part, grad, x, own, seen)
+            grad, new = _apply_correction(part, grad, x, own, seen)
             gradient = partial(_gradient, part, own, seen)
             after.append(new)
-        return (grad, _joined(after)) if self.updates_state else grad
+        return (grad, _join_trees(after)) if self.updates_state else grad
 
     def personal_direction(self, grad: Tensor, x: Tensor) -> Tensor:
         for each in self._resolved:
@@ -169,10 +169,10 @@ class Chain(Correction, Delegates):
             part.end(own, start, public_copy, step_sum, sent)
             for part, own, sent in self._each(state, control)
         ]
-        return _joined(own for own, _ in ended), _joined(report for _, report in ended)
+        return _join_trees(own for own, _ in ended), _join_trees(report for _, report in ended)
 
     def combine_gradients(self, control: Tree, gradients: Tensor, weights: Tensor) -> Tree:
-        return _joined(
+        return _join_trees(
             part.combine_gradients(sent, gradients, weights)
             if part.needs_gradient_exchange
             else sent
@@ -180,18 +180,18 @@ class Chain(Correction, Delegates):
         )
 
     def combine(self, control: Tree, reports: Tree, received: Tensor, info: Round) -> Tree:
-        return _joined(
+        return _join_trees(
             part.combine(sent, report, received, info)
             for part, sent, report in self._each(control, reports)
         )
 
     def _each(self, *trees: Tree) -> Iterator[tuple[Any, ...]]:
-        """Yield each correction with its entries of the trees that `_joined` made."""
+        """Yield each correction with its entries of the trees that `_join_trees` made."""
         nothing = ((),) * len(self.parts)
         return zip(self.parts, *(tree or nothing for tree in trees), strict=True)
 
 
-def _corrects_nothing(part: Correction) -> bool:
+def _is_no_correction(part: Correction) -> bool:
     """Return whether the type is exactly `NoCorrection`; raise ValueError for a non-correction."""
     if not isinstance(part, Correction):
         raise ValueError(
@@ -205,13 +205,13 @@ def _kind(part: Correction) -> type[Correction]:
     return SharpnessAware if isinstance(part, SharpnessAware) else type(part)
 
 
-def _joined(trees: Any) -> Tree:
+def _join_trees(trees: Any) -> Tree:
     """Return the parts' trees in a tuple; () if there is no tensor in them."""
     joined = tuple(trees)
     return joined if next(leaves(joined), None) is not None else ()
 
 
-def _corrected(
+def _apply_correction(
     part: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
 ) -> tuple[Tensor, Tree]:
     """Return the direction of a part, [P], and its next state."""
@@ -226,4 +226,4 @@ def _corrected(
 
 def _gradient(part: Correction, state: Tree, view: View, point: Tensor) -> Tensor:
     """Return the gradient at `point` after applying the correction `part`, [P]."""
-    return _corrected(part, view.gradient(point), point, state, view)[0]
+    return _apply_correction(part, view.gradient(point), point, state, view)[0]

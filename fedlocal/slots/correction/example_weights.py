@@ -8,7 +8,7 @@ from fedlocal.slots.mixing.base import Mixing, WeightedMean
 from fedlocal.slots.sampling import Sampling
 
 
-def weighs_examples(correction: Correction) -> bool:
+def is_example_weighted(correction: Correction) -> bool:
     """Return whether the correction, or a part of its chain, is a `WeighsExamples`."""
     parts = correction.parts if isinstance(correction, Chain) else (correction,)
     return any(isinstance(part, WeighsExamples) for part in parts)
@@ -16,7 +16,7 @@ def weighs_examples(correction: Correction) -> bool:
 
 def check_example_weights(correction: Correction, mixing: Mixing, sampling: Sampling) -> None:
     """Raise ValueError if the correction needs example weights but aggregation uses others."""
-    if not weighs_examples(correction):
+    if not is_example_weighted(correction):
         return
     reweighs = meant(type(sampling), "chances") is not Sampling.chances
     if reweighs or mixing not in (WeightedMean("examples"), WeightedMean("batch_size")):

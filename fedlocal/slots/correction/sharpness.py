@@ -41,7 +41,7 @@ class SharpnessAware(Correction):
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         grad = add_weight_decay(grad, x, view.weight_decay)
-        return perturbed_gradient(view, x, self.rho * unit(grad))
+        return compute_perturbed_gradient(view, x, self.rho * unit(grad))
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class AdaptivelySharpnessAware(SharpnessAware):
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
         scale, grad = self._scale(x), add_weight_decay(grad, x, view.weight_decay)
-        return perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
+        return compute_perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
 
     def _scale(self, x: Tensor) -> Tensor:
         """Return T, [P]: |w| + eta for weights, and 1 for all other parameters."""
@@ -88,7 +88,7 @@ def check_rho(rho: float) -> None:
     check_number("rho", rho, "; 0.05 is usual, 0 is plain SGD", least=0)
 
 
-def perturbed_gradient(view: View, x: Tensor, way: Tensor) -> Tensor:
+def compute_perturbed_gradient(view: View, x: Tensor, way: Tensor) -> Tensor:
     """Return the gradient at x + way, [P], for an optimizer that adds its weight decay at x."""
     return add_weight_decay(view.gradient(x + way), way, view.weight_decay)
 

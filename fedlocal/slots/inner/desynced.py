@@ -7,12 +7,12 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import OptionalField
-from fedlocal.slots.custom import find_custom
+from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.inner.around import OptimizerWrapper
 from fedlocal.slots.inner.base import BROKEN_BY_BUFFERS, InnerOptimiser
 from fedlocal.slots.reads_sums import ReadsSums
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree, leaves, like, weighted_mean
 
 
@@ -43,13 +43,13 @@ class Desynced(OptimizerWrapper, ReadsSums):
     def __post_init__(self) -> None:
         """Raise ValueError unless each tensor has an integer period, and `buffers` is "keep"."""
         for rounds in self.every:
-            check_whole("each of every", rounds, 1)
+            check_integer("each of every", rounds, 1)
         if getattr(self.inner, "buffers", "keep") != "keep":
             raise ValueError(
                 f"{self.inner} resets or averages its buffers in every round; give buffers='keep'"
             )
         # A user's optimizer is checked in `init` instead, with the real model.
-        if not find_custom(self.inner):
+        if not find_custom_components(self.inner):
             self._check_count(self.inner.init(torch.zeros(1)))
 
     def _check_count(self, buffers: Tree) -> None:
@@ -96,11 +96,11 @@ class Desynced(OptimizerWrapper, ReadsSums):
         return tuple(_sent(done % n == 0, mean) for n, mean in zip(self.every, means, strict=True))
 
 
-def rounds_between(inner: InnerOptimiser) -> tuple[int, ...]:
+def get_sync_periods(inner: InnerOptimiser) -> tuple[int, ...]:
     """Return the rounds between two transfers of each part of a report; () if always sent."""
     if isinstance(inner, Desynced):
         return inner.every
-    return rounds_between(inner.inner) if isinstance(inner, OptimizerWrapper) else ()
+    return get_sync_periods(inner.inner) if isinstance(inner, OptimizerWrapper) else ()
 
 
 def _sent(due: Tensor, buffer: Tensor) -> OptionalField:

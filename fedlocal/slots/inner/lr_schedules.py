@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fedlocal.slots.custom import walk_fields
 from fedlocal.slots.inner.base import InnerOptimiser, Rate, check_lr
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 
 
 @dataclass(frozen=True)
@@ -149,7 +149,7 @@ def _check_decay(rate: CosineRate | LinearRate, name: str) -> None:
     check_number("last", rate.last)
     if not 0 <= rate.last <= rate.lr:
         raise ValueError(f"last must be between 0 and lr = {rate.lr}, got {rate.last}")
-    check_whole("after", rate.after, 0, f"; it counts the local steps before the {name}")
+    check_integer("after", rate.after, 0, f"; it counts the local steps before the {name}")
 
 
 def _measure_progress(

@@ -77,13 +77,15 @@ class Muon(LayeredAdamW):
         """Bind the optimizer to the layers; raise ValueError if a pattern matches no parameter."""
         # Personal parameters are bound later, and are a part of the model.
         for pattern in self.exclude if self.spec is None else ():
-            if not any(_matches(name, [pattern]) for name in spec.names):
+            if not any(_has_matching_pattern(name, [pattern]) for name in spec.names):
                 raise ValueError(
                     f"exclude has {pattern!r}, which matches no shared parameter; the last one is"
                     f" {spec.names[-1]}"
                 )
         chosen = tuple(
-            len(shape) > 1 and name not in spec.embeddings and not _matches(name, self.exclude)
+            len(shape) > 1
+            and name not in spec.embeddings
+            and not _has_matching_pattern(name, self.exclude)
             for name, shape in zip(spec.names, spec.shapes, strict=True)
         )
         return replace(self, spec=spec, chosen=chosen)
@@ -109,18 +111,18 @@ class Muon(LayeredAdamW):
         original = self.adjust_lr == "original"
         factor = sqrt(max(1, rows / columns)) if original else 0.2 * sqrt(max(rows, columns))
         unit = ahead / length(ahead).clamp(min=SMALLEST)
-        return lr * factor * _orthogonalised(unit.reshape(rows, columns)).flatten(), mean, square
+        return lr * factor * _orthogonalize(unit.reshape(rows, columns)).flatten(), mean, square
 
 
-def _orthogonalised(matrix: Tensor) -> Tensor:
+def _orthogonalize(matrix: Tensor) -> Tensor:
     """Move the singular values of a matrix of norm <= 1 toward 1 by Newton-Schulz iteration."""
     if matrix.shape[0] > matrix.shape[1]:
-        return _orthogonalised(matrix.T).T
+        return _orthogonalize(matrix.T).T
     for _ in range(ITERATIONS):
         gram = matrix @ matrix.T
         matrix = A * matrix + (B * gram + C * gram @ gram) @ matrix
     return matrix
 
 
-def _matches(name: str, patterns: Sequence[str]) -> bool:
+def _has_matching_pattern(name: str, patterns: Sequence[str]) -> bool:
     return any(fnmatchcase(name, one) or fnmatchcase(name, f"{one}.*") for one in patterns)

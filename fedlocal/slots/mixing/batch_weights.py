@@ -3,13 +3,13 @@
 from fedlocal.slots.mixing.base import Mixing
 
 
-def weighs_batches(mixing: object) -> bool:
+def is_batch_weighted(mixing: object) -> bool:
     """Return whether a rule, or a rule that it holds, has `weights="batch_size"`."""
     if isinstance(mixing, tuple | list):
-        return any(map(weighs_batches, mixing))
+        return any(map(is_batch_weighted, mixing))
     if not isinstance(mixing, Mixing):
         return False
     if isinstance(weights := getattr(mixing, "weights", None), str):
         return weights == "batch_size"
     parts = *vars(mixing).values(), *vars(type(mixing)).values()
-    return any(weighs_batches(part) for part in parts if type(part) is not type(mixing))
+    return any(is_batch_weighted(part) for part in parts if type(part) is not type(mixing))

@@ -18,14 +18,14 @@ from fedlocal.slots.guarantees import Guarantee, Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.graph import (
     ROUNDING,
+    build_adjacency,
     check_graph,
     describe,
-    links_of,
+    get_sparse_matrix,
     pull,
-    sparse_matrix_of,
 )
 from fedlocal.slots.mixing.graph_kinds import Graph
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 
 if TYPE_CHECKING:
     from fedlocal.slots.mixing.topology import Links
@@ -68,7 +68,7 @@ class Cooperative(OwnModels):
             raise ValueError(
                 f"order must be {' or '.join(get_args(CombineOrder))}, got {self.order!r}"
             )
-        check_whole("auxiliary", self.auxiliary, 0)
+        check_integer("auxiliary", self.auxiliary, 0)
 
     @property
     def switches(self) -> Switches:  # type: ignore[override]
@@ -88,7 +88,7 @@ class Cooperative(OwnModels):
 
     def links(self, round_index: int, num_clients: int) -> "Links | None":
         # Auxiliary variables are held by a server, which then does all of the mixing.
-        return None if self.auxiliary else links_of(self.graph, round_index, num_clients)
+        return None if self.auxiliary else build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:
         return x.repeat(num_clients, 1)
@@ -101,19 +101,19 @@ class Cooperative(OwnModels):
 
     def consensus(self, state: Auxiliary, anchor: Tensor) -> Tensor | None:
         # The paper's u, the mean with the auxiliary variables, which a doubly stochastic W keeps.
-        return _together(anchor, state).mean(0) if self.auxiliary else None
+        return _stack_node_models(anchor, state).mean(0) if self.auxiliary else None
 
     def mix(
         self, state: Auxiliary, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Auxiliary]:
-        models = _together(anchor, state)
+        models = _stack_node_models(anchor, state)
         steps = torch.zeros_like(models).index_add_(0, clients, received)
         mixed = models + steps if self.order == "adapt_then_combine" else models
         move = pull(self.graph, info.round_index, mixed).add_(steps)
         return move[: len(anchor)], Auxiliary(state.models + move[len(anchor) :])
 
 
-def _together(anchor: Tensor, state: Auxiliary) -> Tensor:
+def _stack_node_models(anchor: Tensor, state: Auxiliary) -> Tensor:
     """Return the models of all nodes, [K + v, P]; without auxiliary ones no copy is needed."""
     return torch.cat([anchor, state.models]) if len(state.models) else anchor
 
@@ -125,7 +125,7 @@ def _check_equal_influence(graph: Graph, nodes: int, num_clients: int) -> None:
     all nodes the same influence; only other matrices need a computation of O(n^3) time.
     """
     turns = range(graph.rounds(nodes))
-    if all(np.allclose(sparse_matrix_of(graph, t, nodes).sum(0), 1, 0, ROUNDING) for t in turns):
+    if all(np.allclose(get_sparse_matrix(graph, t, nodes).sum(0), 1, 0, ROUNDING) for t in turns):
         return
     matrices = graph.cycle(nodes)
     system = np.vstack([matrices.mean(0).T - np.eye(nodes), np.ones(nodes)])

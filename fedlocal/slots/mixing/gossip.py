@@ -22,7 +22,7 @@ from fedlocal.slots.compress.base import Compressor
 from fedlocal.slots.guarantees import Round, Switches
 from fedlocal.slots.mixing.base import OwnModels
 from fedlocal.slots.mixing.gossip_step import GossipStep, SafeStep
-from fedlocal.slots.mixing.graph import check_graph, describe, links_of, pull
+from fedlocal.slots.mixing.graph import build_adjacency, check_graph, describe, pull
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.vectors.trees import ParamSpec
 
@@ -94,7 +94,7 @@ class CompressedGossip(OwnModels, SendsStartModel):
         return f"{describe(self.graph, num_clients)}, gossip step {self._step(num_clients):.3g}"
 
     def links(self, round_index: int, num_clients: int) -> "Links":
-        return links_of(self.graph, round_index, num_clients)
+        return build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:
         # A row is a node's next pull: gamma (sum_j w_ij x-hat_j - x-hat_i).
@@ -140,14 +140,14 @@ class CompressedGossip(OwnModels, SendsStartModel):
         return self.step
 
 
-def gossip_step_of(
+def resolve_gossip_step(
     step: GossipStep, rule: type[SafeStep], compressor: Compressor
 ) -> float | SafeStep:
     """Return gamma, or the theorem's rule for this compressor if step is "theory"."""
     return rule(compressor) if step == "theory" else step
 
 
-def gossip_link(compressor: Compressor) -> Contractive:
+def build_gossip_compressor(compressor: Compressor) -> Contractive:
     """Return the compressor in the contractive form that gossip uses.
 
     Raises:

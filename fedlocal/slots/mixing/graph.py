@@ -30,10 +30,10 @@ from fedlocal.slots.mixing.graph_kinds import (
 )
 from fedlocal.slots.mixing.topology import (
     Matrix,
-    drawn_links,
     find_unreachable_pair,
     linked,
     read_matrix,
+    read_networkx_links,
     weigh,
 )
 from fedlocal.utils.checks import did_you_mean
@@ -98,13 +98,17 @@ def as_graph(graph: GraphLike) -> Graph:
         return graph
     if isinstance(graph, str | Path):
         path = Path(graph)
-        return _weighed(read_matrix(path)) if path.suffix in FILES else _spelled(str(graph))
+        return (
+            _build_graph_from_matrix(read_matrix(path))
+            if path.suffix in FILES
+            else _parse_graph_name(str(graph))
+        )
     if hasattr(graph, "is_directed"):
-        return Given.of(weigh(drawn_links(graph)).toarray())
-    return _weighed(graph)
+        return Given.of(weigh(read_networkx_links(graph)).toarray())
+    return _build_graph_from_matrix(graph)
 
 
-def _weighed(matrix: Any) -> Given:
+def _build_graph_from_matrix(matrix: Any) -> Given:
     """Return the graph of a matrix; an adjacency matrix is weighted like a networkx graph."""
     given = Given.of(matrix)
     links = np.array(given.entries[0])
@@ -116,12 +120,12 @@ def _weighed(matrix: Any) -> Given:
     return Given.of(weigh(linked(len(links), senders, receivers)).toarray())
 
 
-def sparse_matrix_of(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
+def get_sparse_matrix(graph: Graph, round_index: int, num_clients: int) -> "csr_array":
     """Return `Graph.sparse_matrix`, also if a user's graph has another member of that name."""
     return ours(graph).sparse_matrix(round_index, num_clients)
 
 
-def _grid_of(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
+def _get_grid_shape(graph: Graph, num_clients: int) -> tuple[int, ...] | None:
     return ours(graph).grid(num_clients)
 
 
@@ -132,7 +136,7 @@ def pull(graph: Graph, round_index: int, models: Tensor, step: float = 1.0) -> T
     """
     from scipy.sparse import eye_array
 
-    matrix = sparse_matrix_of(graph, round_index, len(models))
+    matrix = get_sparse_matrix(graph, round_index, len(models))
     return product(step * (matrix - eye_array(len(models))), models)
 
 
@@ -150,11 +154,11 @@ def product(matrix: "csr_array", models: Tensor) -> Tensor:
     )
 
 
-def links_of(graph: Graph, round_index: int, num_clients: int) -> "Links":
+def build_adjacency(graph: Graph, round_index: int, num_clients: int) -> "Links":
     """Return `graph.links`, as a sparse array if the graph is large."""
     if num_clients <= LARGE:
         return graph.links(round_index, num_clients)
-    receivers, senders = sparse_matrix_of(graph, round_index, num_clients).nonzero()
+    receivers, senders = get_sparse_matrix(graph, round_index, num_clients).nonzero()
     return linked(num_clients, senders, receivers)
 
 
@@ -180,11 +184,11 @@ def spectral_gap(graph: Graph, num_clients: int) -> float:
     if isinstance(graph, RandomPairs):
         return 1 - graph.mean_square(num_clients) ** 0.5
     turns = graph.rounds(num_clients)
-    if (values := _eigenvalues(graph, num_clients)) is not None:
+    if (values := _compute_grid_eigenvalues(graph, num_clients)) is not None:
         left = np.abs(values.prod(0)[1:]).max(initial=0)
     else:
         product = reduce(lambda before, after: after @ before, graph.cycle(num_clients))
-        if _sum_to_one(product, 0) and _sum_to_one(product, 1):
+        if _has_unit_sums(product, 0) and _has_unit_sums(product, 1):
             left = np.linalg.norm(product - 1 / num_clients, 2)
         else:
             left = np.sort(np.abs(np.linalg.eigvals(product)))[-2]
@@ -194,22 +198,22 @@ def spectral_gap(graph: Graph, num_clients: int) -> float:
 @lru_cache(maxsize=32)
 def spread(graph: Graph, num_clients: int) -> float:
     """Return |I - W|_2 of the matrix of the first round."""
-    if (values := _eigenvalues(graph, num_clients)) is not None:
+    if (values := _compute_grid_eigenvalues(graph, num_clients)) is not None:
         return float(np.abs(1 - values[0]).max())
     return float(np.linalg.norm(np.eye(num_clients) - graph.matrix(0, num_clients), 2))
 
 
-def _eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | None:
+def _compute_grid_eigenvalues(graph: Graph, num_clients: int) -> NDArray[np.complex128] | None:
     """Return each cycle matrix's eigenvalues [T, K], the mean's first; None without a grid.
 
     Matrices that are invariant to shifts along a grid have its Fourier modes as eigenvectors. So
     the eigenvalues are the Fourier transform of any row, and their magnitudes the singular values.
     """
-    grid = _grid_of(graph, num_clients)
+    grid = _get_grid_shape(graph, num_clients)
     if grid is None:
         return None
     rows = [
-        sparse_matrix_of(graph, t, num_clients)[[0]].toarray().reshape(grid)
+        get_sparse_matrix(graph, t, num_clients)[[0]].toarray().reshape(grid)
         for t in range(graph.rounds(num_clients))
     ]
     return np.stack([np.fft.fftn(row).ravel() for row in rows])
@@ -226,13 +230,13 @@ def describe(graph: Graph, num_clients: int) -> str:
     'ring of 8: spectral gap 0.195, each client talks to 2'
     """
     turns = graph.rounds(num_clients)
-    counts = np.stack([links_of(graph, t, num_clients).sum(1) for t in range(turns)])
+    counts = np.stack([build_adjacency(graph, t, num_clients).sum(1) for t in range(turns)])
     few, many = counts.min(), counts.max()
     others = f"{few}" if few == many else f"{few} to {many}"
     over = "" if turns == 1 else f" in a round, the same again after {turns} rounds"
     if isinstance(graph, RandomPairs):
         over = " in a round, drawn anew"
-    known = num_clients <= LARGE or _grid_of(graph, num_clients) is not None
+    known = num_clients <= LARGE or _get_grid_shape(graph, num_clients) is not None
     gap = f"spectral gap {spectral_gap(graph, num_clients):.3g}, " if known else ""
     return f"{graph} of {num_clients}: {gap}each client talks to {others}{over}"
 
@@ -258,7 +262,7 @@ def check_graph(
     Raises:
         ValueError: The graph fails one of these checks, or is not connected.
     """
-    matrices = [sparse_matrix_of(graph, t, num_clients) for t in range(graph.rounds(num_clients))]
+    matrices = [get_sparse_matrix(graph, t, num_clients) for t in range(graph.rounds(num_clients))]
     _check_sums(graph, matrices, rows, columns)
     if symmetric and max(abs(matrix - matrix.T).max() for matrix in matrices) > ROUNDING:
         raise ValueError(
@@ -298,11 +302,11 @@ def _check_sums(graph: Graph, matrices: "list[csr_array]", rows: bool, columns: 
             )
 
 
-def _sum_to_one(matrix: Matrix, axis: int) -> bool:
+def _has_unit_sums(matrix: Matrix, axis: int) -> bool:
     return bool(np.abs(matrix.sum(axis) - 1).max() < ROUNDING)
 
 
-def _spelled(text: str) -> Graph:
+def _parse_graph_name(text: str) -> Graph:
     """Build the graph of a name and its settings, separated by colons."""
     name, *given = text.split(":")
     if name not in NAMES:

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, get_args
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fedlocal._compat.member_clashes import free_names, ours
+from fedlocal._compat.member_clashes import allow_clashing_fields, ours
 from fedlocal.slots.mixing import topology
 from fedlocal.slots.mixing.topology import Matrix, Weighing, weigh
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.rng import Purpose, generator
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class Graph(ABC):
 
     def __init_subclass__(cls) -> None:
         """Let the subclass have fields named like members that were added to `Graph` later."""
-        free_names(cls)
+        allow_clashing_fields(cls)
 
     @abstractmethod
     def matrix(self, round_index: int, num_clients: int) -> Matrix:
@@ -84,18 +84,20 @@ class Linked(Graph):
         """Build the sparse mixing matrix for round `turn` of the graph's cycle."""
 
     def matrix(self, round_index: int, num_clients: int) -> Matrix:
-        return _weighed(self, round_index % self.rounds(num_clients), num_clients).toarray()
+        return _build_mixing_matrix(
+            self, round_index % self.rounds(num_clients), num_clients
+        ).toarray()
 
     def sparse_matrix(self, round_index: int, num_clients: int) -> "csr_array":
         if type(self).matrix is not Linked.matrix:
             # A subclass has matrices of its own.
             return super().sparse_matrix(round_index, num_clients)
-        return _weighed(self, round_index % self.rounds(num_clients), num_clients)
+        return _build_mixing_matrix(self, round_index % self.rounds(num_clients), num_clients)
 
 
 # Cached: every round needs a matrix, and some take longer to build than to apply.
 @lru_cache(maxsize=16)
-def _weighed(graph: Linked, turn: int, num_clients: int) -> "csr_array":
+def _build_mixing_matrix(graph: Linked, turn: int, num_clients: int) -> "csr_array":
     return ours(graph).weighed(turn, num_clients)
 
 
@@ -108,7 +110,7 @@ class Named(Linked):
 
     def __post_init__(self) -> None:
         """Refuse an unknown name."""
-        _check_weighing(self.weights)
+        _check_weight_scheme(self.weights)
         if self.name not in SHAPES:
             raise ValueError(f"the name must be one of {', '.join(SHAPES)}, got {self.name!r}")
 
@@ -164,7 +166,7 @@ class ErdosRenyi(Linked):
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid probability or seed."""
-        _check_weighing(self.weights)
+        _check_weight_scheme(self.weights)
         if not 0 < self.p <= 1:
             raise ValueError(f"p must be a probability in (0, 1], got {self.p}")
         if self.seed != int(self.seed):
@@ -190,7 +192,7 @@ class RandomPairs(Graph):
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid seed."""
-        check_whole("the seed of random pairs", self.seed, 0)
+        check_integer("the seed of random pairs", self.seed, 0)
 
     def __str__(self) -> str:
         return f"random_pairs:{self.seed}"
@@ -254,6 +256,6 @@ class Given(Graph):
         return matrix
 
 
-def _check_weighing(weights: str) -> None:
+def _check_weight_scheme(weights: str) -> None:
     if weights not in get_args(Weighing):
         raise ValueError(f"weights of a graph must be metropolis or uniform, got {weights!r}")

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from fedlocal.utils.arrays import IntArray
 
 
-def groups_by_direction(changes: Tensor, count: int) -> Tensor:
+def cluster_by_direction(changes: Tensor, count: int) -> Tensor:
     """Return a cluster index from 0 for each update, [S]; there are at most `count` clusters.
 
     The clustering is agglomerative, and ignores the norms of the updates.
@@ -16,7 +16,7 @@ def groups_by_direction(changes: Tensor, count: int) -> Tensor:
         changes: Changes of the clients' models, [S, P].
         count: Number of groups.
 
-    >>> groups_by_direction(torch.tensor([[1.0, 0.0], [0.0, 2.0], [9.0, 1.0]]), 2).tolist()
+    >>> cluster_by_direction(torch.tensor([[1.0, 0.0], [0.0, 2.0], [9.0, 1.0]]), 2).tolist()
     [0, 1, 0]
     """
     from scipy.cluster.hierarchy import fcluster, linkage
@@ -26,10 +26,10 @@ def groups_by_direction(changes: Tensor, count: int) -> Tensor:
     units = nn.functional.normalize(changes.cpu().double()).numpy()
     found = fcluster(linkage(units, "ward"), count, "maxclust")
     # Renumber by first occurrence, because SciPy's labels depend on its linkage tree.
-    return torch.from_numpy(_in_order(found)).to(changes.device)
+    return torch.from_numpy(_renumber_clusters(found)).to(changes.device)
 
 
-def _in_order(found: IntArray) -> IntArray:
+def _renumber_clusters(found: IntArray) -> IntArray:
     """Return the groups numbered in the order in which they occur."""
     _, first, group = np.unique(found, return_index=True, return_inverse=True)
     return np.argsort(np.argsort(first))[group]

@@ -65,7 +65,9 @@ class OnClients(OwnModels, RunsOnClients):
         return memory.model + incoming, incoming
 
 
-def place_rule(strategy: Strategy, client_form: type[OnClients], on_clients: bool) -> Strategy:
+def place_gossip_rule(
+    strategy: Strategy, client_form: type[OnClients], on_clients: bool
+) -> Strategy:
     """Return the strategy, with the client form of its rule if `on_clients` is true."""
     if not isinstance(on_clients, bool):
         raise ValueError(f"on_clients must be true or false, got {on_clients!r}")

@@ -15,7 +15,7 @@ from torch import Tensor
 from fedlocal.slots.capabilities import EncodesMessages
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import OwnModels
-from fedlocal.slots.mixing.graph import describe, links_of
+from fedlocal.slots.mixing.graph import build_adjacency, describe
 from fedlocal.slots.mixing.graph_kinds import Graph
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.rng import Purpose, generator
@@ -43,7 +43,7 @@ class OnGraph(OwnModels):
         return describe(self.graph, num_clients)
 
     def links(self, round_index: int, num_clients: int) -> "Links | None":
-        return links_of(self.graph, round_index, num_clients)
+        return build_adjacency(self.graph, round_index, num_clients)
 
     def anchor(self, x: Tensor, num_clients: int) -> Tensor:
         return x.repeat(num_clients, 1)
@@ -73,7 +73,7 @@ class EncodedOnGraph(OnGraph, EncodesMessages):
     """A rule on a graph that encodes its messages itself."""
 
 
-def check_constant(graph: Graph, num_clients: int, method: str) -> None:
+def check_static_graph(graph: Graph, num_clients: int, method: str) -> None:
     """Raise ValueError if the graph changes from round to round."""
     if graph.rounds(num_clients) > 1:
         raise ValueError(
@@ -82,7 +82,7 @@ def check_constant(graph: Graph, num_clients: int, method: str) -> None:
         )
 
 
-def as_direction(change: Tensor, lr: Tensor) -> Tensor:
+def recover_direction(change: Tensor, lr: Tensor) -> Tensor:
     """Return the direction of a step that makes this change at learning rate lr []; 0 if lr = 0."""
     return torch.where(lr > 0, -change / lr, 0.0)
 
@@ -96,7 +96,7 @@ def check_gossip_step(step: float) -> None:
         )
 
 
-def uniforms(shape: tuple[int, ...], info: Round, like: Tensor) -> Tensor:
+def draw_shared_uniforms(shape: tuple[int, ...], info: Round, like: Tensor) -> Tensor:
     """Return a round's uniform random numbers in [0, 1), which all nodes derive from the seed."""
     dtype = np.float64 if like.dtype == torch.float64 else np.float32
     rng = generator(info.seed, Purpose.NEIGHBOUR, MESSAGES, info.round_index)

@@ -18,14 +18,14 @@ class PerClient(NamedTuple):
     value: Tensor
 
 
-def has_own(control: Tree) -> bool:
+def has_per_client_part(control: Tree) -> bool:
     """Return whether a part of the control is `PerClient`."""
     return isinstance(control, PerClient) or (
-        isinstance(control, tuple) and any(map(has_own, control))
+        isinstance(control, tuple) and any(map(has_per_client_part, control))
     )
 
 
-def map_own(
+def map_per_client_parts(
     own: Callable[..., Tensor],
     control: Tree,
     *rest: Tree,
@@ -36,15 +36,17 @@ def map_own(
         return tree_map(own, control, *rest)
     if not isinstance(control, tuple):
         return common(control)
-    parts = [map_own(own, *each, common=common) for each in zip(control, *rest, strict=True)]
+    parts = [
+        map_per_client_parts(own, *each, common=common) for each in zip(control, *rest, strict=True)
+    ]
     return type(control)(*parts) if hasattr(control, "_fields") else tuple(parts)
 
 
-def for_all(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
+def expand_per_client_parts(control: Tree, anchor: Tensor, num_clients: int) -> Tree:
     """Repeat `PerClient` parts for all clients; raise ValueError if they share one model."""
-    if has_own(control) and len(anchor) != num_clients:
+    if has_per_client_part(control) and len(anchor) != num_clients:
         raise ValueError(
             "the correction sends each client its own control variate, but all clients share one"
             " model; use a mixing on a graph, such as Cooperative"
         )
-    return map_own(lambda value: repeat(value, num_clients), control)
+    return map_per_client_parts(lambda value: repeat(value, num_clients), control)

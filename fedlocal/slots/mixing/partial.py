@@ -13,7 +13,7 @@ from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import WeightedMean
 from fedlocal.slots.outer.base import OuterOptimiser
 from fedlocal.slots.strategy import Strategy
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree, select, tree_map
 
 
@@ -55,7 +55,7 @@ class PartialMean(WeightedMean, KeepsLocalModel):
         check_number("mix", self.kept)
         if not 0 <= self.kept <= 1:
             raise ValueError(f"mix must be in [0, 1], got {self.kept}; 0 takes the server's value")
-        check_whole("delay", self.delay, 0, "; 0 waits for the server")
+        check_integer("delay", self.delay, 0, "; 0 waits for the server")
 
     @property
     def breaks(self) -> frozenset[Guarantee]:

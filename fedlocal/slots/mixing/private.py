@@ -63,7 +63,7 @@ class PrivateMean(Screening, ReadsClippedSum):
 
     def released(self, changes: Tensor, info: Round, clip: float, noise: float) -> Tensor:
         """Return the sum of the clipped updates [S, P] plus noise, divided by `expected`, [P]."""
-        clipped = clipped_sum(changes, clip, 1 / self.expected)
+        clipped = sum_clipped_rows(changes, clip, 1 / self.expected)
         # Running sums have no shape.
         like = clipped.unsqueeze(0) if isinstance(changes, RunningSums) else changes
         return clipped + noise * clip / self.expected * self.draw(like, info)
@@ -225,12 +225,12 @@ def nodes(rounds: int) -> frozenset[tuple[int, int]]:
     return frozenset((level, (rounds >> level + 1) << level + 1) for level in levels)
 
 
-def clipped_sum(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
+def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
     """Return factor times the sum of rows [S, P], each scaled down to the norm `clip`, [P].
 
-    A row that is not finite counts as zero. `RunningSums` must come from `clipped_rows`.
+    A row that is not finite counts as zero. `RunningSums` must come from `clip_rows`.
 
-    >>> clipped_sum(torch.tensor([[3.0, 4.0], [0.6, 0.8], [-1.0, 0.0]]), clip=2)
+    >>> sum_clipped_rows(torch.tensor([[3.0, 4.0], [0.6, 0.8], [-1.0, 0.0]]), clip=2)
     tensor([0.8000, 2.4000])
     """
     norms = length(rows)
@@ -244,8 +244,8 @@ def clipped_sum(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
     return torch.tensordot(factor * scales, rows, dims=1)
 
 
-def clipped_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
-    """Return the terms of `clipped_sum`, [n, P], given the norms of the rows, [n]."""
+def clip_rows(rows: Tensor, norms: Tensor, clip: float) -> Tensor:
+    """Return the terms of `sum_clipped_rows`, [n, P], given the norms of the rows, [n]."""
     scales = (clip / norms.clamp(min=clip)).to(rows.dtype)
     return (scales.unsqueeze(1) * rows).masked_fill_(~norms.isfinite().unsqueeze(1), 0)
 

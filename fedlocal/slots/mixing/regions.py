@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Guarantee, Round
 from fedlocal.slots.mixing.base import Mixing
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree
 
 
@@ -31,7 +31,7 @@ class InRegions(Mixing):
     def __post_init__(self) -> None:
         """Raise ValueError unless `regions` is a count, or lists ids from 0 without gaps."""
         if not hasattr(self.regions, "__iter__") or isinstance(self.regions, str):
-            check_whole("regions", self.regions, 1, "; or list the region of each client")
+            check_integer("regions", self.regions, 1, "; or list the region of each client")
             return
         listed = tuple(np.asarray([*self.regions]).tolist())  # type: ignore[misc]
         whole = listed and all(type(one) is int for one in listed)

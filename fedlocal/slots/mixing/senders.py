@@ -25,13 +25,13 @@ class MeanOverSenders(WeightedMean):
     def mix(
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        return mean_over_senders(received, info.weights).unsqueeze(0), state
+        return average_over_senders(received, info.weights).unsqueeze(0), state
 
 
-def mean_over_senders(rows: Tensor, weights: Tensor) -> Tensor:
+def average_over_senders(rows: Tensor, weights: Tensor) -> Tensor:
     """Return the weighted mean of the nonzero values in each column of rows [S, P], [P].
 
-    >>> mean_over_senders(torch.tensor([[1.0, 4.0, 0.0], [3.0, 0.0, 0.0]]), torch.ones(2) / 2)
+    >>> average_over_senders(torch.tensor([[1.0, 4.0, 0.0], [3.0, 0.0, 0.0]]), torch.ones(2) / 2)
     tensor([2., 4., 0.])
     """
     shares = weighted_mean((rows != 0).to(rows.dtype), weights)

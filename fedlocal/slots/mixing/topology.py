@@ -186,7 +186,7 @@ def weigh(links: "csr_array", weighing: Weighing = "metropolis") -> "csr_array":
     return csr_array((np.concatenate([shares, own]), places), shape=links.shape)
 
 
-def drawn_links(graph: Any) -> "csr_array":
+def read_networkx_links(graph: Any) -> "csr_array":
     """Return the links of a networkx graph in the order of `graph.nodes`, without weights."""
     place = {node: i for i, node in enumerate(graph.nodes)}
     pairs = np.array([(place[one], place[other]) for one, other in graph.edges()], dtype=np.int64)

@@ -25,7 +25,9 @@ class Scheduled(OuterOptimiser):
         return float(self.rate.at(info.round_index, info.round_index, 1)[0]) * move, state
 
 
-def outer_sgd(lr: float | Rate, momentum: float = 0.0, nesterov: bool = False) -> OuterOptimiser:
+def build_outer_sgd(
+    lr: float | Rate, momentum: float = 0.0, nesterov: bool = False
+) -> OuterOptimiser:
     """Return `OuterSGD` with a constant learning rate or a learning-rate schedule."""
     if isinstance(lr, Rate):
         return Scheduled(OuterSGD(1.0, momentum, nesterov), lr)

@@ -17,7 +17,7 @@ from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.period.base import Period
 from fedlocal.slots.period.schedules import period_of
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import Tree
 
 Kind = TypeVar("Kind")
@@ -152,7 +152,7 @@ class Quorum(PeriodWrapper, EndsAtQuorum):
                 " period.clients"
             )
         if self.clients is not None:
-            check_whole("the number of clients in a quorum", self.clients, 1)
+            check_integer("the number of clients in a quorum", self.clients, 1)
         check_number("grace", self.grace, "; it counts simulated seconds", least=0, infinite=True)
 
     @property

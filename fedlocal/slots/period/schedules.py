@@ -12,9 +12,9 @@ from fedlocal.slots.capabilities import DrawsEpochs
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.period.base import ConstantPeriod, Period, check_period
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.stable_repr import stable_repr
-from fedlocal.vectors.rng import Purpose, client_keys, unit_interval
+from fedlocal.vectors.rng import Purpose, derive_client_keys, map_to_unit_interval
 from fedlocal.vectors.trees import Tree
 
 
@@ -36,7 +36,7 @@ class SwitchPeriod(Period):
         """Raise ValueError for a value outside its range."""
         check_period("period before the switch", self.before)
         check_period("period (H)", self.after)
-        check_whole("the switch round", self.at, 0)
+        check_integer("the switch round", self.at, 0)
 
     def steps(self, state: Tree, round_index: int, epoch: NDArray[np.float64]) -> NDArray[np.int64]:
         return np.full(len(epoch), self.before if round_index < self.at else self.after)
@@ -72,8 +72,8 @@ class Epochs(Period, DrawsEpochs):
         check_number("epochs", self.epochs, "; for example epochs=1", above=0)
         if _LATER.read(self, "max_epochs") is not None:
             advice = "; clients draw a whole number from epochs to max_epochs"
-            check_whole("epochs", self.epochs, 1, advice)
-            check_whole("max_epochs", self.max_epochs, int(self.epochs), advice)
+            check_integer("epochs", self.epochs, 1, advice)
+            check_integer("max_epochs", self.max_epochs, int(self.epochs), advice)
 
     @property
     def breaks(self) -> frozenset[Guarantee]:
@@ -88,7 +88,9 @@ class Epochs(Period, DrawsEpochs):
     def drawn_shares(self, seed: int, round_index: int, clients: IntArray) -> FloatArray:
         if self.max_epochs is None:
             return np.ones(len(clients))
-        uniforms = unit_interval(client_keys(seed, Purpose.EPOCHS, clients, round_index))
+        uniforms = map_to_unit_interval(
+            derive_client_keys(seed, Purpose.EPOCHS, clients, round_index)
+        )
         extra = np.floor(uniforms * (self.max_epochs - self.epochs + 1))
         return (self.epochs + extra) / self.max_epochs
 
@@ -188,7 +190,7 @@ class FixedTime(Period):
     def __post_init__(self) -> None:
         """Raise ValueError for a value outside its range."""
         check_number("seconds", self.seconds, above=0, infinite=True)
-        check_whole("most", self.most, 1)
+        check_integer("most", self.most, 1)
 
     @property
     def seconds_limit(self) -> float:

@@ -8,11 +8,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedlocal._compat.member_clashes import defines, is_meant, meant, ours
+from fedlocal._compat.member_clashes import defines, is_override, meant, ours
 from fedlocal.slots.component import Component
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.arrays import FloatArray, IntArray
-from fedlocal.vectors.rng import Purpose, client_keys, unit_interval
+from fedlocal.vectors.rng import Purpose, derive_client_keys, map_to_unit_interval
 from fedlocal.vectors.trees import Tree
 
 NOBODY = np.zeros(0, dtype=np.int64)
@@ -96,7 +96,7 @@ class Sampling(Component):
         """Make a subclass's own `cohort` take precedence over an inherited `choose`."""
         super().__init_subclass__()
         selects = "cohort" in vars(cls) or defines(cls, "select", Sampling.select)
-        if selects and "choose" not in vars(cls) and is_meant(cls.choose, Sampling.choose):
+        if selects and "choose" not in vars(cls) and is_override(cls.choose, Sampling.choose):
             cls.choose = Sampling.choose
 
     def init(self, num_clients: int) -> Tree:
@@ -182,22 +182,22 @@ class UniformSampling(Sampling):
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
         clients, wanted = np.arange(num_clients), cohort_size(num_clients, participation)
-        return _drawn(clients, wanted, seed, round_index)
+        return _sample_uniformly(clients, wanted, seed, round_index)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         chooses = meant(type(self), "choose") is not UniformSampling.choose
         if type(self).cohort is not UniformSampling.cohort and not chooses:
             # This subclass's `choose` is a helper of its `cohort`, not an override of the hook.
             return super().choose(state, candidates)
-        return _drawn(
+        return _sample_uniformly(
             candidates.clients, candidates.wanted, candidates.seed, candidates.round_index
         )
 
 
-def _drawn(clients: IntArray, wanted: int, seed: int, round_index: int) -> IntArray:
+def _sample_uniformly(clients: IntArray, wanted: int, seed: int, round_index: int) -> IntArray:
     if wanted == len(clients):
         return clients
-    keys = client_keys(seed, Purpose.SAMPLING, clients, round_index)
+    keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
     # No two keys are equal, since they are a bijection of the ids.
     return np.sort(clients[np.argpartition(keys, wanted)[:wanted]])
 
@@ -234,7 +234,7 @@ def smallest(keys: NDArray[np.generic], clients: IntArray, count: int) -> IntArr
     return np.sort(clients[np.argsort(keys, kind="stable")[:count]])
 
 
-def exponentials(clients: IntArray, candidates: Candidates) -> FloatArray:
+def draw_client_exponentials(clients: IntArray, candidates: Candidates) -> FloatArray:
     """Return an exponential random number of mean 1 for each client, monotonic in its key.
 
     If the numbers are divided by weights, the clients with the smallest results are a weighted
@@ -242,10 +242,10 @@ def exponentials(clients: IntArray, candidates: Candidates) -> FloatArray:
 
     Reference: Efraimidis, Spirakis. 2006. https://doi.org/10.1016/j.ipl.2005.11.003
     """
-    return -np.log1p(-uniforms(clients, candidates))
+    return -np.log1p(-draw_client_uniforms(clients, candidates))
 
 
-def uniforms(clients: IntArray, candidates: Candidates) -> FloatArray:
+def draw_client_uniforms(clients: IntArray, candidates: Candidates) -> FloatArray:
     """Return a number in [0, 1) for each client in this round."""
-    keys = client_keys(candidates.seed, Purpose.SAMPLING, clients, candidates.round_index)
-    return unit_interval(keys)
+    keys = derive_client_keys(candidates.seed, Purpose.SAMPLING, clients, candidates.round_index)
+    return map_to_unit_interval(keys)

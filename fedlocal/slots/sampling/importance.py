@@ -6,7 +6,7 @@ import numpy as np
 
 from fedlocal.slots.capabilities import IgnoresSeconds
 from fedlocal.slots.guarantees import Guarantee
-from fedlocal.slots.sampling.base import Attendance, Candidates, Choice, uniforms
+from fedlocal.slots.sampling.base import Attendance, Candidates, Choice, draw_client_uniforms
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
 from fedlocal.vectors.trees import Tree
@@ -52,12 +52,16 @@ class Importance(Choice, IgnoresSeconds):
         norms = state[clients]
         known = ~np.isnan(norms)
         norms = np.where(known, norms, norms[known].mean() if known.any() else 1.0)
-        best = best_chances(candidates.weigh(clients) * norms, wanted)
+        best = optimize_probabilities(candidates.weigh(clients) * norms, wanted)
         return self.floor * wanted / len(clients) + (1 - self.floor) * best
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
         clients, chances = candidates.clients, self.chances(state, candidates)
-        return clients if chances is None else clients[uniforms(clients, candidates) < chances]
+        return (
+            clients
+            if chances is None
+            else clients[draw_client_uniforms(clients, candidates) < chances]
+        )
 
     def observe(self, state: Tree, attendance: Attendance) -> Tree:
         after = state.copy()
@@ -65,14 +69,14 @@ class Importance(Choice, IgnoresSeconds):
         return after
 
 
-def best_chances(lengths: FloatArray, size: int) -> FloatArray:
+def optimize_probabilities(lengths: FloatArray, size: int) -> FloatArray:
     """Return the probabilities [K] that minimize the update's variance for `size` clients.
 
     Args:
         lengths: Aggregation weight times update norm of each client, [K].
         size: Expected cohort size, which is the sum of the probabilities.
 
-    >>> best_chances(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
+    >>> optimize_probabilities(np.array([10.0, 1.0, 2.0, 3.0]), 2).round(3)
     array([1.   , 0.167, 0.333, 0.5  ])
     """
     if not lengths.any():

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.slots.sampling.base import Candidates, Choice, Sampling, cohort_size, smallest
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree
 
 
@@ -30,7 +30,7 @@ class Fixed(Sampling):
             return
         given = tuple(self.clients)
         for client in given:
-            check_whole("sampling.clients", client, 0, "; for example [0,2,5]")
+            check_integer("sampling.clients", client, 0, "; for example [0,2,5]")
         if not given or len(set(given)) < len(given):
             raise ValueError(
                 f"sampling.clients must name some clients, each once, got {list(given)}; for"

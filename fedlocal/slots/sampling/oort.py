@@ -5,7 +5,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedlocal.slots.sampling.base import Attendance, Candidates, Choice, exponentials, smallest
+from fedlocal.slots.sampling.base import (
+    Attendance,
+    Candidates,
+    Choice,
+    draw_client_exponentials,
+    smallest,
+)
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.checks import check_number
 
@@ -80,11 +86,11 @@ class Oort(Choice):
         by_utility = int(wanted * (1 - max(share, self.least_exploration)) + 1e-9)
         # If there are too few new clients or too few known clients, the other group fills up.
         by_utility = min(max(by_utility, wanted - len(new)), len(known))
-        found = smallest(exponentials(new, candidates), new, wanted - by_utility)
+        found = smallest(draw_client_exponentials(new, candidates), new, wanted - by_utility)
         if by_utility:
             scores = self.scores(state, known, candidates.round_index + 1)
             good = scores >= self.cut_off * np.sort(scores)[-by_utility]
-            keys = exponentials(known[good], candidates) / scores[good]
+            keys = draw_client_exponentials(known[good], candidates) / scores[good]
             found = np.union1d(found, smallest(keys, known[good], by_utility))
         return found
 
@@ -97,14 +103,14 @@ class Oort(Choice):
         if state.percentile >= 100:
             return scores
         preferred = float(np.percentile(seconds, state.percentile))
-        return scores * speed_factor(seconds, preferred, self.penalty)
+        return scores * compute_speed_factor(seconds, preferred, self.penalty)
 
     def observe(self, state: Known, attendance: Attendance) -> Known:
         who, number = attendance.clients, attendance.round_index + 1
         if len(who) == 0:
             return state
         utility, seconds, last = state.utility.copy(), state.seconds.copy(), state.last.copy()
-        utility[who] = statistical_utility(attendance.examples, attendance.losses)
+        utility[who] = compute_statistical_utility(attendance.examples, attendance.losses)
         seconds[who], last[who] = attendance.seconds, number
         means = np.append(state.means[1:], utility[who].mean())
         before, now = means[:WINDOW].sum(), means[WINDOW:].sum()
@@ -112,15 +118,15 @@ class Oort(Choice):
         return Known(utility, seconds, last, means, state.percentile + SLOWER * stalls)
 
 
-def statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
+def compute_statistical_utility(examples: IntArray, losses: FloatArray) -> FloatArray:
     """Return examples times their mean loss; the paper uses the root mean square loss."""
     return examples * losses
 
 
-def speed_factor(seconds: FloatArray, preferred: float, penalty: float) -> FloatArray:
+def compute_speed_factor(seconds: FloatArray, preferred: float, penalty: float) -> FloatArray:
     """Return the utility factors [S] that penalize slow clients; 1 up to `preferred` seconds.
 
-    >>> speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
+    >>> compute_speed_factor(np.array([5.0, 20.0]), 10.0, 2.0)
     array([1.  , 0.25])
     """
     return np.minimum(preferred / np.maximum(seconds, 1e-12), 1.0) ** penalty

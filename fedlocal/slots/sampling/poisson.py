@@ -6,8 +6,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.slots.sampling.base import Sampling
-from fedlocal.utils.checks import check_whole
-from fedlocal.vectors.rng import Purpose, client_keys
+from fedlocal.utils.checks import check_integer
+from fedlocal.vectors.rng import Purpose, derive_client_keys
 
 
 @dataclass(frozen=True)
@@ -26,13 +26,13 @@ class PoissonSampling(Sampling):
     def __post_init__(self) -> None:
         """Raise ValueError unless the bound is a positive whole number or None."""
         if self.bound is not None:
-            check_whole("sampling.bound", self.bound, 1, "; null (None) keeps all clients")
+            check_integer("sampling.bound", self.bound, 1, "; null (None) keeps all clients")
 
     def cohort(
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
         clients = np.arange(num_clients, dtype=np.int64)
-        keys = client_keys(seed, Purpose.SAMPLING, clients, round_index)
+        keys = derive_client_keys(seed, Purpose.SAMPLING, clients, round_index)
         joined = clients if participation == 1 else clients[keys < np.uint64(participation * 2**64)]
         if self.bound is None or len(joined) <= self.bound:
             return joined

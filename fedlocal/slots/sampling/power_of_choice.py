@@ -11,12 +11,12 @@ from fedlocal.slots.sampling.base import (
     Candidates,
     Choice,
     cohort_size,
-    exponentials,
+    draw_client_exponentials,
     smallest,
 )
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
-from fedlocal.vectors.rng import Purpose, step_keys
+from fedlocal.utils.checks import check_integer
+from fedlocal.vectors.rng import Purpose, derive_step_keys
 from fedlocal.vectors.trees import Tree
 
 Losses = Literal["fresh", "last"]
@@ -46,7 +46,7 @@ class PowerOfChoice(Choice, IgnoresSeconds):
     def __post_init__(self) -> None:
         """Raise ValueError unless `candidates` is positive and `losses` is a known value."""
         if self.candidates is not None:
-            check_whole("sampling.candidates", self.candidates, 1)
+            check_integer("sampling.candidates", self.candidates, 1)
         if self.losses not in get_args(Losses):
             raise ValueError(
                 f"sampling.losses must be {' or '.join(get_args(Losses))}, got {self.losses!r}"
@@ -71,7 +71,7 @@ class PowerOfChoice(Choice, IgnoresSeconds):
     def ask(self, state: Tree, candidates: Candidates) -> IntArray:
         clients = candidates.clients
         size = 2 * candidates.wanted if self.candidates is None else self.candidates
-        keys = exponentials(clients, candidates) / candidates.counts[clients]
+        keys = draw_client_exponentials(clients, candidates) / candidates.counts[clients]
         return smallest(keys, clients, size)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
@@ -81,7 +81,7 @@ class PowerOfChoice(Choice, IgnoresSeconds):
             losses = state[asked]
         # Break ties with new random numbers: the numbers that selected the candidates are biased,
         # being smaller for candidates with fewer examples.
-        keys = step_keys(candidates.seed, Purpose.SAMPLING, asked, candidates.round_index, 1)
+        keys = derive_step_keys(candidates.seed, Purpose.SAMPLING, asked, candidates.round_index, 1)
         order = np.lexsort((keys[:, 0], -losses))
         return np.sort(asked[order[: candidates.wanted]])
 

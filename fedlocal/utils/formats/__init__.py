@@ -146,7 +146,7 @@ def with_former_settings(config: Any, version: str) -> Any:
     later = [settings for brought, settings in FORMER_SETTINGS.items() if began < brought]
     if has_former_client_tests(config, version):
         config = config | {"partition": config["partition"] | {FORMER_CLIENT_TESTS: True}}
-    return _with_settings(config, later) if later else config
+    return _add_legacy_settings(config, later) if later else config
 
 
 def has_former_client_tests(config: Any, version: str) -> bool:
@@ -180,16 +180,16 @@ def find_lacking_settings(config: Any) -> dict[str, Any]:
     """
     stored, completed = (
         flatten(config),
-        flatten(_with_settings(config, [*FORMER_SETTINGS.values()])),
+        flatten(_add_legacy_settings(config, [*FORMER_SETTINGS.values()])),
     )
     return {key: value for key, value in completed.items() if key not in stored}
 
 
-def _with_settings(
+def _add_legacy_settings(
     config: Any, later: Sequence[Mapping[str, Mapping[str, Any]]], group: str = ""
 ) -> Any:
     if isinstance(config, list):
-        return [_with_settings(each, later) for each in config]
+        return [_add_legacy_settings(each, later) for each in config]
     if not isinstance(config, dict):
         return config
     target = str(config.get("_target_"))
@@ -200,7 +200,7 @@ def _with_settings(
     if "reading" in former and config.get("reading") in range(1, former["reading"]):
         # A run that asked for a still earlier reading, or began with it, keeps that one.
         del former["reading"]
-    return {key: _with_settings(each, later, key) for key, each in config.items()} | former
+    return {key: _add_legacy_settings(each, later, key) for key, each in config.items()} | former
 
 
 def with_lost_metrics(row: dict[str, Any]) -> dict[str, Any]:

@@ -11,11 +11,11 @@ import pytest
 import torch
 
 from fedlocal.cli.check import cases, comparison, report, speed
-from fedlocal.cli.check.cases import Case, all_cases, quick_cases
+from fedlocal.cli.check.cases import Case, list_all_cases, quick_cases
 from fedlocal.cli.check.command import main
 from fedlocal.cli.check.comparison import compare
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
-from fedlocal.cli.check.peak_memory import peak_memory
+from fedlocal.cli.check.peak_memory import track_peak_memory
 from fedlocal.runtime.tracing import backends
 from tests.support import fake_cuda
 from tests.support.gpu_fixtures import engine_in_process, gpu  # noqa: F401 - fixtures
@@ -24,7 +24,7 @@ from tests.support.strategies_in_conf import CONF, NAMES
 # The command shows no warnings either: its runs are too small for most advice.
 pytestmark = pytest.mark.filterwarnings("ignore")
 
-CASES = {case.name: case for case in all_cases()}
+CASES = {case.name: case for case in list_all_cases()}
 # Besides the idioms: what has failed on a device, or takes a way of its own there.
 SAMPLE = ("strategy=flora", "uplink=chunk_topk", "metrics=auroc", "model=gpt", "period=epochs")
 
@@ -201,6 +201,6 @@ def test_an_unknown_device_is_refused(check):
 
 def test_the_peak_is_that_of_the_work(gpu):
     kept = torch.ones(1000, device="gpu")
-    with peak_memory(kept.device) as peak:
+    with track_peak_memory(kept.device) as peak:
         kept.repeat(3).sum()
         assert peak() == pytest.approx(3 * kept.nbytes, abs=8)

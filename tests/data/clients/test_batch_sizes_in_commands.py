@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
-from fedlocal.flower.user_app.optimiser import check_method
+from fedlocal.flower.user_app.optimiser import check_loop_strategy
 from fedlocal.report.analysis.protocols import read_protocol
 from fedlocal.report.runs import read_runs
 from tests.support.flower.lab import Lab
@@ -79,4 +79,4 @@ def test_masks_need_one_size(tmp_path):
 
 def test_a_users_own_loop_cannot_weight_by_batches():
     with pytest.raises(ValueError, match="weights=batch_size needs the batch sizes"):
-        check_method(BY_BATCH)
+        check_loop_strategy(BY_BATCH)

@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.data import huggingface
-from fedlocal.data.loaders.huggingface_splits import files_of_splits
+from fedlocal.data.loaders.huggingface_splits import assign_files_to_splits
 from tests.support.data.huggingface import pytestmark, saved, table
 
 __all__ = ["pytestmark"]
@@ -57,7 +57,7 @@ def test_splits_are_those_of_datasets(tmp_path, names, card):
     folder = write(tmp_path / "d", names)
     (folder / "README.md").write_text(card or "Words.")
     right = load_dataset(str(folder), cache_dir=str(tmp_path / "cache"))
-    found = files_of_splits(folder, sorted(folder.rglob("*.parquet")), 3)
+    found = assign_files_to_splits(folder, sorted(folder.rglob("*.parquet")), 3)
     assert {
         split: sorted(pd.concat(map(pd.read_parquet, files)).x)
         for split, files in found.items()

@@ -3,7 +3,7 @@
 import pytest
 
 from fedlocal.config.compose import compose
-from fedlocal.config.data import dataset_of
+from fedlocal.config.data import build_dataset
 from fedlocal.data import libsvm
 
 
@@ -23,7 +23,9 @@ def files(tmp_path):
 )
 def test_both_files_share_features_and_classes(files, line, train, test):
     files[1].write_text(line)
-    found = dataset_of(compose("dataset=libsvm dataset.path={} dataset.test={}".format(*files)).cfg)
+    found = build_dataset(
+        compose("dataset=libsvm dataset.path={} dataset.test={}".format(*files)).cfg
+    )
     assert found.x_test is not None and found.y_test is not None
     assert (found.x_train.tolist(), found.x_test.tolist()) == (train, test)
     assert (found.y_train.tolist(), found.y_test.tolist(), found.set_aside) == ([0, 1], [1], ())

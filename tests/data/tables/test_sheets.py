@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 from fedlocal.data.tables.files import examples, header, layout, parsing
-from fedlocal.data.tables.files.frames import read_sheet, say_odd
+from fedlocal.data.tables.files.frames import read_sheet, warn_of_non_numeric
 from fedlocal.data.tables.inputs import Category
 from tests.support.data.files import written
 
@@ -203,7 +203,7 @@ def test_arff_with_a_mark_and_bytes_that_look_like_breaks(tmp_path):
 def test_values_that_are_mostly_below_a_limit_are_named_in_few_columns(tmp_path, caplog):
     rows = "".join(",".join([cell] * 7) + "\n" for cell in ("0.5", "<0.1", "<0.1"))
     sheet = read_sheet(written(tmp_path, "a,b,c,d,e,f,g\n" + rows), header=True)
-    say_odd(sheet.path, sheet.odd)
+    warn_of_non_numeric(sheet.path, sheet.odd)
     assert [*sheet.odd] == [*"abcdefg"]
     assert caplog.text.count("'<0.1' in line 3 and 1 more") == 5 and "2 more columns" in caplog.text
 

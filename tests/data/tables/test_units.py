@@ -9,11 +9,11 @@ import pytest
 from fedlocal.data import csv, read_table
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.tables.differences import between
-from fedlocal.data.tables.machines.agreement import check_alike, outline
+from fedlocal.data.tables.machines.agreement import check_machines_agree, outline
 from fedlocal.data.tables.machines.description import describe
 from fedlocal.data.tables.machines.joining import join
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_file import read_public_file
 
 RNG = np.random.default_rng(0)
 VALUES = RNG.normal(70, 5, 40).round()
@@ -74,11 +74,13 @@ def test_machines(case, tmp_path):
 
 @pytest.mark.parametrize("columns", [None, {"size": [0, 200]}])
 def test_machines_without_descriptions_compare_their_units(saved, columns):
-    public = columns and read_public({"columns": columns, "target": {"label": ["ill", "well"]}})
+    public = columns and read_public_file(
+        {"columns": columns, "target": {"label": ["ill", "well"]}}
+    )
     files = {unit: saved(people(VALUES, unit), f"{unit}.csv") for unit in ("kg", "lb")}
     told = {unit: outline(read_local(f, columns=public).preparation) for unit, f in files.items()}
     with pytest.raises(ValueError, match="size is in lb in two, and is in kg in one"):
-        check_alike({"one": told["kg"], "two": told["lb"]})
+        check_machines_agree({"one": told["kg"], "two": told["lb"]})
 
 
 def test_public_knowledge_may_state_the_unit(saved):

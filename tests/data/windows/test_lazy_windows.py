@@ -19,14 +19,14 @@ from fedlocal.data.windows import (
     window_source,
     window_table,
 )
-from fedlocal.data.windows.lazy_windows import fingerprint_of, subset_of
+from fedlocal.data.windows.lazy_windows import fingerprint_windows, subset_of
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import WindowSource
-from fedlocal.objective.checks.padding_check import is_mean
+from fedlocal.objective.checks.padding_check import is_mean_over_examples
 from fedlocal.objective.losses import CrossEntropy
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
 from fedlocal.runtime.tracing.trace import record
-from fedlocal.runtime.tracing.window_reads import with_indexed_windows
+from fedlocal.runtime.tracing.window_reads import index_window_reads
 from tests.support import fake_cuda
 
 CONTEXT = 4
@@ -195,12 +195,12 @@ def test_a_write_to_a_copy_that_numpy_got_is_refused():
 
 def test_loading_keeps_the_fingerprint_and_other_windows_have_another():
     x, y = lazy()
-    before = fingerprint_of(x)
+    before = fingerprint_windows(x)
     x.sum()
     others = y, lazy()[0][1:], lazy(context=3)[0], lazy(max_tokens=30)[0]
     subsets = (subset_of(lazy()[0], np.array(rows)) for rows in ([1, 2], [1, 3]))
-    assert fingerprint_of(x) == before
-    assert len({None, before, *map(fingerprint_of, (*others, *subsets))}) == 8
+    assert fingerprint_windows(x) == before
+    assert len({None, before, *map(fingerprint_windows, (*others, *subsets))}) == 8
 
 
 def test_windows_are_compared_without_loading():
@@ -235,7 +235,7 @@ def test_a_trace_reads_at_every_call_and_has_as_many_operations_as_in_memory():
     x, expected = lazy()[0], in_memory()[0]
     # The size of a group of clients, and so the rounding, depends on the number of operations.
     assert len(traced(x).graph.nodes) == len(traced(expected).graph.nodes)
-    to_compile = with_indexed_windows(traced(x))
+    to_compile = index_window_reads(traced(x))
     assert to_compile.graph.find_nodes(op="call_function", target=torch.ops.aten.index.Tensor)
     for graph in (traced(x), to_compile):
         assert graph(ROWS - 2)[0].equal(expected[ROWS - 2] + 1)
@@ -345,5 +345,7 @@ def test_checks_of_a_loss_do_not_load_the_targets(loss, monkeypatch):
     y = lazy("b.npy")[1]
     target_check.check_indices((2, 125, CONTEXT), y)
     CrossEntropy().fit(torch.zeros(2, CONTEXT, 125), y)
-    assert is_mean(loss, y) and not is_mean(CrossEntropy(ignore_index=124), y)
+    assert is_mean_over_examples(loss, y) and not is_mean_over_examples(
+        CrossEntropy(ignore_index=124), y
+    )
     assert y._table.loaded is None

@@ -7,10 +7,10 @@ import torch
 from fedlocal.data import tokens
 from fedlocal.data.windows.lazy_windows import (
     LazyWindows,
-    fingerprint_of,
+    append_changed_rows,
+    append_copies,
+    fingerprint_windows,
     subset_of,
-    with_changed,
-    with_copies,
 )
 
 ROWS, LABELS = np.array([7, 0, 7]), torch.arange(10) + 20
@@ -25,8 +25,8 @@ def targets(request, tmp_path):
 
 @pytest.mark.parametrize("labels", [None, LABELS])
 def test_copies_are_read_on_demand(targets, labels):
-    both, values = with_copies(targets, ROWS, labels), targets[torch.arange(len(targets))]
-    wanted = with_copies(values, ROWS, labels)
+    both, values = append_copies(targets, ROWS, labels), targets[torch.arange(len(targets))]
+    wanted = append_copies(values, ROWS, labels)
     assert isinstance(both, LazyWindows) and not isinstance(wanted, LazyWindows)
     assert wanted[-3:].equal(values[ROWS] + (0 if labels is None else 20))
     assert both[torch.arange(len(wanted))].equal(wanted) and both.max() == wanted.max()
@@ -37,18 +37,20 @@ def test_copies_are_read_on_demand(targets, labels):
 
 def test_fingerprints_tell_rows_and_labels_apart(targets):
     each = [(ROWS, None), (ROWS, LABELS), (ROWS, LABELS + 1), (ROWS + 1, LABELS)]
-    assert len({fingerprint_of(with_copies(targets, *one)) for one in each}) == len(each)
+    assert len({fingerprint_windows(append_copies(targets, *one)) for one in each}) == len(each)
 
 
 def test_changed_rows_are_stored_and_the_others_are_not_loaded(targets):
     changed, values = torch.arange(12).view(3, 4) + 30, targets[torch.arange(len(targets))]
-    both, wanted = with_changed(targets, ROWS, changed), torch.cat([values, changed])
+    both, wanted = append_changed_rows(targets, ROWS, changed), torch.cat([values, changed])
     rows = torch.arange(len(wanted)).flip(0)
     assert both[rows].equal(wanted[rows]) and both[:, 1:3][rows].equal(wanted[rows, 1:3])
     assert both.max() == 41 and both._table.loaded is targets._table.loaded is None
-    assert fingerprint_of(both) != fingerprint_of(with_changed(targets, ROWS, changed + 1))
+    assert fingerprint_windows(both) != fingerprint_windows(
+        append_changed_rows(targets, ROWS, changed + 1)
+    )
 
 
 def test_changed_rows_of_another_type_are_concatenated(targets):
-    both = with_changed(targets, ROWS, torch.full((3, 4), 0.5))
+    both = append_changed_rows(targets, ROWS, torch.full((3, 4), 0.5))
     assert both[-3:].eq(0.5).all() and both[:-3].equal(targets.float())

@@ -23,9 +23,9 @@ from fedlocal.flower.client.worker import (
     PROGRAMS,
     Process,
     WorkerError,
-    alive,
     call,
-    log_shown,
+    echo_worker_log,
+    is_process_alive,
     process,
 )
 
@@ -362,12 +362,12 @@ def test_node_process_is_the_parent_where_there_is_no_flower():
 
 def test_process_is_told_from_its_successor():
     own = process(os.getpid())
-    assert own is not None and alive(own)
-    assert not alive(own._replace(started=own.started - 1))
+    assert own is not None and is_process_alive(own)
+    assert not is_process_alive(own._replace(started=own.started - 1))
 
 
 def test_what_a_worker_writes_meanwhile_is_shown(tmp_path, capsys):
     (tmp_path / "log").write_text("earlier\n")
-    with log_shown(tmp_path), (tmp_path / "log").open("a") as log:
+    with echo_worker_log(tmp_path), (tmp_path / "log").open("a") as log:
         log.write("rows 28\n")
     assert capsys.readouterr().out == "rows 28\n"

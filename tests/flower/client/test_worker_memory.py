@@ -19,13 +19,13 @@ from fedlocal.flower.client.worker import PROC, call
 from fedlocal.flower.client_app import ANSWER
 from fedlocal.flower.handshake import write_handshake
 from fedlocal.flower.node import Delivery
-from fedlocal.flower.node_models import closing_records, write_global_model
+from fedlocal.flower.node_models import write_closing_records, write_global_model
 from fedlocal.flower.records import RunSpec, TrainRequest, write_train_request
 from fedlocal.flower.refusals import read_refusal
 from fedlocal.flower.run_parts import digest_shared_run
 from fedlocal.rounds.messages.payload import pack_broadcast
 from fedlocal.rounds.run_state import RoundPlan
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 
 ROUNDS = 3
 
@@ -42,14 +42,17 @@ def serve_run(folder: Path, width: int) -> None:
 
     def write_request(index: int) -> RecordDict:
         plan = partial(RoundPlan, invited=ids, members=ids, steps=ids + 2, current=ids > 0)
-        data = pack_broadcast(sim, initial_state(sim)._replace(round_index=index), 0, True)
+        data = pack_broadcast(sim, init_run_state(sim)._replace(round_index=index), 0, True)
         delivery = Delivery(plan(round_index=index, first_step=0), ids - 1, ids, True, (data,))
         return write_train_request(TrainRequest("run", spec, delivery))
 
     send("query", write_handshake(spec, "run"))
     for index in range(ROUNDS):
         send("train", write_request(index))
-    closing = {**closing_records("run", True), **write_global_model(sim, sim.start, (), ROUNDS)}
+    closing = {
+        **write_closing_records("run", True),
+        **write_global_model(sim, sim.start, (), ROUNDS),
+    }
     send("evaluate", RecordDict({**write_request(ROUNDS), **closing}))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from fedlocal.flower.deploy import certificates, checks, doctor
 from fedlocal.flower.deploy.folders import create_deployment, renew
-from fedlocal.flower.deploy.network_checks import ask
+from fedlocal.flower.deploy.network_checks import query_superlink
 from fedlocal.flower.deploy.proxy import software
 from tests.support.deploy.commands import (
     findings,
@@ -245,4 +245,4 @@ def test_programs_that_are_missing(deployment, monkeypatch):
 def test_silence_is_an_error():
     with socket.create_server(("127.0.0.1", 0)) as server:
         with pytest.raises(TimeoutError):
-            ask("127.0.0.1", server.getsockname()[1], None, timeout=0.05)
+            query_superlink("127.0.0.1", server.getsockname()[1], None, timeout=0.05)

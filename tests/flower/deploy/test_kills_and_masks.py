@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 
 from fedlocal.flower.deploy.allow.app_hash import app_hash
-from fedlocal.flower.deploy.machine_settings import own_folders
+from fedlocal.flower.deploy.machine_settings import choose_node_folders
 from fedlocal.flower.deploy.manager import managed
-from fedlocal.flower.deploy.status import last_row
+from fedlocal.flower.deploy.status import read_latest_metrics
 from fedlocal.flower.deploy.submissions import load_submission
 from tests.support.deploy.commands import called
 from tests.support.deploy.hosts import until
@@ -38,7 +38,7 @@ def await_run(deployment, folder, rounds=float("inf")):
 
     def is_reached():
         deployment.revive_nodes()
-        return not load().is_active or int(last_row(folder).get("round", 0)) >= rounds
+        return not load().is_active or int(read_latest_metrics(folder).get("round", 0)) >= rounds
 
     until(is_reached)
     return load()
@@ -48,7 +48,9 @@ def test_a_run_resumes_by_itself_after_the_superlink_and_its_node_are_killed(pla
     # The node keeps the drift corrections, so a lost or repeated round changes the model.
     overrides = "strategy=vrl_sgd dataset=synthetic model=logistic K=2 H=3 rounds=4 device=cpu"
     superlink, folder = place / "d/superlink", place / "run"
-    deployment = LocalDeployment(place / "d", node_configs=[own_folders(place / "d/nodes/0")])
+    deployment = LocalDeployment(
+        place / "d", node_configs=[choose_node_folders(place / "d/nodes/0")]
+    )
     with deployment:
         with managed(superlink):
             submit_run(capsys, superlink, folder, overrides)
@@ -72,7 +74,7 @@ def test_sites_that_require_masks_refuse_a_plain_run_and_train_in_a_secure_run(p
     for site in sites:
         with (site / "node.toml").open("a") as file:
             file.write(f'[allow]\napps = ["{app_hash(None)}"]\nsecure_aggregation = true\n')
-    configs = [lab.configs[site.name] | own_folders(site) for site in sites]
+    configs = [lab.configs[site.name] | choose_node_folders(site) for site in sites]
     deployment = LocalDeployment(place / "deployment", node_configs=configs, node_folders=sites)
     superlink = deployment.folder / "superlink"
     plain = "strategy=scaffold H=2 rounds=2 batch_size=8 dtype=float32 device=cpu"

@@ -10,7 +10,7 @@ from fedlocal.flower.deploy import command, manager, run_commands
 from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.control_api import FlowerRun
 from fedlocal.flower.deploy.manager import MOST_STARTS, RAISED, Manager
-from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, place_of
+from fedlocal.flower.deploy.submissions import SUBMITTED, load_submissions, locate_submission
 from fedlocal.flower.deploy.submitted_app import store_app
 from fedlocal.flower.event_log import append_event
 from fedlocal.flower.sites import RESUMABLE, SUPERLINK_FAILED, Site, save_sites
@@ -215,7 +215,7 @@ def test_without_a_superlink_run_says_how_to_start_it(deployment, capsys, monkey
 
 
 def test_a_damaged_submission_is_named_and_does_not_stop_the_others(link, capsys):
-    damaged = place_of(link.superlink, "other") / "submission.json"
+    damaged = locate_submission(link.superlink, "other") / "submission.json"
     damaged.parent.mkdir()
     damaged.write_text("{")
     assert link.look().state == "running" and str(damaged) in capsys.readouterr().err

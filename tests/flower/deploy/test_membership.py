@@ -11,12 +11,12 @@ from fedlocal.flower.deploy.certificates import ssh_as_pem
 from fedlocal.flower.deploy.folders import public_keys, site_names
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.manager import Manager
-from fedlocal.flower.deploy.run_sites import sites_of
+from fedlocal.flower.deploy.run_sites import list_original_sites
 from fedlocal.flower.deploy.submissions import (
     SUBMITTED,
     Submission,
     load_submissions,
-    place_of,
+    locate_submission,
     save_submission,
 )
 from fedlocal.flower.roster import load_roster
@@ -157,7 +157,7 @@ def test_a_superlink_that_restarts_itself_registers_the_present_sites(command, m
         if len(registered) > 1:
             return 0
         command(f"revoke {LINK} west")
-        place_of(LINK, "run").mkdir(parents=True)
+        locate_submission(LINK, "run").mkdir(parents=True)
         save_submission(LINK, Submission("run", [], ""))
         return 1
 
@@ -169,15 +169,15 @@ def test_a_superlink_that_restarts_itself_registers_the_present_sites(command, m
 
 
 def test_sites_change_only_between_runs_and_a_run_keeps_its_sites(command, tmp_path):
-    place_of(LINK, "run").mkdir(parents=True)
+    locate_submission(LINK, "run").mkdir(parents=True)
     save_submission(LINK, Submission("run", [], ""))
     assert "only between runs" in command(f"revoke {LINK} west", 2)
     save_submission(LINK, Submission("run", [], "", "stopped"))
     command(f"revoke {LINK} west")
     save_sites(tmp_path, [*map(Site, NAMES)])
-    assert sites_of(LINK, tmp_path) == NAMES[1:]
+    assert list_original_sites(LINK, tmp_path) == NAMES[1:]
     (tmp_path / "metrics.csv").write_text("round\n1\n")
-    assert sites_of(LINK, tmp_path) == NAMES
+    assert list_original_sites(LINK, tmp_path) == NAMES
 
 
 def test_the_operator_learns_which_roster_a_secure_run_needs(command):

@@ -17,7 +17,7 @@ from fedlocal.flower.deploy.allow.overrides import check_overrides
 from fedlocal.flower.deploy.allow.reply import reply_to
 from fedlocal.flower.deploy.allow.rules import NotAllowed, Rules
 from fedlocal.flower.deploy.folders import create_deployment
-from fedlocal.flower.deploy.machine_settings import own_folders
+from fedlocal.flower.deploy.machine_settings import choose_node_folders
 from fedlocal.flower.deploy.manager import managed
 from fedlocal.flower.flower_internals import server_identity
 from fedlocal.flower.refusals import read_refusal
@@ -180,7 +180,10 @@ def test_a_deployment_with_rules_gives_the_bits_of_the_local_run(app, place, mon
         words = "--folder", name, "--app", str(app), *overrides.split()
         return run_command(place, DEPLOY, "run", str(superlink), *words)
 
-    with LocalDeployment(place / "d", node_configs=[*map(own_folders, nodes)]), managed(superlink):
+    with (
+        LocalDeployment(place / "d", node_configs=[*map(choose_node_folders, nodes)]),
+        managed(superlink),
+    ):
         code, output = submit("global", f"{STATEFUL} rounds=2")
         assert code == 0, output
         code, output = submit("own", f"{KEEPING} rounds=2")

@@ -10,7 +10,7 @@ import pytest
 
 from fedlocal.flower.deploy import running_service
 from fedlocal.flower.deploy.running_service import advise_restart, find_supernode
-from fedlocal.flower.deploy.status import status_lines, status_of
+from fedlocal.flower.deploy.status import format_superlink_status, read_superlink_status
 from fedlocal.utils.folder_lock import lock_folder
 from fedlocal.utils.run_layout import LOCK
 from fedlocal.utils.source_code import identify_code
@@ -25,7 +25,11 @@ def test_a_service_with_other_code_needs_a_restart(
 ):
     def read_status():
         if machine == "superlink":
-            return "\n".join(status_lines(status_of(folder, SimpleNamespace(online_keys=list))))
+            return "\n".join(
+                format_superlink_status(
+                    read_superlink_status(folder, SimpleNamespace(online_keys=list))
+                )
+            )
         return called(capsys, "status", folder)[1]
 
     folder = deployment / machine

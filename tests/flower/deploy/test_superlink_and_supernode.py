@@ -14,7 +14,11 @@ from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.folders import public_keys
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.processes import Program
-from fedlocal.flower.deploy.superlink_and_supernode import config_text, shown, write_connection
+from fedlocal.flower.deploy.superlink_and_supernode import (
+    format_flower_config,
+    shown,
+    write_connection,
+)
 
 
 def flags(program):
@@ -137,13 +141,13 @@ values = st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.floats(allow_nan=
 def test_flower_reads_what_was_meant(config):
     from flwr.common.config import parse_config_args
 
-    assert parse_config_args([config_text(config)]) == config
+    assert parse_config_args([format_flower_config(config)]) == config
 
 
 @pytest.mark.parametrize("config", [{"a b": 1}, {"": 1}, {"a=": 1}, {"a": "x\ny"}, {"a": "'\""}])
 def test_what_flower_would_misread_is_refused(config):
     with pytest.raises(ValueError, match=r"is not a key|cannot take"):
-        config_text(config)
+        format_flower_config(config)
 
 
 def test_what_is_shown_can_be_run(tmp_path):

@@ -9,7 +9,7 @@ import pytest
 
 from fedlocal.config.errors import ConfigError
 from fedlocal.flower.deploy.membership import pin_roster, revoke_sites
-from fedlocal.flower.deploy.run_sites import list_run_sites, roster_advice
+from fedlocal.flower.deploy.run_sites import advise_on_roster, list_run_sites
 from fedlocal.flower.deploy.submissions import Submission
 from fedlocal.flower.server import masked_rounds, server_run
 from fedlocal.flower.transport import NodesMissing
@@ -41,7 +41,7 @@ def lose(lab, name, settings="", after=2):
     revoke_sites(link, [name])
     lab.down.add(name)
     lab.assigned = list_run_sites(link, submission)
-    assert "can resume without site" in roster_advice(link, submission)
+    assert "can resume without site" in advise_on_roster(link, submission)
 
 
 def pin(lab, *names):

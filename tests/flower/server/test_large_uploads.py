@@ -11,7 +11,7 @@ import torch
 from fedlocal.flower.server import large_uploads, quorum, round_requests
 from fedlocal.rounds import synchronous
 from fedlocal.rounds.extensions.guard import Guard
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from strategies import fedadam, fedala, fednova, fedsmoo, scaffold
 from tests.support.choices import sample
 from tests.support.flower.node_runs import (
@@ -39,7 +39,7 @@ def run_in_folder(rig, folder):
     with rig.grid.running():
         sim = rig.over_nodes()
         sim.population.registry.folder = folder
-        return sim, *advanced(sim, initial_state(sim), sim.rounds)
+        return sim, *advanced(sim, init_run_state(sim), sim.rounds)
 
 
 @pytest.mark.parametrize(

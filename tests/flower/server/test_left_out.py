@@ -9,7 +9,7 @@ from flwr.app import RecordDict
 from fedlocal.flower.client import node_build
 from fedlocal.flower.handshake import write_greeting
 from fedlocal.flower.records import RunSpec
-from fedlocal.flower.refusals import BROKEN, DIFFERENT, with_sender, write_refusal
+from fedlocal.flower.refusals import BROKEN, DIFFERENT, add_sender, write_refusal
 from fedlocal.flower.server import site_registry
 from fedlocal.flower.sites import Stopped, load_sites
 from fedlocal.flower.transport import Machine, NodesMissing
@@ -20,13 +20,13 @@ OUTDATED = r"site south cannot take part: it has fedlocal 0\.6\.0, .* runtime\.m
 
 
 def refuse(name, cause=DIFFERENT):
-    refusal = with_sender(write_refusal(cause, "another digest"), name)
+    refusal = add_sender(write_refusal(cause, "another digest"), name)
     refusal["sender"]["version"] = "0.6.0"
     return refusal
 
 
 def greet(name, partition, count=2):
-    return with_sender(write_greeting(Machine(0, partition, count, 0, ""), "cpu", 0, True), name)
+    return add_sender(write_greeting(Machine(0, partition, count, 0, ""), "cpu", 0, True), name)
 
 
 def downgrade_south(lab, kinds=("query", "train", "evaluate")):
@@ -155,7 +155,7 @@ def test_a_second_node_of_a_site_takes_over(registry, nodes):
 
 
 def test_an_unreadable_greeting_does_not_stop_the_run(registry, nodes):
-    nodes[2] = with_sender(RecordDict(), "south")
+    nodes[2] = add_sender(RecordDict(), "south")
     registry.meet(lambda _: 1)
     assert registry.present() == {0}
 

@@ -5,7 +5,7 @@ from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.analysis.update_shares import note_update_shares
 from fedlocal.report.figures import curves
 from fedlocal.report.figures.panels import plot_of
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_run
 from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.report.webpage.page import write_page
@@ -20,7 +20,7 @@ def test_a_report_has_measured_seconds_and_the_shares(lab, monkeypatch):
     lab.share_data("dataset=digits partition=iid")
     lab.carry = lambda one: () if is_update(one) and name_site(lab, one) == "west" else (one,)
     lab.run(JOB, REAL)
-    report = report_on([read_run(lab.folder, "6")], ReportOptions())
+    report = build_report([read_run(lab.folder, "6")], ReportOptions())
     write_page(report, lab.home / "page.html")
     page = (lab.home / "page.html").read_text(encoding="utf-8")
     for text in (page, build_paper_tables(report).results.markdown()):

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.cli.check.cases import AUTOCAST, all_cases
+from fedlocal.cli.check.cases import AUTOCAST, list_all_cases
 from fedlocal.cli.check.comparison import compare
 from fedlocal.cli.check.inputs import write_inputs, write_language_model
 
-CASES = {case.name: case for case in all_cases()}
+CASES = {case.name: case for case in list_all_cases()}
 # CI runs these cases, most of which need a part of CUDA that `fake_cuda.py` lacks.
 SAMPLE_WITH_GRAPHS = (
     "strategy=vrl_sgd",

@@ -5,7 +5,7 @@ import torch
 
 from fedlocal.objective.accuracy import Rule
 from fedlocal.objective.metrics import AUROC, BalancedAccuracy, Evaluated, MacroF1, TopK
-from fedlocal.objective.scoring.metric_counts import MetricCounts, follow_from_counts
+from fedlocal.objective.scoring.metric_counts import MetricCounts, can_compute_from_counts
 from fedlocal.rounds.evaluations.extra_metrics import value_of
 
 
@@ -35,4 +35,4 @@ def test_other_metrics_and_subclasses_need_the_whole_set():
     class Own(TopK):
         pass
 
-    assert not any(follow_from_counts([TopK(), other]) for other in (AUROC(), Own(), len))
+    assert not any(can_compute_from_counts([TopK(), other]) for other in (AUROC(), Own(), len))

@@ -9,7 +9,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, default_collate
 
 import fedlocal
-from fedlocal.objective.steps.micro_batches import backward_in_parts
+from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.utils.run_warnings import collect_warnings
 from strategies import fedavg
 
@@ -152,7 +152,9 @@ def test_a_divisor_that_hides_an_empty_micro_batch_is_named(guard, warns):
     weight = torch.ones((), requires_grad=True)
     masks = torch.tensor([[1, 1], [0, 0]])
     with collect_warnings() as collected:
-        backward_in_parts(lambda m: (weight * m).sum() / guard(m.sum(), 1), masks, 2, [weight])
+        backward_in_micro_batches(
+            lambda m: (weight * m).sum() / guard(m.sum(), 1), masks, 2, [weight]
+        )
     assert bool(collected.messages) == warns == bool(weight.grad != 1)
 
 

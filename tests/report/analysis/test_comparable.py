@@ -6,11 +6,11 @@ import subprocess
 import pandas as pd
 import pytest
 
-from fedlocal.report.analysis.comparable import accuracy_of, drop_incomparable_metrics
+from fedlocal.report.analysis.comparable import choose_accuracy_metric, drop_incomparable_metrics
 from fedlocal.report.command import main as report
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from fedlocal.utils.checksums import write_checksums
 from fedlocal.utils.reading import read_json
 from tests.support.report.folders import run_folder
@@ -27,11 +27,11 @@ def test_personal_models_are_compared_on_the_clients_own_data(tmp_path):
     run_folder(
         tmp_path / "1", "H=2", accuracies=(0.2, 0.29), columns=clients(0.6, 0.91), config=HEAD
     )
-    found = report_on(read_runs([tmp_path]), ReportOptions())
+    found = build_report(read_runs([tmp_path]), ReportOptions())
     assert found.run_table["test_accuracy"].tolist() == [0.88, None]
     assert found.run_table["client_accuracy_mean"].tolist() == [0.86, 0.91]
     assert found.run_table["train_loss"].notna().all()
-    assert found.metric == accuracy_of(found.groups) == "client_accuracy_mean"
+    assert found.metric == choose_accuracy_metric(found.groups) == "client_accuracy_mean"
     # What half of the groups reach.
     assert found.target == 0.91 and found.target_table["reached"].tolist() == [0, 1]
     (note,) = found.notes
@@ -45,7 +45,7 @@ def test_a_shared_model_beside_the_clients_own_stays_in_the_table(tmp_path):
     (tmp_path / "1/summary.json").write_text(json.dumps(summary))
     (tmp_path / "1/personal.safetensors").touch()
     write_checksums(tmp_path / "1", {})
-    found = report_on(read_runs([tmp_path]), ReportOptions())
+    found = build_report(read_runs([tmp_path]), ReportOptions())
     assert found.run_table["test_accuracy"].tolist() == [0.88, 0.89] and found.notes == []
     assert found.metric == "client_accuracy_mean"
 
@@ -58,7 +58,7 @@ def test_a_model_that_no_client_uses_is_left_out(tmp_path, kind, shown):
     (tmp_path / "1/summary.json").write_text(json.dumps(summary))
     (tmp_path / "1/personal.safetensors").touch()
     write_checksums(tmp_path / "1", {})
-    found = report_on(read_runs([tmp_path]), ReportOptions())
+    found = build_report(read_runs([tmp_path]), ReportOptions())
     assert found.run_table["test_accuracy"].tolist() == shown
     assert found.run_table["train_loss"].notna().tolist() == [True, kind == "beside"]
 
@@ -79,7 +79,7 @@ def test_runs_that_train_on_unequal_parts_of_the_same_clients(tmp_path, weights,
         summary = read_json(folder / "summary.json") | {"partition_sha256": split}
         summary |= {} if counts is None else {"client_weights": counts}
         (folder / "summary.json").write_text(json.dumps(summary))
-    notes = report_on(read_runs([tmp_path]), ReportOptions()).notes
+    notes = build_report(read_runs([tmp_path]), ReportOptions()).notes
     assert len(notes) == bool(says)
     assert all(note.startswith(says) and "evaluate.clients=true" in note for note in notes)
 
@@ -113,9 +113,9 @@ def test_a_run_without_the_clients_accuracies_is_named(tmp_path, given, accuraci
 
 def test_a_result_saved_from_python_tells_by_its_files(tmp_path):
     run_folder(tmp_path / "0", columns=clients(0.5, 0.6, 0.7))
-    assert accuracy_of(groups_of(read_runs([tmp_path]))) == "test_accuracy"
+    assert choose_accuracy_metric(group_runs(read_runs([tmp_path]))) == "test_accuracy"
     (tmp_path / "0/personal.safetensors").touch()
-    assert accuracy_of(groups_of(read_runs([tmp_path]))) == "client_accuracy_mean"
+    assert choose_accuracy_metric(group_runs(read_runs([tmp_path]))) == "client_accuracy_mean"
 
 
 def test_a_report_leaves_the_checksums_of_a_run_valid(tmp_path, monkeypatch, capsys):

@@ -10,8 +10,8 @@ from fedlocal.report import write
 from fedlocal.report.figures import heat_maps as drawing
 from fedlocal.report.figures.heat_maps import heat_maps
 from fedlocal.report.figures.panels import plot_of
-from fedlocal.report.webpage.page_curves import lines_of
-from fedlocal.report.webpage.page_tables import heat_tables, target_tables
+from fedlocal.report.webpage.page_curves import build_line_styles
+from fedlocal.report.webpage.page_tables import render_heat_tables, render_target_tables
 from tests.support.report.folders import method_folder, run_folder
 from tests.support.report.html_tables import bold, cells, report
 
@@ -38,7 +38,7 @@ def maps(found):
 
 def cheapest(found):
     """Return the methods that reach the target in a bold number of rounds."""
-    table = target_tables(found).costs["rounds"]
+    table = render_target_tables(found).costs["rounds"]
     head, *rows = cells(table)
     return {rows[row][0].split(",")[0] for row, column in bold(table) if head[column] == "0.8"}
 
@@ -55,7 +55,7 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
         "scheduled_for = 2 rounds": [[0.9, 0.9], [None, None]],
         "default": [[None, None], [0.8, 0.8]],
     }
-    marked = ["scheduled_for = 2 rounds" in line.name for line in lines_of(found.shown)]
+    marked = ["scheduled_for = 2 rounds" in line.name for line in build_line_styles(found.shown)]
     assert marked == [True, True, False, False] and cheapest(found) == set()
     assert [one["scheduled_for"] for one, *_ in lines_over_periods(found)] == ["2 rounds", ""]
 
@@ -63,7 +63,7 @@ def test_an_extended_schedule_is_kept_apart(tmp_path):
 def test_given_schedules_are_kept_apart_unless_they_are_compared(tmp_path):
     found = sweep(tmp_path, "ab", lambda method, _: [f"rate.shift={2 if method == 'a' else 3}"])
     assert [*maps(found)] == ["shift = 2", "shift = 3"] and cheapest(found) == set()
-    assert [line.name[-9:] for line in lines_of(found.shown)] == 2 * ["shift = 2"] + 2 * [
+    assert [line.name[-9:] for line in build_line_styles(found.shown)] == 2 * ["shift = 2"] + 2 * [
         "shift = 3"
     ]
     compared = report(tmp_path, target=0.8, compared=["strategy", "rate.shift"])
@@ -88,7 +88,7 @@ def test_methods_with_their_own_learning_rates_are_compared(tmp_path, is_tuned_b
     assert all(("lr" in settings) != is_tuned_by_period for settings, *_ in lines)
     note = plot_of(found.shown, "test_accuracy", "H").note
     assert ("each point with its own lr" in note) == is_tuned_by_period
-    drawn = lines_of(found.shown)
+    drawn = build_line_styles(found.shown)
     assert len({line.panel for line in drawn}) == 1 and len({line[1:3] for line in drawn}) == 6
 
 
@@ -105,7 +105,7 @@ def test_the_best_cell_of_a_heat_map_is_the_brightest(tmp_path, monkeypatch, met
         given = {"accuracies": (0.5,), "columns": {metric: (value,)}}
         run_folder(tmp_path / str(value), f"K={clients}", f"H={period}", **given)
     found, figures = report(tmp_path, metric=metric), []
-    ((_, table),) = heat_tables(found)[found.design.names.metric(metric)]
+    ((_, table),) = render_heat_tables(found)[found.design.names.metric(metric)]
     row, column = re.search(rf"row(\d)_col(\d) {{\s*background-color: {BRIGHTEST}", table).groups()
     assert float(cells(table)[int(row) + 1][int(column)]) == best
 

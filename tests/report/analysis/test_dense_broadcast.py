@@ -5,7 +5,7 @@ import pytest
 import strategies
 from fedlocal.report import write
 from fedlocal.report.command import main
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from tests.support.problems.least_squares import least_squares, simulate
 from tests.support.report.folders import method_folder
@@ -22,7 +22,7 @@ def write_run(folder, method, target=None, seed=0):
 
 
 def read_notes(folder, **options):
-    return report_on(read_runs([folder]), ReportOptions(**options)).below
+    return build_report(read_runs([folder]), ReportOptions(**options)).below
 
 
 def test_every_form_of_table_marks_the_rows_and_has_the_note(tmp_path, capsys, monkeypatch):

@@ -3,9 +3,9 @@
 import pytest
 
 from fedlocal.report.command import main
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.page_tables import target_tables
+from fedlocal.report.webpage.page_tables import render_target_tables
 from tests.support.report.folders import run_folder
 
 # By accuracy the second method is ahead, and by perplexity the first.
@@ -32,14 +32,14 @@ def rounds_of(report):
     [("auto", {"fedavg": 2, "diloco": None}), ("max", {"fedavg": 1, "diloco": 1})],
 )
 def test_the_goal_of_the_runs_is_the_target(tmp_path, mode, rounds):
-    report = report_on(sweep(tmp_path, f"goal.mode={mode}"), ReportOptions())
+    report = build_report(sweep(tmp_path, f"goal.mode={mode}"), ReportOptions())
     assert report.target == 8 and rounds_of(report) == rounds
     assert {*report.target_table["target metric"]} == {"test_perplexity"}
-    assert "perplexity" in target_tables(report).accuracy
+    assert "perplexity" in render_target_tables(report).accuracy
 
 
 def test_a_given_target_is_an_accuracy(tmp_path):
-    report = report_on(sweep(tmp_path), ReportOptions(target=0.6))
+    report = build_report(sweep(tmp_path), ReportOptions(target=0.6))
     assert rounds_of(report) == {"fedavg": None, "diloco": 2}
 
 

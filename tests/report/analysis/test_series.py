@@ -1,10 +1,15 @@
 import pytest
 
-from fedlocal.report.analysis.series import AXES, metrics_of, series, summarize_last_values
+from fedlocal.report.analysis.series import (
+    AXES,
+    collect_metric_names,
+    series,
+    summarize_last_values,
+)
 from fedlocal.report.command import main
 from fedlocal.report.figures.curves import draw
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.tables import tabulate_groups
 from fedlocal.report.webpage.page_curves import BAND
 from tests.support.report.folders import run_folder
@@ -13,7 +18,7 @@ BY_KEY = {axis.key: axis for axis in AXES}
 
 
 def groups(folder):
-    return groups_of(read_runs([folder]))
+    return group_runs(read_runs([folder]))
 
 
 def test_mean_and_sample_deviation_where_all_seeds_have_a_value(tmp_path):
@@ -70,7 +75,11 @@ def test_seeds_without_a_common_round_have_no_curve(tmp_path):
 
 def test_usual_metrics_come_first_and_axes_are_none(tmp_path):
     run_folder(tmp_path / "0")
-    assert list(metrics_of(groups(tmp_path))) == ["test_accuracy", "train_loss", "test_loss"]
+    assert list(collect_metric_names(groups(tmp_path))) == [
+        "test_accuracy",
+        "train_loss",
+        "test_loss",
+    ]
 
 
 def test_the_legend_says_which_lines_are_not_seen(tmp_path, monkeypatch):

@@ -4,13 +4,13 @@ from itertools import product
 
 import pytest
 
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from tests.support.report.folders import amended, run_folder
 
 
 def read_notes(folder):
-    return report_on(read_runs([folder]), ReportOptions()).below
+    return build_report(read_runs([folder]), ReportOptions()).below
 
 
 @pytest.mark.parametrize(

@@ -2,16 +2,20 @@ import re
 
 import pytest
 
-from fedlocal.report.analysis.target import automatic_target, goal_of, tabulate_target
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.analysis.target import (
+    choose_target_accuracy,
+    find_shared_target,
+    tabulate_target,
+)
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
-from fedlocal.report.webpage.page_tables import target_tables
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.report.webpage.page_tables import render_target_tables
 from tests.support.report.folders import run_folder
 
 
 def groups(folder):
-    return groups_of(read_runs([folder]))
+    return group_runs(read_runs([folder]))
 
 
 def rows(folder, target):
@@ -55,13 +59,13 @@ def test_the_automatic_target_is_reached_by_half_of_the_groups(tmp_path):
         run_folder(tmp_path / str(number), f"K={number + 1}", accuracies=(0.1, best, 0.2))
     # A group reaches what all of its seeds reach.
     run_folder(tmp_path / "4", "K=1", "seed=1", accuracies=(0.99,))
-    assert automatic_target(groups(tmp_path)) == 0.87
+    assert choose_target_accuracy(groups(tmp_path)) == 0.87
     assert [row["reached"] for row in rows(tmp_path, 0.87)] == [2, 1, 0, 0]
 
 
 def test_a_target_below_a_percent_is_not_rounded_to_nothing(tmp_path):
     run_folder(tmp_path / "0", accuracies=(0.004,))
-    assert automatic_target(groups(tmp_path)) == 0.004
+    assert choose_target_accuracy(groups(tmp_path)) == 0.004
 
 
 def test_the_goal_that_all_runs_share_is_the_target(tmp_path):
@@ -71,21 +75,23 @@ def test_the_goal_that_all_runs_share_is_the_target(tmp_path):
     # Both ended at their goal.
     for number, best in enumerate((0.68, 0.65)):
         run_folder(tmp_path / f"{number}", f"H={number + 1}", accuracies=(best,), config=goal(0.6))
-    found = report_on(read_runs([tmp_path]), ReportOptions())
+    found = build_report(read_runs([tmp_path]), ReportOptions())
     assert found.target == 0.6 and found.target_table["reached"].tolist() == [1, 1]
-    assert report_on(found.runs, ReportOptions(target=0.66)).target == 0.66
+    assert build_report(found.runs, ReportOptions(target=0.66)).target == 0.66
     for name, config in (("2", goal(0.5)), ("3", goal(0.6, "test_loss")), ("4", goal(None))):
         run_folder(tmp_path / name, f"H={name}", accuracies=(0.6,), config=config)
         other = read_runs([tmp_path / name])
-        assert goal_of(groups_of([*found.runs, *other])) is None
-    assert goal_of(groups_of(other)) is None
+        assert find_shared_target(group_runs([*found.runs, *other])) is None
+    assert find_shared_target(group_runs(other)) is None
 
 
 def test_an_accuracy_that_was_not_measured_is_not_one_that_was_not_reached(tmp_path):
     for number, accuracy in enumerate((0.9, 0.5, None)):
         run_folder(tmp_path / f"{number}", f"H={number + 1}", accuracies=(accuracy,))
     assert [row["reached"] for row in rows(tmp_path, 0.9)] == [1, 0, None]
-    costs = target_tables(report_on(read_runs([tmp_path]), ReportOptions(target=0.9))).costs
+    costs = render_target_tables(
+        build_report(read_runs([tmp_path]), ReportOptions(target=0.9))
+    ).costs
     assert re.findall("<td[^>]*>([^<]*)</td>", costs["rounds"])[2::3] == ["1", "-", ""]
     # Equal costs, or a single one, have no least.
     assert "font-weight: bold" not in costs["rounds"]
@@ -93,4 +99,4 @@ def test_an_accuracy_that_was_not_measured_is_not_one_that_was_not_reached(tmp_p
 
 def test_without_a_test_set_there_is_none(tmp_path):
     run_folder(tmp_path / "0", accuracies=(None, None))
-    assert automatic_target(groups(tmp_path)) is None
+    assert choose_target_accuracy(groups(tmp_path)) is None

@@ -11,9 +11,9 @@ from fedlocal.report.analysis.comparison_keys import split_comparison_keys
 from fedlocal.report.analysis.uncertainty import (
     Sample,
     compare_paired,
-    differences,
-    may_be_equal,
-    sign_flips,
+    compute_paired_differences,
+    compute_sign_flip_p_value,
+    is_indistinguishable,
 )
 from fedlocal.report.command import main as report
 from fedlocal.report.runs import Repeat
@@ -117,14 +117,21 @@ def test_folds_have_the_wider_interval_and_no_p(tmp_path, seeds):
 
 def test_many_pairs_have_drawn_flips_that_repeat():
     each = RNG.standard_normal(18) + 0.4
-    assert sign_flips(each) == sign_flips(each) == pytest.approx(exact_p(each), abs=0.01)
+    assert (
+        compute_sign_flip_p_value(each)
+        == compute_sign_flip_p_value(each)
+        == pytest.approx(exact_p(each), abs=0.01)
+    )
 
 
 def test_one_method_does_not_differ_from_itself():
     rng = np.random.default_rng(1)
     results = np.round(360 * (0.9 + 0.01 * rng.standard_normal(12))) / 360
     halves = [[*map(sample, rng.permutation(results).reshape(2, 6))] for _ in range(100)]
-    assert sum(sign_flips(differences(*two)) < 0.05 for two in halves) <= 10
+    assert (
+        sum(compute_sign_flip_p_value(compute_paired_differences(*two)) < 0.05 for two in halves)
+        <= 10
+    )
     assert sum(one.low <= 0 <= one.high for one in (compare_paired(*two) for two in halves)) >= 90
 
 
@@ -132,7 +139,7 @@ def test_without_common_seeds_the_interval_is_welchs():
     told = set()
     for shift in np.linspace(0, 3, 40):
         a, b = RNG.standard_normal(4) + shift, 0.3 * RNG.standard_normal(6)
-        ours = may_be_equal(*(sample(one)._replace(values={}) for one in (a, b)))
+        ours = is_indistinguishable(*(sample(one)._replace(values={}) for one in (a, b)))
         assert ours == (stats.ttest_ind(a, b, equal_var=False).pvalue >= 0.05)
         told.add(ours)
     assert told == {True, False}
@@ -228,8 +235,8 @@ def test_a_few_equal_differences_are_not_significant(tmp_path, seeds, dtype):
     text = (tmp_path / "comparison.md").read_text()
     is_few = seeds < 6
     assert (row["low"] == "") == ("give no interval" in text) == ("**" not in text) == is_few
-    assert may_be_equal(*map(sample, results.values())) == is_few
+    assert is_indistinguishable(*map(sample, results.values())) == is_few
 
 
 def test_the_lower_of_two_fixed_costs_is_the_best_alone():
-    assert not may_be_equal(sample([100, 100]), sample([200, 200]))
+    assert not is_indistinguishable(sample([100, 100]), sample([200, 200]))

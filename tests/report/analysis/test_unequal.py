@@ -14,7 +14,7 @@ from fedlocal.config.components import strategy_of
 from fedlocal.report import write
 from fedlocal.report.analysis.protocols import UNKNOWN, read_protocol
 from fedlocal.report.command import main
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import FinishedRun, read_runs
 from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.runs.results.training_protocol import describe_protocol
@@ -42,7 +42,7 @@ def write_sweep(folder, config=None, choices=None, typed=(), named=False):
 
 
 def build_tables(folder, *compared):
-    return build_paper_tables(report_on(read_runs([folder]), ReportOptions(compared=compared)))
+    return build_paper_tables(build_report(read_runs([folder]), ReportOptions(compared=compared)))
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import numpy as np
 import pandas as pd
 
-from fedlocal.report.figures.client_curves import distribution, draw_clients, has_clients
+from fedlocal.report.figures.client_curves import compute_ecdf, draw_clients, has_client_scores
 from fedlocal.report.runs import FinishedRun, Group
 
 
@@ -14,9 +14,9 @@ def run(folder, **columns) -> FinishedRun:
 
 
 def test_the_worst_come_first():
-    values, shares = distribution(np.array([0.2, 0.1, 0.4]))
+    values, shares = compute_ecdf(np.array([0.2, 0.1, 0.4]))
     assert values.tolist() == [0.1, 0.2, 0.4] and shares.tolist() == [1 / 3, 2 / 3, 1]
-    assert distribution(np.array([0.2, 0.1]), losses=True)[0].tolist() == [0.2, 0.1]
+    assert compute_ecdf(np.array([0.2, 0.1]), losses=True)[0].tolist() == [0.2, 0.1]
 
 
 def test_a_picture_of_accuracies_or_of_losses(tmp_path):
@@ -25,7 +25,7 @@ def test_a_picture_of_accuracies_or_of_losses(tmp_path):
     numbers = run(tmp_path / "c", client=[0], accuracy=[None], loss=[1.0])
     for runs in ((one, tuned), (numbers,)):
         groups = [Group(r.label, {}, (r,)) for r in runs]
-        assert has_clients(groups)
+        assert has_client_scores(groups)
         draw_clients(groups, tmp_path / "clients.png")
         assert (tmp_path / "clients.png").read_bytes().startswith(b"\x89PNG")
-    assert not has_clients([Group("none", {}, (FinishedRun(tmp_path, "", [], {}),))])
+    assert not has_client_scores([Group("none", {}, (FinishedRun(tmp_path, "", [], {}),))])

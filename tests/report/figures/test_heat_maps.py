@@ -4,17 +4,17 @@ import pytest
 from matplotlib.image import imread
 
 from fedlocal.report.figures import lines
-from fedlocal.report.figures.heat_maps import HeatMap, draw_heat, heat_keys, heat_maps
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.figures.heat_maps import HeatMap, choose_heat_map_keys, draw_heat, heat_maps
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.tabular.for_paper import build_paper_tables
 from fedlocal.utils.reading import read_json
 from tests.support.report.folders import run_folder
 
 
 def groups(folder):
-    return groups_of(read_runs([folder]))
+    return group_runs(read_runs([folder]))
 
 
 def values(one):
@@ -43,10 +43,10 @@ def test_a_map_for_each_setting_of_the_other_keys(tmp_path):
             number += 1
     found = groups(tmp_path)
     # More values of another key do not matter where K and H vary.
-    assert heat_keys(found, None) == ("K", "H")
+    assert choose_heat_map_keys(found, None) == ("K", "H")
     maps = heat_maps(found, ("K", "H"), "train_loss")
     assert [one.title for one in maps] == ["alpha = 1", "alpha = 2"]
-    assert heat_keys(found, "alpha, K") == ("partition.alpha", "K")
+    assert choose_heat_map_keys(found, "alpha, K") == ("partition.alpha", "K")
     maps = heat_maps(found, ("partition.alpha", "K"), "train_loss")
     assert [(one.title, one.row_key) for one in maps] == [("H = 5", "alpha"), ("H = 6", "alpha")]
     draw_heat(maps, "train loss", tmp_path / "heat.png")
@@ -57,15 +57,15 @@ def test_else_the_two_that_vary_most(tmp_path):
     grid = [(c, a, b) for c in (2, 3) for a in (1, 2, 3) for b in (0.1, 0.2, 0.3)]
     for number, (clients, alpha, lr) in enumerate(grid):
         run_folder(tmp_path / str(number), f"K={clients}", f"partition.alpha={alpha}", f"lr={lr}")
-    assert heat_keys(groups(tmp_path), None) == ("partition.alpha", "lr")
+    assert choose_heat_map_keys(groups(tmp_path), None) == ("partition.alpha", "lr")
 
 
 def test_one_key_makes_no_map_and_a_wrong_one_is_refused(tmp_path):
     for clients in (2, 3):
         run_folder(tmp_path / str(clients), f"K={clients}", "lr=0.2")
-    assert heat_keys(groups(tmp_path), None) is None
+    assert choose_heat_map_keys(groups(tmp_path), None) is None
     with pytest.raises(ValueError, match=r"--heat must be two of the keys .*got 'K,lr'.*are K$"):
-        heat_keys(groups(tmp_path), "K,lr")
+        choose_heat_map_keys(groups(tmp_path), "K,lr")
 
 
 def test_a_seed_that_diverged_is_said_and_not_left_out(tmp_path):
@@ -82,14 +82,14 @@ def test_a_search_over_real_numbers_is_no_heat_map(tmp_path):
     for number in range(41):
         run_folder(tmp_path / f"runs/{number}", f"lr={number + 0.5}", f"partition.alpha={number}")
     read = read_runs([tmp_path])
-    report = report_on(read, ReportOptions())
+    report = build_report(read, ReportOptions())
     assert report.heat is None
     assert report.notes == [
         "1 heat maps of 41 x 41 over lr, partition.alpha are too many to look at; at most 40 of"
         " 40 x 40 are drawn"
     ]
     with pytest.raises(ValueError, match="heat maps of 41 x 41"):
-        report_on(read, ReportOptions(heat="lr,alpha"))
+        build_report(read, ReportOptions(heat="lr,alpha"))
 
 
 def test_a_very_large_picture_has_fewer_pixels(tmp_path, monkeypatch):
@@ -107,7 +107,7 @@ def test_the_path_of_an_option_is_no_further_key(tmp_path):
         folder = run_folder(tmp_path / str(number), f"H={steps}", target, choices={"loss": loss})
         given = {"overrides": [f"H={steps}", f"loss={loss}", target]}
         (folder / "summary.json").write_text(json.dumps(read_json(folder / "summary.json") | given))
-    found = report_on(read_runs([tmp_path]), ReportOptions())
+    found = build_report(read_runs([tmp_path]), ReportOptions())
     assert found.heat is not None and not found.notes
     (heat,) = heat_maps(found.groups, found.heat, "test_accuracy")
     assert (heat.title, len(heat.rows) * len(heat.columns)) == ("", 6)

@@ -12,7 +12,7 @@ from fedlocal.report.figures import panels
 from fedlocal.report.figures.lines import Design
 from fedlocal.report.figures.panels import Curve, Plot, draw_groups
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from tests.support.report.folders import amended, run_folder
 
 SETTINGS = [
@@ -177,7 +177,7 @@ def test_every_value_of_a_setting_is_marked(tmp_path, monkeypatch):
     for steps in (5, 20):
         run_folder(tmp_path / str(steps), f"H={steps}")
     for axis in ("rounds", "H"):
-        draw_groups(groups_of(read_runs([tmp_path])), tmp_path / "f.svg", "train_loss", axis)
+        draw_groups(group_runs(read_runs([tmp_path])), tmp_path / "f.svg", "train_loss", axis)
     assert [figure.axes[0].get_lines()[0].get_marker() for figure in drawn] == ["o", "."]
     assert [figure.axes[0].get_lines()[0].get_markevery() for figure in drawn] == [(0, 1), None]
 
@@ -202,7 +202,7 @@ def test_a_run_that_missed_its_target_has_no_cost(tmp_path, stop, steps):
     config = {"goal": {"metric": "test_accuracy", "target": 0.9, "stop": stop}}
     run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7), config=config)
     run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9), config=config)
-    groups = groups_of(read_runs([tmp_path]))
+    groups = group_runs(read_runs([tmp_path]))
     plot = panels.plot_of(groups, "local_steps", "K")
     assert plot.curves[0].series.mean == pytest.approx(steps, nan_ok=True)
     assert ("missed its target" in plot.note) == stop
@@ -220,5 +220,5 @@ def test_a_run_that_ended_far_from_its_budget_has_no_cost(tmp_path):
     budget = {"column": "local_steps", "limit": 30}
     amended(run_folder(tmp_path / "0", "K=1", accuracies=(0.5, 0.6, 0.7)), cost_budget=budget)
     amended(run_folder(tmp_path / "1", "K=4", accuracies=(0.5, 0.9)), cost_budget=budget)
-    plot = panels.plot_of(groups_of(read_runs([tmp_path])), "local_steps", "K")
+    plot = panels.plot_of(group_runs(read_runs([tmp_path])), "local_steps", "K")
     assert plot.curves[0].series.mean == pytest.approx([30, nan], nan_ok=True)

@@ -1,13 +1,13 @@
 import json
 
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from tests.support.report.folders import run_folder
 
 
 def members(folder):
-    groups = groups_of(read_runs([folder]))
+    groups = group_runs(read_runs([folder]))
     return {group.label: [run.label for run in group.runs] for group in groups}
 
 
@@ -72,9 +72,9 @@ def test_a_mean_over_runs_of_different_code_is_said(tmp_path):
         run = run_folder(tmp_path / str(seed), f"seed={seed}")
         summary = json.loads((run / "summary.json").read_text())
         (run / "summary.json").write_text(json.dumps(summary | {"code_sha256": "abc"}))
-    assert report_on(read_runs([tmp_path]), ReportOptions()).unequal == []
+    assert build_report(read_runs([tmp_path]), ReportOptions()).unequal == []
     (run / "summary.json").write_text(json.dumps(summary | {"code_sha256": "def"}))
-    (note,) = report_on(read_runs([tmp_path]), ReportOptions()).unequal
+    (note,) = build_report(read_runs([tmp_path]), ReportOptions()).unequal
     assert note == "these are means over runs of different code: all seeds"
 
 
@@ -82,5 +82,5 @@ def test_a_method_with_a_step_size_of_its_own_is_shown_with_it(tmp_path):
     own = {"strategy": {"_target_": "strategies.diloco", "lr": 0.001}}
     run_folder(tmp_path / "0", "lr=0.3", choices={"strategy": "diloco"}, config=own)
     run_folder(tmp_path / "1", "lr=0.3")
-    settings = [group.settings["lr"] for group in groups_of(read_runs([tmp_path]))]
+    settings = [group.settings["lr"] for group in group_runs(read_runs([tmp_path]))]
     assert settings == ["0.001", "0.3"]

@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.printing import PLAIN, spellings
-from fedlocal.report.tabular.paper_table import paper_table, setting_columns
+from fedlocal.report.printing import PLAIN, read_strategy_spellings
+from fedlocal.report.tabular.paper_table import build_setting_columns, paper_table
 from tests.support.report.folders import amended, cells, method_folder, run_folder
 from tests.support.strategies_in_conf import FILES
 
@@ -105,7 +105,7 @@ def test_a_label_of_nothing_is_refused(sweep, capsys, label, words):
 
 
 def test_every_method_has_its_spelling():
-    assert {*spellings()} == {*FILES} - {"own"}
+    assert {*read_strategy_spellings()} == {*FILES} - {"own"}
 
 
 def test_the_best_values_of_a_run_are_in_its_summary(sweep):
@@ -172,5 +172,5 @@ def test_a_variant_of_fedopt_has_its_own_name():
     rows = [
         {"strategy": s, "strategy.optimiser": o} for s, o in (("fedavg", ""), ("fedopt", "yogi"))
     ]
-    (column,) = setting_columns(rows, [*rows[0]], PLAIN)
+    (column,) = build_setting_columns(rows, [*rows[0]], PLAIN)
     assert column.texts == ["FedAvg", "FedYogi"]

@@ -5,15 +5,15 @@ import pandas as pd
 import pytest
 
 from fedlocal.report.command import main as report
-from fedlocal.report.figures.heat_maps import default_metric
+from fedlocal.report.figures.heat_maps import choose_default_metric
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
+from fedlocal.report.selection.groups import group_runs
 from fedlocal.report.show import print_rows, show_rounds
 from fedlocal.report.tabular.tables import (
     format_table,
     means,
-    tabulate,
     tabulate_groups,
+    tabulate_runs,
     to_latex,
     to_markdown,
 )
@@ -21,7 +21,7 @@ from tests.support.report.folders import run_folder
 
 
 def read_groups(folder):
-    return format_table(tabulate_groups(groups_of(read_runs([folder])))).to_dict("records")
+    return format_table(tabulate_groups(group_runs(read_runs([folder])))).to_dict("records")
 
 
 def test_groups_have_means_deviations_and_their_seeds(tmp_path):
@@ -89,10 +89,10 @@ def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, c
             columns={"local_loss": (1.0, 0.5)},
         )  # fmt: skip
     runs = read_runs([tmp_path])
-    assert tabulate(runs)["local_loss"].tolist() == [0.5, 0.5]
+    assert tabulate_runs(runs)["local_loss"].tolist() == [0.5, 0.5]
     (row,) = read_groups(tmp_path)
     assert row["local_loss"] == "0.5" and "train_loss" not in row
-    assert default_metric(groups_of(runs)) == "local_loss"
+    assert choose_default_metric(group_runs(runs)) == "local_loss"
     show_rounds(runs[0].history)
     head, first, last = capsys.readouterr().out.splitlines()
     assert "local loss" in head and "train loss" not in head
@@ -100,8 +100,8 @@ def test_the_clients_loss_stands_where_nobody_could_evaluate_a_model(tmp_path, c
     # One run with an evaluation, and the table is that of evaluations.
     run_folder(tmp_path / "here", "K=3")
     runs = read_runs([tmp_path])
-    assert "local_loss" not in tabulate(runs)
-    assert default_metric(groups_of(runs)) == "test_accuracy"
+    assert "local_loss" not in tabulate_runs(runs)
+    assert choose_default_metric(group_runs(runs)) == "test_accuracy"
 
 
 def test_a_narrow_terminal_shows_all_columns_in_several_tables(tmp_path, monkeypatch, capsys):

@@ -1,9 +1,9 @@
 import numpy as np
 
-from fedlocal.report.figures.graphs import graphs_of
+from fedlocal.report.figures.graphs import rebuild_graphs
 from fedlocal.report.runs import read_runs
-from fedlocal.report.selection.groups import groups_of
-from fedlocal.report.webpage.partition_summary import MAX_CLIENTS, summarise_partitions
+from fedlocal.report.selection.groups import group_runs
+from fedlocal.report.webpage.partition_summary import MAX_CLIENTS, summarize_partitions
 from partitions import Partition
 from tests.support.report.folders import run_folder
 
@@ -13,13 +13,13 @@ def strategy(name, graph, **more):
 
 
 def graphs(folder):
-    return graphs_of(groups_of(read_runs([folder])))
+    return rebuild_graphs(group_runs(read_runs([folder])))
 
 
 def test_counts_of_classes_and_shares_of_examples(tmp_path):
     held = Partition([[0, 1, 2, 3], [3, 4]])
     run_folder(tmp_path / "0", "K=2", partition=held, labels=[0, 0, 1, 1, 1])
-    (one,) = summarise_partitions(read_runs([tmp_path])).values()
+    (one,) = summarize_partitions(read_runs([tmp_path])).values()
     assert one.counts.tolist() == [[2, 2], [0, 2]]
     # A quarter of what client 0 holds is at client 1, and half the other way.
     assert one.shared is not None and one.shared.tolist() == [[1, 0.25], [0.5, 1]]
@@ -28,7 +28,7 @@ def test_counts_of_classes_and_shares_of_examples(tmp_path):
 
 def test_without_copies_there_is_nothing_shared(tmp_path):
     run_folder(tmp_path / "0", "K=2", partition=Partition([[0], [1]]), labels=[0, 1])
-    (one,) = summarise_partitions(read_runs([tmp_path])).values()
+    (one,) = summarize_partitions(read_runs([tmp_path])).values()
     assert one.shared is None
 
 
@@ -39,14 +39,14 @@ def test_each_partition_once_named_by_what_it_depends_on(tmp_path):
             tmp_path / str(number), f"K={clients}", f"lr={lr}", partition=held, labels=[0, 1, 2]
         )
     run_folder(tmp_path / "none", "K=9")
-    found = summarise_partitions(read_runs([tmp_path])).values()
+    found = summarize_partitions(read_runs([tmp_path])).values()
     assert [one.label for one in found] == ["K=2", "K=3"]
 
 
 def test_many_clients_are_thinned_and_it_is_said(tmp_path):
     held = Partition([[client, client + 1] for client in range(1000)])
     run_folder(tmp_path / "0", "K=1000", partition=held, labels=[0, 1] * 501)
-    (one,) = summarise_partitions(read_runs([tmp_path])).values()
+    (one,) = summarize_partitions(read_runs([tmp_path])).values()
     assert len(one.clients) == MAX_CLIENTS and one.clients[1] == 10
     assert one.counts.shape == (100, 2)
     assert one.shared is not None and one.shared.shape == (100, 100)

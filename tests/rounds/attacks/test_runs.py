@@ -11,7 +11,7 @@ import fedlocal
 from fedlocal.rounds.attacks import ALIE, Gaussian, LabelFlip, Mimic, MinMax, SignFlip
 from fedlocal.rounds.extensions.attack import ByzantineAttack
 from fedlocal.rounds.extensions.faults import DropOut
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.checkpoints.checkpoint import from_plain, to_plain
 from fedlocal.runtime import Loop, Vmapped
@@ -49,7 +49,7 @@ def test_runtimes_and_a_resume(attack):
     assert largest_difference(end, final(simulation(None))) > 1e-4
     for other in (Loop(), Vmapped(2)):
         assert largest_difference(end, final(simulation(attack, other))) < 1e-12
-    stored = from_plain(to_plain(advanced(sim, initial_state(sim), 2)))
+    stored = from_plain(to_plain(advanced(sim, init_run_state(sim), 2)))
     assert largest_difference(end, advanced(sim, stored, 2)) == 0
 
 
@@ -89,7 +89,7 @@ def test_attackers_rest_where_nobody_reads_what_they_train(attack):
     for strategy, resting in methods.items():
         given = attack, reading(attack)
         at_work, everyone = (simulation(one, strategy=strategy) for one in given)
-        state = initial_state(at_work)
+        state = init_run_state(at_work)
         plan = plan_round(at_work, state)
         members = at_work.find(ByzantineAttack).train(at_work, state, plan).members
         assert set(plan.members) - set(members) == resting & set(plan.members)
@@ -102,7 +102,7 @@ def test_an_attacker_sends_what_the_uplink_can_carry():
     strategy = replace(LOCAL_SGD, uplink=TopK(0.1))
     sim = simulation(SignFlip((1,), scale=2), strategy=strategy, participation=1)
     honest, attacked = (
-        advanced(one, initial_state(one), 1).server.anchor[0] - one.start
+        advanced(one, init_run_state(one), 1).server.anchor[0] - one.start
         for one in (simulation(None, strategy=strategy, participation=1), sim)
     )
     # The five sent updates are mixed alike; of client 1's three times as much is missing.

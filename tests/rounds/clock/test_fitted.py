@@ -10,7 +10,7 @@ from torch import nn
 
 import fedlocal
 import strategies
-from fedlocal.flower.node import partitions_of
+from fedlocal.flower.node import map_clients_to_partitions
 from fedlocal.rounds.clock.workload import _find_sites, count_load, read_workload
 from fedlocal.slots.compress import QSGD, TopK
 from tests.support.fitted_clocks import write_clock_for
@@ -86,7 +86,7 @@ def test_the_busiest_process_counts_and_only_ranks_overlap(file, runtime, strate
 def test_clients_are_at_the_sites_of_a_deployment():
     for count, sites in [(5, 2), (7, 3), (4, 4), (2, 3)]:
         assert np.array_equal(
-            _find_sites(np.arange(count), count, sites), partitions_of(count, sites)
+            _find_sites(np.arange(count), count, sites), map_clients_to_partitions(count, sites)
         )
 
 

@@ -14,7 +14,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.held_out import hold_out
 from fedlocal.objective.metrics import MacroF1
 from fedlocal.objective.options import ModelOptions
-from fedlocal.rounds.client_columns import tenth
+from fedlocal.rounds.client_columns import average_extreme_decile
 from fedlocal.rounds.evaluations.scoring import Evaluate
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run
@@ -211,5 +211,5 @@ def test_test_examples_that_cannot_be_used(given, reason):
 
 def test_tenths_are_means_of_a_tenth_of_the_clients():
     accuracies = np.random.default_rng(0).permutation(25) / 25
-    assert tenth(accuracies) == pytest.approx((0 + 1) / 50)
-    assert tenth(accuracies, best=True) == pytest.approx((23 + 24) / 50)
+    assert average_extreme_decile(accuracies) == pytest.approx((0 + 1) / 50)
+    assert average_extreme_decile(accuracies, best=True) == pytest.approx((23 + 24) / 50)

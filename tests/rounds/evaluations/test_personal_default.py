@@ -9,7 +9,7 @@ from fedlocal.config.compose import compose
 from fedlocal.config.errors import ConfigError
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.callbacks.progress_bar import status
-from fedlocal.runs.results.run_result import result_of
+from fedlocal.runs.results.run_result import build_run_result
 from fedlocal.runs.slot_trainer import run
 from fedlocal.slots.mixing import Median
 
@@ -59,7 +59,7 @@ def test_what_is_measured_by_default(overrides, clients, metric):
 def test_the_clients_have_the_accuracy_of_their_own_models():
     sim = simulation(f"{HEAD} {CLIENTS} goal.patience=9")
     progress = run(sim, initial_progress(sim))
-    result, row = result_of(sim, progress), progress.history[-1]
+    result, row = build_run_result(sim, progress), progress.history[-1]
     x, y, held = sim.client_test
     own, shared = [], []
     with torch.no_grad():

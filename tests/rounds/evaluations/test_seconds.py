@@ -8,10 +8,10 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import fedlocal
-from fedlocal.report.show import time_spent
+from fedlocal.report.show import format_time_spent
 from fedlocal.rounds import in_flight, receivers, single_round, synchronous
 from fedlocal.rounds.evaluations.scoring import Evaluate
-from fedlocal.rounds.metrics import is_due
+from fedlocal.rounds.metrics import is_evaluation_due
 from fedlocal.rounds.progress import Progress
 from fedlocal.runs.callbacks.progress_checks import Duration
 from fedlocal.utils import device
@@ -84,9 +84,9 @@ def test_clients_are_evaluated_once_a_round(monkeypatch):
 
 def test_a_run_of_an_earlier_version_has_no_parts():
     parts = {"training_seconds": 50.04, "evaluation_seconds": 9.0, "other_seconds": 0.96}
-    shown = time_spent({"wall_seconds": 60.0, **parts})
+    shown = format_time_spent({"wall_seconds": 60.0, **parts})
     assert shown == "  60.0 s (training 50.0, evaluation 9.0, other 1.0)"
-    assert time_spent({"wall_seconds": 60.0}) == ""
+    assert format_time_spent({"wall_seconds": 60.0}) == ""
 
 
 def told(capsys, rounds, every, first, each, evaluation, until=20) -> str:
@@ -134,7 +134,7 @@ def test_a_run_of_many_rounds_does_not_wait_for_its_first_evaluation(capsys):
 def test_evaluations_are_counted_as_they_are_due(every, rounds):
     schedule, run = Evaluate(every=every), SimpleNamespace(rounds=rounds)
     for after, until in ((0, rounds), (2, rounds), (1, 4)):
-        due = sum(is_due(schedule, done, rounds) for done in range(after + 1, until + 1))
+        due = sum(is_evaluation_due(schedule, done, rounds) for done in range(after + 1, until + 1))
         assert Duration(schedule)._evaluations(run, after, until) == due
 
 

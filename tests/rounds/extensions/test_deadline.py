@@ -9,7 +9,7 @@ import pytest
 
 from fedlocal import Clock, DropOut
 from fedlocal.rounds.extensions.deadline import Deadline
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.slots import Timing
 from fedlocal.slots.compress import ErrorFeedback, TopK
@@ -202,7 +202,7 @@ def test_a_pickled_run_goes_on_to_the_same_bits(late):
     slow = Clock("exponential", (0.01, 0.03), spread=0.5)
     strategy = local_sgd(0.1, 4, momentum=0.9)
     sim = with_options(simulation(strategy, rounds=6), clock=slow, deadline=Deadline(0.19, late))
-    straight, resumed, kept = initial_state(sim), initial_state(sim), 0
+    straight, resumed, kept = init_run_state(sim), init_run_state(sim), 0
     for _ in range(6):
         straight = advance(sim, straight)[0]
         resumed = pickle.loads(pickle.dumps(advance(sim, resumed)[0]))

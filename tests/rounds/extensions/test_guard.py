@@ -9,7 +9,7 @@ import torch
 
 import fedlocal
 from fedlocal import DropOut, Evaluate
-from fedlocal.rounds.extensions.guard import Guard, bad_updates, is_finite
+from fedlocal.rounds.extensions.guard import Guard, find_bad_updates, is_finite
 from fedlocal.rounds.progress import initial_progress
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.slot_trainer import run
@@ -225,7 +225,13 @@ def test_reports_of_slots_are_checked_too():
     _, answers = sim.population.train(sim, state, plan_round(sim, state))
     uploads = answers.uploads
     next(leaves(uploads.inner))[1, 0] = np.inf
-    assert bad_updates(sim, uploads, answers.noise).tolist() == [False, True, False, False, False]
+    assert find_bad_updates(sim, uploads, answers.noise).tolist() == [
+        False,
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,14 @@ from hypothesis import strategies as st
 
 from fedlocal.objective import precision
 from fedlocal.rounds.messages import packing
-from fedlocal.rounds.messages.packing import Header, dense_layout, each_nbytes, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import (
+    Header,
+    build_dense_layout,
+    count_bytes_per_message,
+    nbytes,
+    pack,
+    unpack,
+)
 from fedlocal.slots import Field, OptionalField
 from fedlocal.slots.compress import QSGD, Identity, Natural, TernGrad, TopK
 from fedlocal.vectors.trees import stack, tree_map
@@ -34,7 +41,7 @@ def test_every_message_survives_the_trip(compressor, dtype):
         message, state = compressor.encode(v, state, noise)
         data = pack(HEADER, message, layout, dtype)
         one = tree_map(lambda t: t.unsqueeze(0), message)
-        assert [len(data)] == each_nbytes(one, layout, dtype, 1).tolist()
+        assert [len(data)] == count_bytes_per_message(one, layout, dtype, 1).tolist()
         header, arrived = unpack(data, layout, dtype)
         assert header == HEADER
         assert type(arrived) is type(message)
@@ -58,7 +65,7 @@ def test_rows_of_messages_keep_their_values_and_dtypes(compressor):
     rows = stack(messages)
     layout = compressor.layout(SIZE)
     data = packing.pack_rows(rows, layout, dtype, 3)
-    assert len(data) <= (each_nbytes(rows, layout, dtype, 3) - packing.OVERHEAD).sum()
+    assert len(data) <= (count_bytes_per_message(rows, layout, dtype, 3) - packing.OVERHEAD).sum()
     arrived = packing.unpack_rows(memoryview(data), layout, messages[0], dtype, 3)
     torch.testing.assert_close(arrived, rows, rtol=0, atol=0)
 
@@ -103,7 +110,7 @@ def test_floats_keep_their_bits(dtype, values):
 
 def test_a_tree_of_tensors_in_full():
     tree = (normals(3), ((), normals(2, 4)), torch.tensor(2.5).double())
-    layout = dense_layout(tree)
+    layout = build_dense_layout(tree)
     assert layout == (Field(3), ((), Field(8)), Field(1))
     header, back = unpack(pack(HEADER, tree, layout, torch.float64), layout, torch.float64)
     assert header == HEADER
@@ -229,7 +236,7 @@ def test_an_optional_part_travels_where_its_flag_is_set(outer, inner, length):
     data = pack(HEADER, message, OPTIONAL, torch.float32)
     assert len(data) == 32 + length
     both = tree_map(lambda t: torch.stack([t, t]), message)
-    assert each_nbytes(both, OPTIONAL, torch.float32, 2).tolist() == [32 + length] * 2
+    assert count_bytes_per_message(both, OPTIONAL, torch.float32, 2).tolist() == [32 + length] * 2
     _, back = unpack(data, OPTIONAL, torch.float32)
     wanted = (message[0], OptionalField(message[1].flag, message[1].body))
     if not outer:
@@ -249,7 +256,7 @@ def test_lengths_that_no_flags_explain():
 
 def test_each_message_has_its_own_length():
     both = tree_map(lambda *t: torch.stack(t), optional(0, 0), optional(1, 1), optional(1, 0))
-    assert each_nbytes(both, OPTIONAL, torch.float32, 3).tolist() == [37, 53, 50]
+    assert count_bytes_per_message(both, OPTIONAL, torch.float32, 3).tolist() == [37, 53, 50]
 
 
 def test_every_dtype_of_a_run_has_a_code():

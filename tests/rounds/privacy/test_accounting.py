@@ -7,7 +7,7 @@ from fedlocal.rounds.privacy.accounting import (
     FixedSizeCohorts,
     KnownCohorts,
     PoissonCohorts,
-    noise_for,
+    calibrate_noise,
 )
 from tests.support.rounds.closed_form_epsilon import gaussian_epsilon
 
@@ -80,13 +80,13 @@ def test_rounds_within_a_budget():
 
 
 def test_noise_for_an_epsilon():
-    noise = noise_for(8.0, POISSON, DELTA, 100)
+    noise = calibrate_noise(8.0, POISSON, DELTA, 100)
     assert noise == pytest.approx(0.6435, abs=1.1e-4)
     assert Account(POISSON, noise, DELTA).epsilon(100) <= 8
     with pytest.raises(ValueError, match="would need less noise than"):
-        noise_for(1e7, POISSON, DELTA, 100)
+        calibrate_noise(1e7, POISSON, DELTA, 100)
     with pytest.raises(ValueError, match="no usable noise level reaches this epsilon"):
-        noise_for(1e-9, POISSON, DELTA, 100)
+        calibrate_noise(1e-9, POISSON, DELTA, 100)
 
 
 def test_without_noise_there_is_no_epsilon():

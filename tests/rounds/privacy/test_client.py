@@ -14,7 +14,7 @@ from fedlocal.rounds.privacy import ClientPrivacy
 from fedlocal.rounds.privacy.accounting import Account, PoissonCohorts
 from fedlocal.slots import Round, Updates
 from fedlocal.slots.mixing import AdaptivelyClippedMean, MeanOfNoisyChanges, Median, PrivateMean
-from fedlocal.slots.mixing.private import clipped_sum
+from fedlocal.slots.mixing.private import sum_clipped_rows
 from fedlocal.slots.sampling import (
     Importance,
     Oort,
@@ -45,7 +45,7 @@ def info_of(round_index: int = 0, seed: int = 0, count: int = 3) -> Round:
 def test_the_worked_example():
     mean = PrivateMean(clip=2, noise=0, expected=3, num_clients=30)
     released, _ = mean.screen((), Updates(ROWS), info_of())
-    np.testing.assert_allclose(clipped_sum(ROWS, 2), [0.8, 2.4])
+    np.testing.assert_allclose(sum_clipped_rows(ROWS, 2), [0.8, 2.4])
     np.testing.assert_allclose(released.changes, [[0.8 / 3, 0.8]])
 
 
@@ -101,9 +101,9 @@ def test_a_round_with_too_little_noise_of_clients_changes_nothing():
 def test_one_client_moves_the_sum_by_no_more_than_the_clip():
     rows = torch.tensor([[1e30, 0.0], [float("nan"), 1.0], [float("inf"), 0.0]])
     for row in rows:
-        assert clipped_sum(torch.stack([row, rows[0]]), 2).norm() <= 4 * (1 + 1e-6)
-    assert clipped_sum(rows[1:], 2).tolist() == [0, 0]
-    assert clipped_sum(rows[:0], 2).tolist() == [0, 0]
+        assert sum_clipped_rows(torch.stack([row, rows[0]]), 2).norm() <= 4 * (1 + 1e-6)
+    assert sum_clipped_rows(rows[1:], 2).tolist() == [0, 0]
+    assert sum_clipped_rows(rows[:0], 2).tolist() == [0, 0]
 
 
 def test_what_components_know_of_a_round_is_the_same_for_any_cohort():

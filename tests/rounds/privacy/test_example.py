@@ -20,7 +20,7 @@ from fedlocal.objective.steps.private_gradients import PrivateGradients
 from fedlocal.rounds.extensions.availability import Markov
 from fedlocal.rounds.population import InProcess
 from fedlocal.rounds.privacy import ExamplePrivacy
-from fedlocal.rounds.privacy.checks import why_not_resumed
+from fedlocal.rounds.privacy.checks import find_resume_obstacle
 from fedlocal.rounds.privacy.example import LocalBatches
 from fedlocal.rounds.privacy.tally import Tally
 from fedlocal.runtime import Loop, Vmapped
@@ -258,12 +258,12 @@ def test_a_run_goes_on_after_an_interruption(tmp_path):
 
 def test_a_round_is_not_repeated_with_another_result():
     run = cast(Any, SimpleNamespace(account=object(), population=InProcess()))
-    assert why_not_resumed(run, "1.0", "1.0") == ""
-    assert "fedlocal 1.1 may compute it differently" in why_not_resumed(run, "1.0", "1.1")
+    assert find_resume_obstacle(run, "1.0", "1.0") == ""
+    assert "fedlocal 1.1 may compute it differently" in find_resume_obstacle(run, "1.0", "1.1")
     run.population = object()
-    assert "other nodes may answer" in why_not_resumed(run, "1.0", "1.0")
+    assert "other nodes may answer" in find_resume_obstacle(run, "1.0", "1.0")
     run.account = None
-    assert why_not_resumed(run, "1.0", "1.1") == ""
+    assert find_resume_obstacle(run, "1.0", "1.1") == ""
 
 
 def test_goal_and_calibration():

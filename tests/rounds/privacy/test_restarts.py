@@ -16,13 +16,13 @@ from fedlocal.config.build import build
 from fedlocal.config.compose import compose
 from fedlocal.jobs.provenance import load_origin, save_origin
 from fedlocal.report.runs import read_rows
-from fedlocal.rounds.cohort import work_of
+from fedlocal.rounds.cohort import build_cohort_work
 from fedlocal.rounds.extensions.server_training import of_server
 from fedlocal.rounds.ledger import load_ledger
-from fedlocal.rounds.privacy.checks import why_not_resumed
-from fedlocal.rounds.privacy.restarts import Restart, can_restart, restarted
+from fedlocal.rounds.privacy.checks import find_resume_obstacle
+from fedlocal.rounds.privacy.restarts import Restart, apply_restarts, can_restart
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.synchronous import plan_round
 from fedlocal.runs.callbacks import StopAtSignal
 from fedlocal.runs.checkpoints import private_resume
@@ -274,20 +274,22 @@ def test_a_mechanism_of_the_user_is_refused():
     sim = simulation(PRIVATE_RUNS["client"])
     own = replace(sim, strategy=replace(sim.strategy, mixing=Mine()))
     assert can_restart(sim) and not can_restart(own)
-    assert "a custom mechanism" in why_not_resumed(own, "0.4.0", "0.5.0", False)
+    assert "a custom mechanism" in find_resume_obstacle(own, "0.4.0", "0.5.0", False)
 
 
 def test_cohorts_batches_and_the_noise_of_steps_are_drawn_anew():
     server = "mixing=fltrust mixing.root_examples=20 dataset.validation_fraction=0.2"
     sim = simulation(f"{PRIVATE_RUNS['example']} {server}")
     again, states = (
-        restarted(sim, AT_4),
-        [initial_state(sim)._replace(round_index=t) for t in range(4, 8)],
+        apply_restarts(sim, AT_4),
+        [init_run_state(sim)._replace(round_index=t) for t in range(4, 8)],
     )
     old, new = ([plan_round(each, state) for state in states] for each in (sim, again))
     assert [plan.members.tolist() for plan in old] != [plan.members.tolist() for plan in new]
     plan = old[0]._replace(members=np.array([0]), steps=np.array([2]))
-    works = [work_of(each, plan) for each in (sim, again, of_server(sim), of_server(again))]
+    works = [
+        build_cohort_work(each, plan) for each in (sim, again, of_server(sim), of_server(again))
+    ]
     assert len({key for work in works for key in work.keys.ravel()}) == 8
     assert len({work.indices[0].tobytes() for work in works}) == 4
 
@@ -300,14 +302,14 @@ def test_no_noise_of_the_server_has_the_first_seed(settings, monkeypatch):
         seeds.append(seed)
         return generator(seed, *stream)
 
-    sim = restarted(simulation(f"privacy=client {settings}"), [Restart(0, 4, "0.5.0")])
+    sim = apply_restarts(simulation(f"privacy=client {settings}"), [Restart(0, 4, "0.5.0")])
     monkeypatch.setattr(private, "generator", recorded)
     run(replace(sim, rounds=2), initial_progress(sim))
     assert len(seeds) >= 2 and sim.seed not in seeds
 
 
 def test_cohorts_of_one_size_compose_the_rounds_of_both_attempts():
-    sim = restarted(
+    sim = apply_restarts(
         simulation("privacy=client privacy.noise=8 participation=0.17 sampling=uniform"), AT_4
     )
     assert sim.account is not None

@@ -11,7 +11,7 @@ import pytest
 from rich.console import Console
 
 from fedlocal.runs.callbacks import progress_bar
-from fedlocal.runs.callbacks.progress_bar import progress_display
+from fedlocal.runs.callbacks.progress_bar import create_progress_display
 
 ROW = {
     "round": 1,
@@ -30,7 +30,7 @@ def shown(terminal: bool, width: int = 100, name: str = NAME, **changes) -> str:
     """All that a bar of two rounds writes while one of them ends."""
     screen = StringIO()
     console = Console(file=screen, force_terminal=terminal, width=width, color_system=None)
-    bar = progress_display(name, console)
+    bar = create_progress_display(name, console)
     bar.on_start(SimpleNamespace(round=0, rounds=2, row={}))
     after = SimpleNamespace(round=1, rounds=2, row=ROW | changes)
     bar.on_round(after)
@@ -53,7 +53,7 @@ def test_what_was_not_evaluated_is_left_out():
 def test_a_log_has_a_line_for_rounds_that_take_long(monkeypatch, capsys):
     now = iter([0, 3, 11, 12, 1000, 1011, 1021, 2000])
     monkeypatch.setattr(progress_bar, "monotonic", lambda: next(now))
-    log = progress_display("K=4" + 80 * "x", Console(file=StringIO(), force_terminal=False))
+    log = create_progress_display("K=4" + 80 * "x", Console(file=StringIO(), force_terminal=False))
     log.on_start(SimpleNamespace(round=0, rounds=7, row={}))
     for number in range(1, 8):
         log.on_round(SimpleNamespace(round=number, rounds=7, row=ROW, is_finished=number == 7))
@@ -65,7 +65,7 @@ def test_a_log_has_a_line_for_rounds_that_take_long(monkeypatch, capsys):
 
 def test_a_log_says_that_the_first_round_is_under_way(monkeypatch, capsys):
     monkeypatch.setattr(progress_bar, "QUIET", 0.01)
-    log = progress_display("K=4", Console(file=StringIO(), force_terminal=False))
+    log = create_progress_display("K=4", Console(file=StringIO(), force_terminal=False))
     log.on_start(SimpleNamespace(round=0, rounds=7, row={}))
     log._shown._waiting.join()
     assert capsys.readouterr().out == "K=4  a round is in progress\n"
@@ -89,7 +89,7 @@ def test_a_run_goes_on_without_a_display_that_fails():
         def write(self, text):
             raise OSError("the terminal is gone")
 
-    display = progress_display("K=4", Console(file=Closed(), force_terminal=True))
+    display = create_progress_display("K=4", Console(file=Closed(), force_terminal=True))
     run = SimpleNamespace(round=0, rounds=2, row={})
     with pytest.warns(UserWarning, match="the progress is not shown: .*the terminal is gone"):
         display.on_start(run)

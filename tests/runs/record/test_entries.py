@@ -16,7 +16,7 @@ from omegaconf import OmegaConf
 from torch import nn
 
 import fedlocal
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 from fedlocal.runs.record.code import digest_code
 from fedlocal.runs.record.layers import describe_network
@@ -107,7 +107,7 @@ def test_other_layers_only_warn_after_an_upgrade_of_their_library(here, caplog):
 
 def test_a_report_compares_results_from_python(here):
     def list_notes():
-        notes = report_on(read_runs([here]), ReportOptions()).unequal
+        notes = build_report(read_runs([here]), ReportOptions()).unequal
         return [note for note in notes if "pool" in note]
 
     train(fedavg(0.1, 1), seed=0, resume="0").save("0")

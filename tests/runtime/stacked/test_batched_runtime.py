@@ -13,7 +13,7 @@ from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import in_turns
+from fedlocal.runtime.stacked.scheduling import run_in_lockstep
 from fedlocal.runtime.stacked.varying_numbers import split, with_values
 from fedlocal.runtime.vmapped import VmappedRunner
 from fedlocal.slots import Correction, Timing
@@ -187,7 +187,7 @@ def test_an_error_of_a_run_is_its_own_and_spares_the_other_runs():
             errors.append(error)
             return None
 
-    states = in_turns([partial(guarded, sim) for sim in sims], SweepBatcher().train)
+    states = run_in_lockstep([partial(guarded, sim) for sim in sims], SweepBatcher().train)
     assert [state is None for state in states] == [False, False, True, True]
     assert len(errors) == 2 and all("no_such_attribute" in str(error) for error in errors)
 
@@ -206,7 +206,7 @@ def test_an_error_in_a_batch_is_raised_in_each_of_its_runs(monkeypatch):
             run(sim, initial_progress(sim))
         ended.append(sim.seed)
 
-    in_turns([partial(guarded, sim) for sim in sims], SweepBatcher().train)
+    run_in_lockstep([partial(guarded, sim) for sim in sims], SweepBatcher().train)
     assert ended == [1, 2]
 
 

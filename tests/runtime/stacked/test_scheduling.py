@@ -3,13 +3,13 @@ from functools import partial
 
 import pytest
 
-from fedlocal.runtime.stacked.scheduling import ask, in_turns
+from fedlocal.runtime.stacked.scheduling import run_in_lockstep, submit_and_wait
 
 SETTING = ContextVar("setting", default="of nobody")
 
 
 def asks(name, times):
-    return [ask((name, turn)) for turn in range(times)]
+    return [submit_and_wait((name, turn)) for turn in range(times)]
 
 
 def echo(questions):
@@ -23,7 +23,7 @@ def test_questions_of_all_that_still_run_are_answered_together():
         asked.append(questions)
         return echo(questions)
 
-    results = in_turns(
+    results = run_in_lockstep(
         [partial(asks, "a", 3), partial(asks, "b", 0), partial(asks, "c", 2)], answer
     )
     assert results == [["a0", "a1", "a2"], [], ["c0", "c1"]]
@@ -41,11 +41,11 @@ def test_an_error_ends_all_and_the_others_clean_up(error):
             done.append("cleaned")
 
     def fails():
-        ask(("f", 0))
+        submit_and_wait(("f", 0))
         raise error("lost")
 
     with pytest.raises(error, match="lost"):
-        in_turns([waits, fails, waits], echo)
+        run_in_lockstep([waits, fails, waits], echo)
     assert done == ["cleaned"] * 2
 
 
@@ -59,18 +59,18 @@ def test_an_answer_that_is_an_error_is_raised_where_its_question_was_asked():
     def answer(questions):
         return [ValueError("no") if name == "h" else "yes" for name, _ in questions]
 
-    assert in_turns([heeds, partial(asks, "a", 1)], answer) == ["no", ["yes"]]
+    assert run_in_lockstep([heeds, partial(asks, "a", 1)], answer) == ["no", ["yes"]]
 
 
 def test_runs_have_the_settings_around_them_and_keep_their_own():
     def sets(name):
         before = SETTING.get()
         SETTING.set(name)
-        ask((name, 0))
+        submit_and_wait((name, 0))
         return before, SETTING.get()
 
     SETTING.set("of all")
-    assert in_turns([partial(sets, "a"), partial(sets, "b")], echo) == [
+    assert run_in_lockstep([partial(sets, "a"), partial(sets, "b")], echo) == [
         ("of all", "a"),
         ("of all", "b"),
     ]

@@ -14,7 +14,7 @@ from fedlocal.runtime.tracing.constant_folding import LARGEST, fold
 from fedlocal.runtime.tracing.graph_passes import lay_out, writes
 from fedlocal.runtime.tracing.trace import record
 from fedlocal.runtime.tracing.traced_function import Traced
-from fedlocal.utils.torch_private import is_without_values
+from fedlocal.utils.torch_private import is_fake_tensor
 from fedlocal.vectors.trees import leaves, scan
 from strategies import local_sgd
 from tests.support.usercode import plain
@@ -35,7 +35,7 @@ def test_every_layout_is_recorded_by_itself():
     calls = []
 
     def function(a):
-        calls.append(is_without_values(a))
+        calls.append(is_fake_tensor(a))
         return a.reshape(-1) * 2
 
     twice = recorded(function)
@@ -50,7 +50,7 @@ def test_a_scan_is_one_step_after_another(start):
     calls = []
 
     def step(state, row, rest):
-        calls.append(is_without_values(rest))
+        calls.append(is_fake_tensor(rest))
         x, (count,) = state
         # Transposed in memory from the second step on, whatever it was before.
         return ((row[0] * x + rest).T.contiguous().T, (count + 1,))

@@ -12,7 +12,7 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.models import lenet5
 from fedlocal.objective import StepOptions
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.runtime.tracing import backends as program
 from fedlocal.runtime.tracing import large_updates
@@ -226,7 +226,7 @@ def test_a_piece_that_cannot_be_recorded_runs_as_long_as_others():
     strategy = replace(local_sgd(0.1, 3), correction=ThroughNumpy())
     # A run of 70 rounds is worth recording; the first ones show what became of it.
     sims = [ragged.simulation(strategy, runtime, rounds=70) for runtime in (Loop(), Vmapped())]
-    loop, vmapped = (advanced(sim, initial_state(sim), 4) for sim in sims)
+    loop, vmapped = (advanced(sim, init_run_state(sim), 4) for sim in sims)
     assert largest_difference(loop, vmapped) < 1e-12
 
 
@@ -243,7 +243,7 @@ def test_a_run_says_how_it_was_run():
     def said(runtime, rounds=1):
         sim = ragged.simulation(local_sgd(0.1, 3), runtime, rounds=rounds)
         assert runtime == Loop() or sim.cohort.about == ""
-        advanced(sim, initial_state(sim), 1)
+        advanced(sim, init_run_state(sim), 1)
         return sim.cohort.about
 
     assert said(Loop()) == "one client after another"

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from fedlocal.rounds.messages.packing import Header, each_nbytes, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import Header, count_bytes_per_message, nbytes, pack, unpack
 from fedlocal.slots.compress import QSGD, ErrorReset, Identity, RandomK, ScaledSign, TopK
 from tests.support.slots.zoo import RESET, SIZE, name, normals, uniforms
 
@@ -79,4 +79,4 @@ def test_what_does_not_travel_is_not_counted(dtype):
         torch.vmap(compressor.init)(torch.zeros(2, SIZE, dtype=dtype)),
         torch.zeros(2, 0, dtype=dtype),
     )[0]
-    assert each_nbytes(stacked, layout, dtype, 2).tolist() == [lengths[0]] * 2
+    assert count_bytes_per_message(stacked, layout, dtype, 2).tolist() == [lengths[0]] * 2

@@ -6,7 +6,7 @@ import pickle
 import pytest
 import torch
 
-from fedlocal.rounds.messages.packing import Header, each_nbytes, nbytes, pack, unpack
+from fedlocal.rounds.messages.packing import Header, count_bytes_per_message, nbytes, pack, unpack
 from fedlocal.slots import Field, OptionalField, compress
 from fedlocal.slots.compress import (
     QSGD,
@@ -159,7 +159,7 @@ def test_on_the_wire_silence_is_one_byte(inside, dtype):
     assert layout.flag == Field(1, bits=1)
     assert lengths == [nbytes(inside.layout(SIZE), dtype) + 1, nbytes((), dtype) + 1]
     for message, length in zip(messages, lengths, strict=True):
-        assert each_nbytes(stack([message]), layout, dtype, 1).tolist() == [length]
+        assert count_bytes_per_message(stack([message]), layout, dtype, 1).tolist() == [length]
 
 
 @pytest.mark.parametrize(

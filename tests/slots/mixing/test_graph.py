@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from fedlocal.slots.mixing import ErdosRenyi, Given, as_graph, check_graph, describe, spectral_gap
-from fedlocal.slots.mixing.graph import links_of, pull, spread
+from fedlocal.slots.mixing.graph import build_adjacency, pull, spread
 
 STATIC = ["complete", "ring", "torus", "star", "exponential", "hypercube", "chain", "binary_tree"]
 RANDOM = "erdos_renyi:0.5:3"
@@ -228,7 +228,7 @@ def test_few_links_pull_as_the_whole_matrix_does(name, dtype):
 @pytest.mark.parametrize("name", ["ring", "exponential", "erdos_renyi:0.01:1:directed"])
 def test_messages_are_counted_without_a_matrix(name):
     nodes, graph = 1200, as_graph(name)
-    few, links = links_of(graph, 0, nodes), graph.links(0, nodes)
+    few, links = build_adjacency(graph, 0, nodes), graph.links(0, nodes)
     sizes = np.arange(nodes)
     assert type(few) is not type(links)
     assert (few.sum(1) == links.sum(1)).all() and (sizes @ few == sizes @ links).all()

@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from fedlocal.rounds.cohort import local_steps
-from fedlocal.rounds.privacy.example import local_batches
+from fedlocal.rounds.privacy.example import build_local_batches
 from fedlocal.slots.period import Epochs, Quorum
 from strategies import fedavg
 from tests.support.problems.least_squares import distance, repeated_rows, simulate
@@ -54,7 +54,7 @@ def test_a_run_takes_the_drawn_steps():
 
 def test_privacy_accounting_assumes_the_most_epochs():
     sim = replace(simulation(fedavg(0.1, RANDOM)), batch_size=1)
-    np.testing.assert_array_equal(local_batches(sim).taken.after(3), 3 * 4 * np.array(SIZES))
+    np.testing.assert_array_equal(build_local_batches(sim).taken.after(3), 3 * 4 * np.array(SIZES))
 
 
 def test_the_repr_in_a_runs_digest_names_max_epochs_only_if_it_is_set():

@@ -11,9 +11,9 @@ from fedlocal.api import prepare
 from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
 from fedlocal.rounds.attacks import LabelFlip
 from fedlocal.rounds.clock import Clock
-from fedlocal.rounds.messages.payload import check_messages
+from fedlocal.rounds.messages.payload import check_flower_messages
 from fedlocal.rounds.progress import initial_progress
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.runs.checkpoints.checkpoint import Checkpoint, load_checkpoint, save_checkpoint
 from fedlocal.runs.checkpoints.identity import identify_run
 from fedlocal.runs.slot_trainer import run
@@ -29,8 +29,8 @@ from fedlocal.slots.sampling import (
     RoundRobin,
     UniformSampling,
 )
-from fedlocal.slots.sampling.importance import best_chances
-from fedlocal.slots.sampling.oort import speed_factor, statistical_utility
+from fedlocal.slots.sampling.importance import optimize_probabilities
+from fedlocal.slots.sampling.oort import compute_speed_factor, compute_statistical_utility
 from fedlocal.vectors.trees import leaves
 from strategies import async_local_sgd, fedavg, local_sgd, slowmo, vrl_sgd
 from tests.support.problems import ragged
@@ -168,14 +168,16 @@ def test_who_takes_part_how_often():
 
 def test_the_utility_of_oort():
     root_mean_square = np.sqrt(np.mean(np.square([1, 2, 0.5])))
-    utility = statistical_utility(np.array([3]), root_mean_square)
+    utility = compute_statistical_utility(np.array([3]), root_mean_square)
     assert utility == pytest.approx(3.9686, abs=5e-5)
-    assert utility * speed_factor(np.array([20.0]), 10, 2) == pytest.approx(0.9922, abs=5e-5)
+    assert utility * compute_speed_factor(np.array([20.0]), 10, 2) == pytest.approx(
+        0.9922, abs=5e-5
+    )
 
 
 def test_the_best_chances_and_their_variance():
     norms = np.array([1.0, 2, 3, 10])
-    chances = best_chances(norms, 2)
+    chances = optimize_probabilities(norms, 2)
     assert chances == pytest.approx([1 / 6, 1 / 3, 1 / 2, 1])
     for pi, variance in ((chances, 1.375), (np.full(4, 0.5), 7.125)):
         joined = np.array([*product((0, 1), repeat=4)])
@@ -309,8 +311,8 @@ def test_settings_that_make_no_sense(make, reason):
 def test_fresh_losses_are_refused_on_flower():
     sim = ragged.simulation(replace(METHOD, sampling=PowerOfChoice()))
     with pytest.raises(ValueError, match=r"use sampling.losses=last, or runtime=vmapped"):
-        check_messages(sim)
-    check_messages(ragged.simulation(replace(METHOD, sampling=PowerOfChoice(losses="last"))))
+        check_flower_messages(sim)
+    check_flower_messages(ragged.simulation(replace(METHOD, sampling=PowerOfChoice(losses="last"))))
 
 
 def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
@@ -321,7 +323,7 @@ def test_dishonest_candidates_report_the_loss_of_what_they_train_on():
         Environment("loop", "cpu", torch.float64, attack=attack),
         Observation(),
     )
-    found = sim.population.losses(sim, initial_state(sim), np.arange(3))
+    found = sim.population.losses(sim, init_run_state(sim), np.arange(3))
     model = ragged.small_model().double()
     for client, (x, y) in enumerate(ragged.ragged_clients()[:3]):
         labels = 2 - y if client == 1 else y

@@ -15,10 +15,10 @@ from fedlocal import data
 from fedlocal.data.loaders.nodes.local_files import load_local
 from fedlocal.data.loaders.text.vocabulary import read_word_vectors
 from fedlocal.report.command import main
-from fedlocal.report.figures.graphs import graphs_of
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.figures.graphs import rebuild_graphs
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
-from fedlocal.report.webpage.partition_summary import summarise_partitions
+from fedlocal.report.webpage.partition_summary import summarize_partitions
 from fedlocal.slots.mixing import as_graph, check_graph
 from partitions import Partition
 from tests.support.report.folders import run_folder
@@ -106,9 +106,9 @@ def show(folder: Path, *options: str) -> None:
 def evaluate(folder: Path) -> None:
     """Read all that a report reads, and draw nothing."""
     runs = read_runs([folder / "run"])
-    report = report_on(runs, ReportOptions())
-    summarise_partitions(runs)
-    graphs_of(report.groups)
+    report = build_report(runs, ReportOptions())
+    summarize_partitions(runs)
+    rebuild_graphs(report.groups)
 
 
 def mix(name: str, folder: Path) -> None:

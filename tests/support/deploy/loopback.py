@@ -17,7 +17,7 @@ import psutil
 from fedlocal.flower.deploy import folders
 from fedlocal.flower.deploy import superlink_and_supernode as programs
 from fedlocal.flower.deploy.machine_settings import Value, address, load_node
-from fedlocal.flower.deploy.network_checks import ask
+from fedlocal.flower.deploy.network_checks import query_superlink
 from fedlocal.flower.deploy.processes import Program, Running, find_marked, kill, new_mark
 from fedlocal.flower.isolation import free_port
 from tests.support.deploy import runs
@@ -216,7 +216,7 @@ class LocalDeployment:
     def _answers(self) -> bool:
         ca = None if self._insecure else self.folder / folders.CA
         try:
-            return bool(ask(_HOST, self._port, ca))
+            return bool(query_superlink(_HOST, self._port, ca))
         except (OSError, ValueError):
             return False
 

@@ -9,9 +9,9 @@ from fedlocal.flower.deploy.machine_settings import Value
 from fedlocal.flower.deploy.processes import Program, kill, new_mark, start
 from fedlocal.flower.deploy.superlink_and_supernode import (
     CONNECTION,
-    config_text,
     environment,
     flower,
+    format_flower_config,
 )
 
 GOOD_END = "finished:completed"
@@ -31,7 +31,7 @@ def follow(
     Raises:
         RuntimeError: The run failed; the message holds its last lines.
     """
-    flags = ["--run-config", config_text(run_config)] if run_config else []
+    flags = ["--run-config", format_flower_config(run_config)] if run_config else []
     last: list[str] = []
     try:
         for line in _lines(home, mark, "run", str(app.absolute()), CONNECTION, "--stream", *flags):

@@ -15,7 +15,7 @@ from fedlocal.flower.deploy.folders import create_deployment
 from fedlocal.flower.deploy.machine_settings import load_node
 from fedlocal.flower.deploy.membership import admit_sites, create_site, pin_roster
 from fedlocal.flower.inprocess import InProcessGrid
-from fedlocal.flower.inprocess_node import new_context
+from fedlocal.flower.inprocess_node import create_context
 from fedlocal.flower.server_app import app as server_app
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
 from fedlocal.report.runs import read_rows
@@ -113,7 +113,7 @@ class Lab:
 
         grid.get_node_ids = connected
         with grid.running():
-            server_app(grid, new_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, config))
+            server_app(grid, create_context(grid.run.run_id, SUPERLINK_NODE_ID, {}, config))
 
     def _carry(self, message):
         self.messages.append(message)

@@ -9,14 +9,14 @@ from flwr.clientapp import ClientApp
 from fedlocal.flower.client.handlers import answer_as
 from fedlocal.flower.client.node_request import NodeRequest, OwnSite
 from fedlocal.flower.inprocess import InProcessGrid, faultless
-from fedlocal.flower.node import Node, clients_of
+from fedlocal.flower.node import Node, list_partition_clients
 from fedlocal.flower.records import RunSpec
 from fedlocal.flower.server.remote_population import FlowerNodes
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.rounds.ledger import Ledger
-from fedlocal.rounds.messages.payload import check_messages
+from fedlocal.rounds.messages.payload import check_flower_messages
 from fedlocal.rounds.run_state import RunState
-from fedlocal.rounds.simulation import Simulation, initial_state
+from fedlocal.rounds.simulation import Simulation, init_run_state
 from fedlocal.rounds.single_round import advance
 
 Carry = Callable[[Message], Iterable[Message]]
@@ -40,7 +40,7 @@ class Rig:
     messages: list[Message] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        check_messages(self.sim)
+        check_flower_messages(self.sim)
         self.grid = InProcessGrid(self.client_app(), self.num_nodes, carry=self.carried)
 
     def carried(self, message: Message) -> Iterable[Message]:
@@ -52,7 +52,7 @@ class Rig:
 
         def reply(kind: str, message: Message, context: Context) -> Message:
             partition = int(context.node_config["partition-id"])
-            clients = clients_of(len(self.sim.clients), partition, self.num_nodes)
+            clients = list_partition_clients(len(self.sim.clients), partition, self.num_nodes)
             node = Node(self.sim, clients)
             folder = f"{self.state_folder}/{partition}" if self.state_folder else ""
             node_request = NodeRequest(
@@ -79,7 +79,7 @@ class Rig:
     def run(self) -> tuple[Simulation, RunState, Ledger]:
         with self.grid.running():
             sim = self.over_nodes()
-            state, ledger = advanced(sim, initial_state(sim), sim.rounds)
+            state, ledger = advanced(sim, init_run_state(sim), sim.rounds)
             return sim, state, ledger
 
     def models(self, sim: Simulation, state: RunState):
@@ -97,4 +97,4 @@ def advanced(sim: Simulation, state: RunState, rounds: int) -> tuple[RunState, L
 
 def in_process(sim: Simulation) -> tuple[Simulation, RunState, Ledger]:
     """The same run with all clients in this process."""
-    return sim, *advanced(sim, initial_state(sim), sim.rounds)
+    return sim, *advanced(sim, init_run_state(sim), sim.rounds)

@@ -3,7 +3,7 @@
 import html
 import re
 
-from fedlocal.report.report import ReportOptions, report_on
+from fedlocal.report.report import ReportOptions, build_report
 from fedlocal.report.runs import read_runs
 
 
@@ -19,4 +19,4 @@ def bold(table: str) -> set[tuple[int, int]]:
 
 
 def report(folder, **options):
-    return report_on(read_runs([folder]), ReportOptions(**options))
+    return build_report(read_runs([folder]), ReportOptions(**options))

@@ -8,7 +8,7 @@ from fedlocal.runs.slot_trainer import run
 from fedlocal.runtime import Vmapped
 from fedlocal.runtime.stacked.batched_runtime import BatchedRuntime
 from fedlocal.runtime.stacked.batcher import SweepBatcher
-from fedlocal.runtime.stacked.scheduling import in_turns
+from fedlocal.runtime.stacked.scheduling import run_in_lockstep
 from tests.support.problems import ragged
 from tests.support.runs import largest_difference
 
@@ -20,7 +20,9 @@ def batched(sim, name="0", **group_key):
 def stack(sims):
     """The runs' final states, and what trained them together."""
     batcher = SweepBatcher()
-    courses = in_turns([partial(run, sim, initial_progress(sim)) for sim in sims], batcher.train)
+    courses = run_in_lockstep(
+        [partial(run, sim, initial_progress(sim)) for sim in sims], batcher.train
+    )
     return [progress.state for progress in courses], batcher
 
 

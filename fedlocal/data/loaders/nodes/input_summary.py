@@ -14,7 +14,7 @@ from torch import Tensor
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.structures import iterate_values
-from fedlocal.data.loaders.nodes.site_function import read_alone
+from fedlocal.data.loaders.nodes.site_function import read_single_example
 
 # Loaded inputs with up to this many values are summarized exactly, and all others by a sample.
 _MOST_VALUES = 1 << 24
@@ -79,7 +79,7 @@ def _read_sample(x: Tensor) -> Iterator[tuple[int, Any]]:
     rows = np.random.default_rng(0).choice(len(x), min(len(x), _SAMPLE_SIZE), replace=False)
     for row in rows.tolist():
         if isinstance(x, CollatedInputs):
-            yield 1, read_alone(x.stream.examples, int(x.rows[row]))
+            yield 1, read_single_example(x.stream.examples, int(x.rows[row]))
         else:
             yield 1, x[row : row + 1]
         if monotonic() > deadline:

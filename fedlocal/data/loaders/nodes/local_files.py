@@ -9,13 +9,17 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.arrays import as_numbers, channels_first
+from fedlocal.data.arrays import as_float_tensor, to_channels_first
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.loaders.download import check_unpacked
-from fedlocal.data.loaders.nodes.local_tables import prepared, read_numbers, shared_columns
+from fedlocal.data.loaders.nodes.local_tables import (
+    prepared,
+    read_raw_table,
+    read_shared_preprocessing,
+)
 from fedlocal.data.loaders.nodes.local_targets import (
+    encode_folder_labels,
     encode_targets,
-    number_folders,
     read_class_names,
 )
 from fedlocal.data.loaders.nodes.node_dataset import FolderDataset
@@ -24,19 +28,19 @@ from fedlocal.data.loaders.vision.image_cache import read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import (
     class_names,
+    find_shared_subfolders,
     find_splits,
-    images_of,
-    shared_inside,
-    train_and_test,
+    find_train_test_folders,
+    list_class_images,
 )
 from fedlocal.data.memory_check import check_data_fit
-from fedlocal.data.pixels import IMAGENET, standardise
+from fedlocal.data.pixels import IMAGENET, standardize_bytes
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.sheets import SUFFIXES
 from fedlocal.data.tables.target import Target
 from fedlocal.data.target_check import single
-from fedlocal.utils.reading import regular_file
+from fedlocal.utils.reading import require_regular_file
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -102,16 +106,16 @@ def read_local(
     if not path.exists():
         raise FileNotFoundError(f"no local data at {path}; a table, a .npz or a folder is needed")
     is_table = not path.is_dir() and path.name.lower().endswith(SUFFIXES)
-    if is_table and (shared := shared_columns(path, columns)) is not None:
+    if is_table and (shared := read_shared_preprocessing(path, columns)) is not None:
         return prepared(path, shared)
     names = read_class_names(path, classes)
     made = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
         # A lone folder named train or test is a class.
-        splits = find_splits(path) if may_split and all(train_and_test(path)) else None
+        splits = find_splits(path) if may_split and all(find_train_test_folders(path)) else None
         listings = [_list_images(folder, names) for folder in splits or [path]]
         labels = np.concatenate([labels for _, labels in listings])
-        targets, count, found = number_folders(path, labels, names, num_classes)
+        targets, count, found = encode_folder_labels(path, labels, names, num_classes)
         x, *x_test = (_open_images(*listing, size, stream, workers) for listing in listings)
         return FolderDataset(
             *(str(path), x, targets[: len(x)]),
@@ -126,10 +130,10 @@ def read_local(
     if path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
-        x, y, made = read_numbers(path)
+        x, y, made = read_raw_table(path)
         y = y.astype(np.float64) if regression and y.dtype.kind == "i" else y
     else:
-        check_unpacked(regular_file(path))
+        check_unpacked(require_regular_file(path))
         raise ValueError(
             f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of images"
             + f"; name a function as {path.name}:NAME" * (path.suffix == ".py")
@@ -148,17 +152,17 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
         raise ValueError(
             f"{path}: x must hold numbers and y numbers or names, got {x.dtype} and {y.dtype}"
         )
-    return as_numbers(channels_first(x, f"{path}: x"), f"{path}: x").float(), single(y)
+    return as_float_tensor(to_channels_first(x, f"{path}: x"), f"{path}: x").float(), single(y)
 
 
 def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDArray[np.str_]]:
-    found, listed = class_names(folder), images_of(folder)
+    found, listed = class_names(folder), list_class_images(folder)
     if not listed:
         raise FileNotFoundError(
             f"{folder}: no images; it should hold one subfolder of images per class, and has the"
             f" subfolders {found}"
         )
-    if names is None and (inside := shared_inside(folder, listed)):
+    if names is None and (inside := find_shared_subfolders(folder, listed)):
         log.warning(
             "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
             " subfolders are the classes, give the folder of this machine",
@@ -177,4 +181,4 @@ def _open_images(
         return on_disk.stream("on_nodes", workers)
     images = read_images("on_nodes", files, size, stretch).numpy()
     check_data_fit("dataset on_nodes", len(files), 4 * images[0].size)
-    return standardise(images, IMAGENET.mean, IMAGENET.std)
+    return standardize_bytes(images, IMAGENET.mean, IMAGENET.std)

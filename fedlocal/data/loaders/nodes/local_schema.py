@@ -14,8 +14,8 @@ from fedlocal.data.loaders.class_lists import ONE_LIST, list_numberings
 from fedlocal.data.loaders.custom_arrays import PARTS
 from fedlocal.data.loaders.custom_clients import is_dataset
 from fedlocal.data.loaders.nodes.node_dataset import get_schema
-from fedlocal.data.loaders.text.stored_vocabulary import vocabulary_of
-from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.loaders.text.stored_vocabulary import get_vocabulary
+from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.tables.columns import listed
 from fedlocal.data.tables.machines.class_numbering import (
@@ -37,7 +37,7 @@ def describe_schema(data: Dataset) -> Schema:
     return get_schema(data) or Schema(
         classes=number_names(_list_stored_classes(data)),
         input_columns=digest_columns(list_stored_columns(data)),
-        is_standardized=scaling_of(data) == IMAGENET,
+        is_standardized=get_image_scaling(data) == IMAGENET,
     )
 
 
@@ -62,7 +62,7 @@ def describe_function(
 
 def _list_stored_classes(data: Dataset) -> Sequence[str]:
     """Return the class names that a loader of fedlocal has found."""
-    holder = data.preparation.target if data.preparation else vocabulary_of(data)
+    holder = data.preparation.target if data.preparation else get_vocabulary(data)
     return getattr(holder, "classes", None) or ()
 
 
@@ -79,7 +79,7 @@ def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[N
     sets = made if isinstance(made, tuple) else (made,)
     for name, given, y in zip(_SETS, sets, (data.y_train, data.y_test), strict=False):
         stated = list_numberings({name: given})
-        is_used = _can_number(stated, y, num_classes)
+        is_used = _can_explain_labels(stated, y, num_classes)
         found += [one for one in stated if one.is_strict or is_used]
     found = [one._replace(is_short=is_short(one.numbers, num_classes)) for one in found]
     for one, other in combinations(found, 2):
@@ -88,7 +88,9 @@ def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[N
     return found
 
 
-def _can_number(stated: Sequence[Numbering], y: Tensor | None, num_classes: int | None) -> bool:
+def _can_explain_labels(
+    stated: Sequence[Numbering], y: Tensor | None, num_classes: int | None
+) -> bool:
     """Return False if the labels or the class count contradict the stated class numberings."""
     numbers = {number for one in stated for number in one.numbers.values()}
     labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
@@ -108,8 +110,8 @@ def find_columns(made: Any, data: Dataset) -> tuple[list[str], list[str]]:
     # A function may return no test set.
     names += [[] for _ in range(4 - len(names))]
     x_train, y_train, x_test, y_test = names[:4]
-    _compare_sets(x_train, x_test)
-    _compare_sets(y_train, y_test)
+    _compare_columns(x_train, x_test)
+    _compare_columns(y_train, y_test)
     return x_train or x_test or list_stored_columns(data), y_train or y_test
 
 
@@ -136,7 +138,7 @@ def _select_names(columns: Sequence[Any]) -> list[str]:
     return [*map(str, columns)] if are_named else []
 
 
-def _compare_sets(train: Sequence[str], test: Sequence[str]) -> None:
+def _compare_columns(train: Sequence[str], test: Sequence[str]) -> None:
     digests = digest_columns(train), digest_columns(test)
     found = f"{_SETS[0]} has the columns {listed(train)}, and {_SETS[1]} has {listed(test)}"
     if are_permuted(*digests):

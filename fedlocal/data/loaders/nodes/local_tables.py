@@ -13,18 +13,18 @@ from fedlocal.data.loaders.nodes.node_dataset import NamedTies
 from fedlocal.data.loaders.nodes.setup_checks import SetupError
 from fedlocal.data.tables.columns import Column, Frame, listed, texts_of
 from fedlocal.data.tables.files.cells import MISSING, is_number
-from fedlocal.data.tables.files.frames import say_odd
-from fedlocal.data.tables.identifiers import NAMELESS, record_names, say_groups
+from fedlocal.data.tables.files.frames import warn_of_non_numeric
+from fedlocal.data.tables.identifiers import NAMELESS, record_names, suggest_group_column
 from fedlocal.data.tables.inputs import Category, Number
-from fedlocal.data.tables.machines.first_line import read_named
-from fedlocal.data.tables.missing import say_codes
-from fedlocal.data.tables.notation import Notation, with_names
-from fedlocal.data.tables.overview import overview_here
+from fedlocal.data.tables.machines.first_line import read_with_header_hint
+from fedlocal.data.tables.missing import suggest_missing_codes
+from fedlocal.data.tables.notation import Notation, match_column_case
+from fedlocal.data.tables.overview import build_local_overview
 from fedlocal.data.tables.preparation import COLUMNS, Preparation, read_preparation
 from fedlocal.data.tables.public import Public
 from fedlocal.data.tables.schema_check import log_schema_warnings
-from fedlocal.data.tables.sheets import check_columns, located
-from fedlocal.data.tables.splits import groups_of
+from fedlocal.data.tables.sheets import check_columns, locate_cell_errors
+from fedlocal.data.tables.splits import encode_group_column
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.run_warnings import get_logger
 
@@ -40,7 +40,7 @@ _DESCRIBE = (
 )
 
 
-def shared_columns(
+def read_shared_preprocessing(
     data: str | Path | None, columns: str | Path | Preparation | Public | None = None
 ) -> Preparation | Public | None:
     """Read the preprocessing that all machines share, by default from next to the data."""
@@ -124,8 +124,10 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
     made = given.alone() if isinstance(given, Public) else given
     goal, group = made.target.name, made.group
     keep = [goal] if any(name in MISSING for name in made.target.classes or ()) else []
-    sheet = read_named(path, [goal.lower()], texts=made.texts, target=goal, keep=keep)
-    sheet = with_names(sheet, [goal, *filter(None, [group]), *(c.name for c in made.columns)])
+    sheet = read_with_header_hint(path, [goal.lower()], texts=made.texts, target=goal, keep=keep)
+    sheet = match_column_case(
+        sheet, [goal, *filter(None, [group]), *(c.name for c in made.columns)]
+    )
     check_columns([sheet], [goal], "is the target")
     if isinstance(given, Public):
         names = sheet.frame.columns.tolist()
@@ -136,11 +138,11 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
     if not (known := sheet.frame[goal].notna()).all():
         log.warning("%s: %d rows without %s are left out", path, (~known).sum(), goal)
     frame = sheet.frame[known]
-    with located([sheet]):
+    with locate_cell_errors([sheet]):
         x, y = made.encoded(frame), torch.from_numpy(made.target.encode(frame[goal]))
     log_schema_warnings(sheet._replace(frame=frame), made)
     if group is None:
-        for line in say_groups(frame, [name for name in frame if name != goal], None):
+        for line in suggest_group_column(frame, [name for name in frame if name != goal], None):
             log.warning("%s: %s", path, line)
     elif group not in frame:
         log.warning("%s has no column %s; each row is a group of its own", path, group)
@@ -152,26 +154,26 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         learnt=made.learnt,
         set_aside=(),
         ties=_read_groups(frame[group]) if group in frame else None,
-        overview=overview_here(frame, made.target, [c.name for c in made.columns], group),
+        overview=build_local_overview(frame, made.target, [c.name for c in made.columns], group),
     )
 
 
 def _read_groups(column: Column) -> NamedTies:
     names = [name.upper() if isinstance(name, str) else "" for name in texts_of(column)]
-    return NamedTies(groups_of(column), names=names)
+    return NamedTies(encode_group_column(column), names=names)
 
 
-def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
+def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
     """Return a table's inputs and targets without preprocessing, and its column names."""
-    sheet = read_named(path, _TARGETS)
+    sheet = read_with_header_hint(path, _TARGETS)
     frame = sheet.frame
-    say_odd(path, sheet.odd)
+    warn_of_non_numeric(path, sheet.odd)
     names = [str(name) for name in frame]
     target = _target(path, names)
     inputs = [name for name in names if name != target]
     for name in inputs:
         _check_numbers(path, frame[name])
-    _check_records(path, frame, inputs)
+    _check_identifiers(path, frame, inputs)
     y = frame[target]
     if y.isna().any():
         row = int(y.isna().argmax()) + 1
@@ -181,9 +183,9 @@ def read_numbers(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
         )
     columns = tuple(Number(name, float(frame[name].median())) for name in inputs)
     made = Preparation(Target(target), columns, {}, path.name, (), Notation(units=sheet.units))
-    with located([sheet]):
+    with locate_cell_errors([sheet]):
         x = torch.from_numpy(made.encoded(frame))
-    for line in say_codes(frame, names):
+    for line in suggest_missing_codes(frame, names):
         log.warning("%s: %s", path, line)
     return x, y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object), made
 
@@ -226,7 +228,7 @@ def _check_numbers(path: Path, column: Column) -> None:
     raise ValueError(f"{path}: the column {column.name} {found}; {_DESCRIBE}")
 
 
-def _check_records(path: Path, frame: Frame, inputs: list[str]) -> None:
+def _check_identifiers(path: Path, frame: Frame, inputs: list[str]) -> None:
     """Reject row-index columns, and warn about columns that may be record identifiers."""
     records = record_names([frame], inputs)
     for name, reason in records.items():

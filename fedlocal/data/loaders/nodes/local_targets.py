@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
-from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.names import unify_names
 from fedlocal.data.loaders.vision.imagefolder import (
-    check_case,
+    check_case_collisions,
 )
 from fedlocal.utils.reading import read_text
 from fedlocal.utils.run_warnings import get_logger
@@ -57,11 +57,11 @@ def encode_targets(
         return indices, count, tuple(names or ())
     # Spellings stay apart only where the list or the number of classes says so.
     if len({*found}) != num_classes if names is None else not {*found} <= {*names}:
-        one = unified_names([*(names or ()), *found], f"{path}: classes")
+        one = unify_names([*(names or ()), *found], f"{path}: classes")
         stated = {one[name]: name for name in names or ()}
         found = [stated.get(one[name], one[name]) for name in found]
     if names is None:
-        _check_found(path, y, sorted(set(found)), num_classes)
+        _check_class_names(path, y, sorted(set(found)), num_classes)
     names = sorted(set(found)) if names is None else names
     unknown = [name for name in found if name not in names]
     if unknown:
@@ -83,13 +83,15 @@ def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Ten
     return torch.from_numpy(y.astype(np.float32))[:, None].flatten(1)
 
 
-def _check_found(path: Path, y: NDArray[Any], found: list[str], num_classes: int | None) -> None:
+def _check_class_names(
+    path: Path, y: NDArray[Any], found: list[str], num_classes: int | None
+) -> None:
     missing = [name for name in found if name.strip().lower() in _MISSING]
     if missing:
         row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
         given = f", but {missing[0]!r}" if missing[0] else ""
         raise ValueError(f"{path}: the example in row {row} has no target{given}; delete the row")
-    check_case(found, str(path))
+    check_case_collisions(found, str(path))
     if num_classes is not None and len(found) != num_classes:
         raise ValueError(
             f"{path}: has {len(found)} class names, but dataset.num_classes is {num_classes}; list"
@@ -97,7 +99,7 @@ def _check_found(path: Path, y: NDArray[Any], found: list[str], num_classes: int
         )
 
 
-def number_folders(
+def encode_folder_labels(
     folder: Path, labels: NDArray[np.str_], names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
     """Encode the labels, with the list next to the folder if its subfolders do not suffice."""

@@ -16,7 +16,7 @@ from fedlocal.data.loaders.nodes.local_schema import describe_schema
 from fedlocal.data.loaders.nodes.local_tables import (
     apply_table_settings,
     describe_raw_tables,
-    shared_columns,
+    read_shared_preprocessing,
 )
 from fedlocal.data.loaders.nodes.node_dataset import (
     NodeDataset,
@@ -30,23 +30,23 @@ from fedlocal.data.loaders.nodes.setup_checks import (
     check_class_count,
     check_examples,
 )
-from fedlocal.data.loaders.nodes.site_function import load_from_function, split_function
-from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.loaders.nodes.site_function import load_from_function, parse_function_path
+from fedlocal.data.loaders.vision.scaling import get_image_scaling
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.data.split_constraints import Ties
 from fedlocal.data.tables.notation import Notation
 from fedlocal.data.tables.preparation import COLUMNS
 from fedlocal.data.tables.public import Public
-from fedlocal.data.tables.public_file import read_public
+from fedlocal.data.tables.public_file import read_public_file
 from fedlocal.data.tables.sheets import SUFFIXES
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_aliases
 
 _own_examples = ContextVar[list[Dataset]]("own_examples")
 
 
 @contextmanager
-def keep_own_examples() -> Iterator[list[Dataset]]:
+def cache_local_examples() -> Iterator[list[Dataset]]:
     """Yield a list in which `on_nodes` stores a site's examples, and later calls find them."""
     token = _own_examples.set([])
     try:
@@ -131,15 +131,15 @@ def on_nodes(
             f" 0 to {num_clients - 1}; each machine is a client, so set K to the number of"
             " machines"
         )
-    common = columns if preparation is None else read_public(preparation)
-    common = shared_columns(own or test, common)
+    common = columns if preparation is None else read_public_file(preparation)
+    common = read_shared_preprocessing(own or test, common)
     if (group, positive, indicators) != (None, None, False) or missing or units:
         common = apply_table_settings(
             common, group, Notation.of(missing, units), positive, indicators, reading
         )
     shared = common.alone() if isinstance(common, Public) else common
     if size is not None:
-        check_whole("dataset.size", size, 1)
+        check_integer("dataset.size", size, 1)
         input_shape = input_shape or (3, size, size)
     if structured:
         if test is not None:
@@ -167,7 +167,7 @@ def on_nodes(
     try:
         if kept:
             mine = kept[0]
-        elif own is not None and split_function(own)[1]:
+        elif own is not None and parse_function_path(own)[1]:
             mine = load_from_function(
                 own, num_classes, stream=stream, workers=workers, **own_options or {}
             )
@@ -216,7 +216,7 @@ def on_nodes(
         set_aside=(),
         ties=_build_ties(counts, own_client, mine, tested),
         overview=None if mine is None else mine.overview,
-        scaling=IMAGENET if has_images and mine is None else read and scaling_of(read),
+        scaling=IMAGENET if has_images and mine is None else read and get_image_scaling(read),
         origin=replace(origin, lazy=lazy, is_structured=structured),
         stated_shape=shape if structured else None,
         schema=None if local is None else describe_schema(local),

@@ -66,12 +66,12 @@ def _select_side(data: Dataset, sides: IntArray, side: int) -> tuple[Tensor, Ten
 def _check_same_transforms(data: Dataset) -> None:
     """Refuse to move files between two `Dataset`s; other rows are recognized after transforms."""
     if isinstance(data, FunctionDataset) and list_files(data):
-        if _find_whole_set(data.sets[0]) is not _find_whole_set(data.sets[1]):
+        if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
             raise UnknownSides(IMMOVABLE)
 
 
-def _find_whole_set(given: Any) -> Any:
-    return _find_whole_set(given.dataset) if isinstance(given, Subset) else given
+def _unwrap_subsets(given: Any) -> Any:
+    return _unwrap_subsets(given.dataset) if isinstance(given, Subset) else given
 
 
 def _append_inputs(x: Tensor, other: Tensor) -> Tensor:

@@ -17,7 +17,7 @@ from fedlocal.data.lazy.listings import find_file
 from fedlocal.data.lazy.stream import Pairs
 from fedlocal.data.lazy.structures import digest_values, is_plain_pair
 from fedlocal.data.loaders.nodes.node_dataset import FolderDataset, FunctionDataset, NamedTies
-from fedlocal.data.loaders.nodes.site_function import read_alone, split_into_requests
+from fedlocal.data.loaders.nodes.site_function import read_single_example, split_into_requests
 
 # Digests of a row's inputs, its target, its group's name and its file's path, or 0 for none; and
 # whether the row is in the site's own test set.
@@ -79,7 +79,7 @@ class _InputDigests(Request):
     """A request for a digest of each row's inputs, in place of a batch."""
 
     def serve(self, examples: LazyExamples) -> list[int]:
-        return [_digest_example(read_alone(examples, row, seed=0)) for row in self.rows]
+        return [_digest_example(read_single_example(examples, row, seed=0)) for row in self.rows]
 
 
 def _digest_example(example: Any) -> int:

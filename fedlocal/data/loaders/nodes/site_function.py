@@ -25,13 +25,13 @@ from fedlocal.data.loaders.nodes.local_schema import (
     find_numberings,
 )
 from fedlocal.data.loaders.nodes.node_dataset import FunctionDataset
-from fedlocal.data.loaders.vision.scaling import scaling_of
-from fedlocal.data.pixels import standardise
+from fedlocal.data.loaders.vision.scaling import get_image_scaling
+from fedlocal.data.pixels import standardize_bytes
 from fedlocal.data.tables.machines.class_numbering import Numbering
 from fedlocal.data.tables.preparation import Preparation
 from fedlocal.data.tables.target import Target
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import regular_file
+from fedlocal.utils.reading import require_regular_file
 from fedlocal.vectors.global_rng import seed_globals
 
 NO_FUNCTION = "a budget and allow.preparation need a table, but this site's data are a function"
@@ -39,7 +39,7 @@ NO_FUNCTION = "a budget and allow.preparation need a table, but this site's data
 _BLOCK = 32
 
 
-def split_function(data: str) -> tuple[Path, str]:
+def parse_function_path(data: str) -> tuple[Path, str]:
     """Return the path in a node's `data`, and the name of the function in it; "" for none."""
     found = re.fullmatch(r"(.+\.py):(\w+)", data)
     path, name = found.groups() if found else (data, "")
@@ -53,7 +53,7 @@ def load_from_function(
 
     `num_classes` is the run's number of classes, if it is known.
     """
-    file, name = split_function(data)
+    file, name = parse_function_path(data)
     # With the run's seed, the coordinator could vary a split that the function draws.
     with seed_globals(0):
         try:
@@ -66,7 +66,7 @@ def load_from_function(
     parts = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
     for key in ("x_train", "x_test"):
         if (x := parts[key]) is not None and (pixels := dataset.pixels) is not None:
-            parts[key] = standardise(load_inputs(x).numpy(), pixels.mean, pixels.std)
+            parts[key] = standardize_bytes(load_inputs(x).numpy(), pixels.mean, pixels.std)
         elif isinstance(x, StreamedInputs):
             _digest_all_examples(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
@@ -74,7 +74,7 @@ def load_from_function(
     parts |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
     return FunctionDataset(
         **parts,
-        scaling=scaling_of(dataset),
+        scaling=get_image_scaling(dataset),
         origin=get_origin(dataset),
         stated_shape=dataset.input_shape,
         schema=describe_function(dataset, numberings, columns, num_classes),
@@ -94,7 +94,7 @@ def _list_sets(made: Any, dataset: Dataset) -> list[Any]:
 
 def _import_function(file: Path, name: str) -> Callable[[], Any]:
     """Import a file anew, in a package of its folder, whose modules no app's modules can shadow."""
-    folder = str(regular_file(file).absolute().parent)
+    folder = str(require_regular_file(file).absolute().parent)
     package = ModuleType(f"_fedlocal_site_{sha256(ascii(folder).encode()).hexdigest()[:12]}")
     package.__path__ = [folder]
     for stale in [one for one in [*sys.modules] if one.startswith(package.__name__)]:
@@ -129,14 +129,14 @@ class _Digests(Request):
     """A request for a digest of each row after its collation, in place of a batch."""
 
     def serve(self, examples: LazyExamples) -> list[int]:
-        batches = [read_alone(examples, row) for row in self.rows]
+        batches = [read_single_example(examples, row) for row in self.rows]
         if isinstance(batches[0], Pairs):
             # This refuses an example of another shape.
-            stack_pairs([read_alone(examples, 0), *batches])
+            stack_pairs([read_single_example(examples, 0), *batches])
         return [int(digest_values(batch)[:15], 16) for batch in batches]
 
 
-def read_alone(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
+def read_single_example(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
     """Return a batch of one example; without a seed, under its fixed transforms."""
 
     def read(copies: int) -> Any:

@@ -33,7 +33,7 @@ def answer_spans(
         answers: Indices of the messages to find.
         text: What `render` makes of `messages`.
     """
-    spans = None if _OPEN in text else _all_at_once(render, messages, answers, text)
+    spans = None if _OPEN in text else _find_all_spans(render, messages, answers, text)
     if spans is not None:
         return spans
     # The template rewrites the text of an answer, so only its surroundings can be recognized.
@@ -41,7 +41,7 @@ def answer_spans(
     return None if None in each else [span for span in each if span]
 
 
-def reasoning_of(message: dict[str, str]) -> str:
+def extract_reasoning(message: dict[str, str]) -> str:
     """Return the reasoning of a message, under its own key or in a <think> block; "" for none."""
     return (message.get(REASONING[0]) or _parts(message["content"])[1]).strip()
 
@@ -55,7 +55,7 @@ def _parts(content: str) -> tuple[str, str, str, str]:
     return content[:start], content[start:first], content[first:last], content[last:]
 
 
-def _all_at_once(
+def _find_all_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
     """Locate all answers together; None unless the template copies them, except for trimming."""
@@ -90,12 +90,14 @@ def _all_at_once(
         if at in spans:
             start = spans[at][0]
         else:
-            start = ends[2 * place] - _lead(pieces[2 * place], plain[2 * len(spans)])
+            start = ends[2 * place] - _measure_answer_prefix(
+                pieces[2 * place], plain[2 * len(spans)]
+            )
         spans[at] = start, ends[2 * place + 1]
     return [*spans.values()]
 
 
-def _lead(before: str, before_bare: str) -> int:
+def _measure_answer_prefix(before: str, before_bare: str) -> int:
     """Return how many characters before an answer's first placeholder belong to the answer."""
     before = before.lstrip()
     shared = commonprefix([before, before_bare.lstrip()])  # noqa: RUF071 (texts, not paths)

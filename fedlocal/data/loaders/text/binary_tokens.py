@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.data.tables.columns import listed
-from fedlocal.data.windows.token_stream import TokenStream, mapped_stream
-from fedlocal.utils.reading import FileRefused, parsing, regular_file
+from fedlocal.data.windows.token_stream import TokenStream, open_mapped_stream
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, require_regular_file
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -57,16 +57,16 @@ def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
     """
     start = _read_start(path)
     if _is_npy(path, start, form):
-        return mapped_stream(path, most, "npy", partial(_map_npy, path))
-    stated = _llmc_dtype(start)
+        return open_mapped_stream(path, most, "npy", partial(_map_npy, path))
+    stated = _detect_llmc_dtype(start)
     name, offset = stated or form.token_dtype or "uint16", _LLMC_HEADER_BYTES if stated else 0
     dtype = np.dtype(name).newbyteorder("<")
     advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
-    with parsing(path, f"tokens of {name}", "download it again" if stated else advice):
+    with explain_parse_errors(path, f"tokens of {name}", "download it again" if stated else advice):
         if stated:
             _check_length(path, dtype, announced=int.from_bytes(start[8:12], "little"))
         map_file = partial(_map_raw, path, dtype, offset, most)
-        stream = mapped_stream(path, most, f"{name} from byte {offset}", map_file)
+        stream = open_mapped_stream(path, most, f"{name} from byte {offset}", map_file)
     if not (stated or form.token_dtype):
         _refuse_wide_tokens(path, start)
     return stream
@@ -79,9 +79,9 @@ def report_dtypes(paths: Sequence[Path], form: BinaryFormat) -> None:
         if path.suffix != ".bin":
             continue
         start = _read_start(path)
-        if not (_is_npy(path, start, form) or _llmc_dtype(start)):
+        if not (_is_npy(path, start, form) or _detect_llmc_dtype(start)):
             raw.append(path.name)
-            doubtful[_find_doubt(start)].append(str(path))
+            doubtful[_explain_not_uint16(start)].append(str(path))
     if form.token_dtype is not None:
         if not raw:
             log.warning("dataset.token_dtype has no effect: no file is a .bin without a header")
@@ -96,7 +96,7 @@ def report_dtypes(paths: Sequence[Path], form: BinaryFormat) -> None:
 
 
 def _read_start(path: Path) -> bytes:
-    with regular_file(path).open("rb") as file:
+    with require_regular_file(path).open("rb") as file:
         return file.read(_SAMPLE_BYTES)
 
 
@@ -104,7 +104,7 @@ def _is_npy(path: Path, start: bytes, form: BinaryFormat) -> bool:
     return path.suffix == ".npy" or (form.detects_npy and start.startswith(_NPY))
 
 
-def _llmc_dtype(start: bytes) -> str | None:
+def _detect_llmc_dtype(start: bytes) -> str | None:
     return _LLMC.get(start[:4]) if len(start) >= _LLMC_HEADER_BYTES else None
 
 
@@ -118,7 +118,7 @@ def _refuse_wide_tokens(path: Path, start: bytes) -> None:
         )
 
 
-def _find_doubt(start: bytes) -> str:
+def _explain_not_uint16(start: bytes) -> str:
     """Return why the start of a file does not look like uint16 tokens; "" if it does."""
     if start.startswith(_NPY):
         return "numpy.save has written a header; rename the file to .npy"
@@ -143,7 +143,7 @@ def _find_doubt(start: bytes) -> str:
 
 
 def _map_npy(path: Path) -> np.memmap[Any, Any]:
-    with parsing(path, "a .npy of tokens", "write it with numpy.save"):
+    with explain_parse_errors(path, "a .npy of tokens", "write it with numpy.save"):
         stream = np.lib.format.open_memmap(path, mode="r")
     if stream.ndim != 1 or stream.dtype.kind not in "iu":
         raise FileRefused(

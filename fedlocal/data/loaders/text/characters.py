@@ -25,19 +25,19 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.download import require_file
+from fedlocal.data.loaders.names import unify_names
 from fedlocal.data.loaders.text.corpus import warn_of_markup
-from fedlocal.data.loaders.text.public_vocabulary import public_characters
+from fedlocal.data.loaders.text.public_vocabulary import read_public_characters
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
-    is_vocabulary,
+    is_vocabulary_file,
     read_vocabulary,
 )
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
 from fedlocal.data.stratified_split import check_test_fraction
-from fedlocal.utils.reading import in_memory, read_text
+from fedlocal.utils.reading import explain_memory_errors, read_text
 
 _BLOCK = 1 << 20
 _LEARNT = ("the characters of the texts",)
@@ -84,12 +84,12 @@ def text(
         ValueError: Not UTF-8, no speakers, a character that the given vocabulary does not have,
             a text shorter than a window, a setting out of range.
     """
-    is_of_run = vocabulary is None and is_vocabulary(preparation)
+    is_of_run = vocabulary is None and is_vocabulary_file(preparation)
     if vocabulary is None and preparation is not None:
         vocabulary = (
             read_vocabulary(preparation, "characters").characters
             if is_of_run
-            else public_characters(preparation, "text")
+            else read_public_characters(preparation, "text")
         )
     data = _load(
         "text", path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
@@ -162,7 +162,7 @@ def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
                 " without speakers needs dataset.speakers=false and, for example, partition=iid"
             )
         paragraphs.append((speaker, rest if begins else paragraph))
-    names = unified_names((name for name, _ in paragraphs), str(path)) if reading > 2 else {}
+    names = unify_names((name for name, _ in paragraphs), str(path)) if reading > 2 else {}
     said: dict[str, list[str]] = {}
     for name, words in paragraphs:
         said.setdefault(names.get(name, name), []).extend([words, "\n"] if words else [])
@@ -179,7 +179,7 @@ def _load(
     vocabulary: str | None,
     reading: int = 2,
 ) -> Dataset:
-    path = existing_file(path, name, "a text file, plain or .gz,")
+    path = require_file(path, name, "a text file, plain or .gz,")
     warn_of_unused_splits(path, "dataset=tokens reads validation and test files")
     check_test_fraction(test_fraction)
     if sequence_length < 1 or stride < 1:
@@ -187,7 +187,9 @@ def _load(
             f"dataset {name}: sequence_length and stride must be at least 1, got"
             f" {sequence_length} and {stride}"
         )
-    with in_memory(path, "a larger dataset.stride needs less memory" if speakers else ""):
+    with explain_memory_errors(
+        path, "a larger dataset.stride needs less memory" if speakers else ""
+    ):
         return _read(
             name, path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
         )

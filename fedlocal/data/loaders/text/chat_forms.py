@@ -90,7 +90,7 @@ class FormReader:
         is_text = isinstance(rest.get(self._key(rest, "system")), str | None)
         if not has_system and (listed is None or (self._reading > 1 and is_text)):
             system = self._text(place, rest, "system")
-            turns = [_plain("system", system)] * bool(system) + turns
+            turns = [_make_text_turn("system", system)] * bool(system) + turns
         self.unread |= rest.keys()
         return turns
 
@@ -107,10 +107,10 @@ class FormReader:
             prompt = [Turn(self._turn(place, one).message, False) for one in rest.pop(asked)]
         else:
             parts = (self._text(place, rest, field) for field in ("instruction", "input"))
-            prompt = [_plain("user", "\n\n".join(part for part in parts if part.strip()))]
+            prompt = [_make_text_turn("user", "\n\n".join(part for part in parts if part.strip()))]
         if _are_messages(rest[answered]):
             return [*prompt, *(self._turn(place, one) for one in rest.pop(answered))]
-        return [*prompt, _plain("assistant", self._text(place, rest, "output"))]
+        return [*prompt, _make_text_turn("assistant", self._text(place, rest, "output"))]
 
     def _turn(self, place: str, given: Any) -> Turn:
         """Parse and validate one message."""
@@ -127,8 +127,8 @@ class FormReader:
         if self._reading == 1:
             is_wanted = rest.pop("weight", None) not in ("0", "0.0", False)
         else:
-            is_wanted = _take_marks(rest, role)
-            message |= _take_reasoning(rest) if role == "assistant" else {}
+            is_wanted = _pop_training_flags(rest, role)
+            message |= _pop_reasoning(rest) if role == "assistant" else {}
         self.unread_in_messages |= {key for key, value in rest.items() if value is not None}
         has_text = any(message.get(key, "").strip() for key in ("content", *REASONING))
         return Turn(message, role == "assistant" and is_wanted and has_text)
@@ -136,7 +136,9 @@ class FormReader:
     def _key(self, rest: Mapping[str, Any], field: str) -> str:
         """Return the key of a field, preferably one with a value; "" for none."""
         keys = self._keys[field]
-        present = [k for k in keys if k in rest and (k == keys[0] or _may_be(field, k, rest))]
+        present = [
+            k for k in keys if k in rest and (k == keys[0] or _can_hold_field(field, k, rest))
+        ]
         return min(present, key=lambda key: rest[key] is None, default="")
 
     def _take(self, rest: dict[str, Any], field: str) -> Any:
@@ -158,14 +160,14 @@ class FormReader:
         return "".join(as_text(place, "text", part["text"]) for part in value)
 
 
-def _may_be(field: str, key: str, record: Mapping[str, Any]) -> bool:
+def _can_hold_field(field: str, key: str, record: Mapping[str, Any]) -> bool:
     """Return whether an alternative key of a field holds that field rather than metadata."""
     if field == "messages":
         return isinstance(record[key], list) and not {"instruction", "output"} <= record.keys()
     return field != "input" or isinstance(record[key], str | None)
 
 
-def _plain(role: str, text: str) -> Turn:
+def _make_text_turn(role: str, text: str) -> Turn:
     return Turn({"role": role, "content": text}, role == "assistant" and bool(text.strip()))
 
 
@@ -184,7 +186,7 @@ def _role(place: str, given: Any) -> str:
     return role
 
 
-def _take_marks(rest: dict[str, Any], role: str) -> bool:
+def _pop_training_flags(rest: dict[str, Any], role: str) -> bool:
     """Remove the supported training flags, and return whether all of them allow training.
 
     Flags stay if their value is not Boolean, or if they ask to train on another role.
@@ -192,7 +194,7 @@ def _take_marks(rest: dict[str, Any], role: str) -> bool:
     wishes = {
         key: truth == _MARKS[key]
         for key in _MARKS.keys() & rest.keys()
-        if (truth := _truth(rest[key])) is not None
+        if (truth := _parse_bool(rest[key])) is not None
     }
     for key, is_wanted in wishes.items():
         if role == "assistant" or not is_wanted:
@@ -200,13 +202,13 @@ def _take_marks(rest: dict[str, Any], role: str) -> bool:
     return all(wishes.values())
 
 
-def _truth(value: Any) -> bool | None:
+def _parse_bool(value: Any) -> bool | None:
     """Return the meaning of true, false, 1 or 0; None for other values."""
     found = re.fullmatch(r"(true|1(?:\.0*)?)|false|0(?:\.0*)?", str(value).strip().lower())
     return None if found is None else bool(found[1])
 
 
-def _take_reasoning(rest: dict[str, Any]) -> dict[str, str]:
+def _pop_reasoning(rest: dict[str, Any]) -> dict[str, str]:
     for key in REASONING:
         if isinstance(rest.get(key), str) and (text := rest.pop(key)).strip():
             return dict.fromkeys(REASONING, text)

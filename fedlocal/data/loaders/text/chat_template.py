@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.loaders.text.answer_spans import answer_spans, reasoning_of
+from fedlocal.data.loaders.text.answer_spans import answer_spans, extract_reasoning
 from fedlocal.data.loaders.text.conversations import Conversation
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import FileRefused, parsing, read_text
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -63,7 +63,7 @@ class Chat:
             ValueError: The template rejects the messages, omits a message, or has no end token
                 after an answer.
         """
-        with parsing(Path(example.place), f"messages for {self.name}"):
+        with explain_parse_errors(Path(example.place), f"messages for {self.name}"):
             text = self.text(example.messages)
             spans = answer_spans(self.text, example.messages, example.answers, text)
             if spans is None:
@@ -77,7 +77,7 @@ class Chat:
         ids, ends = np.array(cut["input_ids"]), np.array([end for _, end in cut["offset_mapping"]])
         places = [at for span in spans for at in self._places(example, text, ids, ends, span)]
         dropped = sum(
-            reasoning_of(example.messages[at]) not in text[start:end]
+            extract_reasoning(example.messages[at]) not in text[start:end]
             for at, (start, end) in zip(example.answers, spans, strict=True)
         )
         return ids[: max(places, default=-1) + 1], np.array(places, np.int64), dropped
@@ -107,24 +107,24 @@ class Chat:
         return FileRefused(f"{example.place}: {self.name} {what}; {_OTHER}")
 
 
-def chat_of(name: str, template: str | None) -> Chat:
+def load_chat_tokenizer(name: str, template: str | None) -> Chat:
     """Load a tokenizer and its template; see `fedlocal.data.instructions`.
 
     Raises:
         ImportError: transformers is missing.
         ValueError: The tokenizer cannot be loaded, or the template has no roles.
     """
-    tokenizer = _tokenizer(name)
+    tokenizer = _load_tokenizer(name)
     ends = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
     if template == "plain" or (template is None and not tokenizer.chat_template):
-        return Chat(tokenizer, _plain(name, tokenizer), "the plain template", ends)
+        return Chat(tokenizer, _build_plain_template(name, tokenizer), "the plain template", ends)
     own = None if template is None else read_text(Path(template).expanduser())
     chat = Chat(tokenizer, own, f"the chat template of {template or name}", ends)
     _check_roles(chat)
     return chat
 
 
-def _tokenizer(name: str) -> Any:
+def _load_tokenizer(name: str) -> Any:
     try:
         from transformers import AutoTokenizer  # pyright: ignore[reportMissingImports]
     except ImportError as error:
@@ -132,7 +132,7 @@ def _tokenizer(name: str) -> Any:
             "dataset=instructions needs a package: uv pip install 'fedlocal[language]'"
         ) from error
     advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
-    with parsing(Path(name), "a tokenizer", advice), _without_retries_told():
+    with explain_parse_errors(Path(name), "a tokenizer", advice), _silence_hub_retries():
         tokenizer = AutoTokenizer.from_pretrained(
             str(Path(name).expanduser()) if name.startswith("~") else name, trust_remote_code=False
         )
@@ -145,7 +145,7 @@ def _tokenizer(name: str) -> Any:
 
 
 @contextmanager
-def _without_retries_told() -> Iterator[None]:
+def _silence_hub_retries() -> Iterator[None]:
     """Silence the twenty retry log lines that precede the error of an unreachable Hub."""
     hub = logging.getLogger("huggingface_hub")
     before = hub.level
@@ -156,7 +156,7 @@ def _without_retries_told() -> Iterator[None]:
         hub.setLevel(before)
 
 
-def _plain(name: str, tokenizer: Any) -> str:
+def _build_plain_template(name: str, tokenizer: Any) -> str:
     """Return the plain template, with a BOS token if the tokenizer adds one to every text."""
     if tokenizer.eos_token is None:
         raise ValueError(
@@ -176,7 +176,7 @@ def _check_roles(chat: Chat) -> None:
         pairs = zip(roles, ("Question", "Answer"), strict=True)
         return chat.text([{"role": role, "content": text} for role, text in pairs])
 
-    with parsing(Path(chat.name), "a template", _OTHER):
+    with explain_parse_errors(Path(chat.name), "a template", _OTHER):
         usual, swapped = said("user", "assistant"), None
     # A template that refuses this order knows roles.
     with suppress(Exception):

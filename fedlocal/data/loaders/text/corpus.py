@@ -17,7 +17,7 @@ _TABLE_ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _SAMPLE = 1024
 
 
-def json_texts(path: Path) -> str | None:
+def read_json_texts(path: Path) -> str | None:
     """Return the texts of a JSON file's records, with a blank line between them, and log the key.
 
     Returns:

@@ -11,10 +11,10 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.loaders.text.labels import Row, is_missing, is_whole, tell, whole
-from fedlocal.data.tables.files.encoding import check_western, first_text
-from fedlocal.data.tables.files.excel import sheet_as_csv
-from fedlocal.utils.reading import parsing, read_bytes, read_text
+from fedlocal.data.loaders.text.labels import Row, is_digits, is_missing, warn_of_lines, whole
+from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
+from fedlocal.data.tables.files.excel import convert_sheet_to_csv
+from fedlocal.utils.reading import explain_parse_errors, read_bytes, read_text
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -69,17 +69,19 @@ def _content(path: Path, encoding: str | None) -> str:
     """Return the text of a file, or a sheet of Excel as CSV."""
     data = read_bytes(path)
     if data.startswith(b"PK\3\4"):
-        (data, _, _, note), encoding = sheet_as_csv(path, None), "utf-8"
+        (data, _, _, note), encoding = convert_sheet_to_csv(path, None), "utf-8"
         if note:
             log.warning("%s: %s", path, note)
     for kind in [kind for begins, kind in _OTHER.items() if data.startswith(begins)]:
         raise ValueError(f"{path}: not a table of texts but {kind}")
-    with parsing(path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"):
-        mark, encoding, _ = first_text(path, io.BytesIO(data), encoding)
+    with explain_parse_errors(
+        path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"
+    ):
+        mark, encoding, _ = read_text_sample(path, io.BytesIO(data), encoding)
         try:
             text = data[mark:].decode(encoding)
         except UnicodeDecodeError:
-            check_western(path, io.BytesIO(data), encoding)
+            check_cp1252_fallback(path, io.BytesIO(data), encoding)
             log.warning("%s: read as cp1252; dataset.encoding names another encoding", path)
             text = data[mark:].decode("cp1252")
     return text.replace("\r\n", "\n").replace("\r", "\n")
@@ -99,14 +101,14 @@ def _cells(
     line = 1
     try:
         for row in rows:
-            if row and (reading < 3 or _filled(row)):
+            if row and (reading < 3 or _count_filled_cells(row)):
                 yield line, row
             line = rows.line_num + 1
     except csv.Error as error:
         raise csv.Error(f"line {line}: {error}") from None
 
 
-def _filled(row: list[str]) -> int:
+def _count_filled_cells(row: list[str]) -> int:
     return sum(bool(cell.strip()) for cell in row)
 
 
@@ -115,8 +117,10 @@ def _columns(path: Path, content: str, target: str | None, reading: int) -> _Col
     for separator in ",;\t|":
         with suppress(csv.Error):
             rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
-            for titles, names in enumerate(rows[: _titles(rows, reading) + 1]):
-                found = [place for place, name in enumerate(names) if _is_class(name, target)]
+            for titles, names in enumerate(rows[: _count_title_rows(rows, reading) + 1]):
+                found = [
+                    place for place, name in enumerate(names) if _is_class_column(name, target)
+                ]
                 if len(names) > 1 and found:
                     numbers = _numbers(path, names, found[0], rows[titles + 1 :], reading)
                     left_out = frozenset({found[0], *numbers})
@@ -127,18 +131,18 @@ def _columns(path: Path, content: str, target: str | None, reading: int) -> _Col
     after = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
     separator = after[2] if after else ","
     rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
-    return _Columns(separator, _titles(rows, reading))
+    return _Columns(separator, _count_title_rows(rows, reading))
 
 
-def _titles(rows: list[list[str]], reading: int) -> int:
+def _count_title_rows(rows: list[list[str]], reading: int) -> int:
     """Return the number of rows above a table: comments, and single cells without a number."""
     for place, row in enumerate(rows[: _TITLES + 1] if reading > 2 else ()):
-        if whole(row[0]) or (_filled(row) > 1 and not row[0].startswith("# ")):
+        if whole(row[0]) or (_count_filled_cells(row) > 1 and not row[0].startswith("# ")):
             return place
     return 0
 
 
-def _is_class(name: str, target: str | None) -> bool:
+def _is_class_column(name: str, target: str | None) -> bool:
     return name.strip().lower() in _CLASS if target is None else name.strip() == target
 
 
@@ -185,7 +189,7 @@ def _rows(
         for place, (line, row) in enumerate(rows):
             if place < columns.titles:
                 odd["left out above the table"].append(line)
-            elif not first and (columns.name or not _number(row[0], reading)):
+            elif not first and (columns.name or not _parse_class_number(row[0], reading)):
                 first = row
                 if not columns.name:
                     odd["treated as the header: column 1 has no class number"].append(line)
@@ -204,12 +208,12 @@ def _rows(
             ' inside it as ""'
         ) from None
     for what, lines in odd.items():
-        tell(path, lines, what)
+        warn_of_lines(path, lines, what)
 
 
-def _number(cell: str, reading: int) -> str:
+def _parse_class_number(cell: str, reading: int) -> str:
     """Return the class number in a cell, or nothing."""
-    return whole(cell) if reading > 2 else cell.strip() * is_whole(cell)
+    return whole(cell) if reading > 2 else cell.strip() * is_digits(cell)
 
 
 def _class(
@@ -224,10 +228,10 @@ def _class(
     cell = row[columns.target]
     if columns.name:
         return cell.strip()
-    number = _number(cell, reading)
+    number = _parse_class_number(cell, reading)
     if (number and int(number) >= first_class) or (reading > 2 and is_missing(cell)):
         return number
-    if any(_is_class(each, None) for each in row) and not number:
+    if any(_is_class_column(each, None) for each in row) and not number:
         raise ValueError(f"{where}: if this line names the columns, delete the lines above it")
     raise ValueError(
         f"{where}: the class is {cell[:40]!r}; it must be a whole number from {first_class} on"

@@ -9,18 +9,18 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import NO_TOKEN, CategorizedDataset, Dataset
-from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.loaders.names import numbered_names, unified_names
+from fedlocal.data.loaders.download import require_file
+from fedlocal.data.loaders.names import factorize_names, unify_names
 from fedlocal.data.loaders.text.chat_forms import USUAL_FIELDS
-from fedlocal.data.loaders.text.chat_template import Chat, chat_of
+from fedlocal.data.loaders.text.chat_template import Chat, load_chat_tokenizer
 from fedlocal.data.loaders.text.conversations import Conversation, read_conversations, read_labels
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
-from fedlocal.data.loaders.text.tokens import evenly_spaced
-from fedlocal.data.stratified_split import check_test_fraction, split_by_place
+from fedlocal.data.loaders.text.tokens import select_evenly_spaced
+from fedlocal.data.stratified_split import check_test_fraction, split_by_position
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.run_warnings import get_logger
 
@@ -85,10 +85,10 @@ def instructions(
         ValueError: A malformed example, no answer within the context, a tokenizer that cannot be
             loaded, a template without roles, a setting out of range.
     """
-    check_whole("dataset.context", context, 1)
+    check_integer("dataset.context", context, 1)
     check_test_fraction(test_fraction)
     if test_windows is not None:
-        check_whole("dataset.test_windows", test_windows, 2)
+        check_integer("dataset.test_windows", test_windows, 2)
     if tokenizer is None:
         raise ValueError(
             "dataset=instructions needs a tokenizer; give dataset.tokenizer=NAME, such as"
@@ -97,23 +97,26 @@ def instructions(
     train, tests = _read(path, test, client, fields, reading, label)
     categories = None if label is None else _read_categories(path, label)
     if reading > 1:
-        train, tests = _with_unified_names(f"{path}: clients", train, tests)
-    names = sorted({one.client for one in train}, key=_numbers_in_order)
+        train, tests = _unify_client_names(f"{path}: clients", train, tests)
+    names = sorted({one.client for one in train}, key=_make_sort_key)
     if test is None:
-        parts = split_by_place(_owners(train, names), len(train), test_fraction, seed)
+        parts = split_by_position(_build_client_ids(train, names), len(train), test_fraction, seed)
         train, tests = ([train[row] for row in rows] for rows in parts)
         categories = None if categories is None else categories[parts[0]]
-    chat = chat_of(tokenizer, template)
+    chat = load_chat_tokenizer(tokenizer, template)
     x, y = _rows(path, [*train, *tests], chat, context)
     if (unknown := chat.tokenizer.unk_token_id) not in (None, chat.tokenizer.eos_token_id):
         answers = {f"the answers of {path}": y[y != NO_TOKEN].numpy()}
         warn_of_unknown_tokens(tokenizer, answers, unknown, "choose another dataset.tokenizer")
-    owners, answered = _owners([*train, *tests], names), np.flatnonzero((y != NO_TOKEN).any(1))
+    owners, answered = (
+        _build_client_ids([*train, *tests], names),
+        np.flatnonzero((y != NO_TOKEN).any(1)),
+    )
     rows, tested = answered[answered < len(train)], answered[answered >= len(train)]
-    _check_left(path, owners[rows], names, context)
+    _check_examples_remain(path, owners[rows], names, context)
     if test is not None:
-        _check_left(test, np.zeros_like(tested), [""], context)
-    tested, size = tested[evenly_spaced(len(tested), test_windows)], len(chat.tokenizer)
+        _check_examples_remain(test, np.zeros_like(tested), [""], context)
+    tested, size = tested[select_evenly_spaced(len(tested), test_windows)], len(chat.tokenizer)
     return _InstructionDataset(
         "instructions",
         *(x[rows], y[rows], x[tested], y[tested]),
@@ -138,11 +141,11 @@ def _read(
     label: str | None,
 ) -> tuple[list[Conversation], list[Conversation]]:
     """Read the training conversations, and the test conversations if a test file is given."""
-    file = existing_file(path, "instructions", _CONTENT)
+    file = require_file(path, "instructions", _CONTENT)
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
         return read_conversations(file, client, True, fields, reading, label), []
-    if file.samefile(tested := existing_file(test, "instructions", _CONTENT)):
+    if file.samefile(tested := require_file(test, "instructions", _CONTENT)):
         raise ValueError(
             f"{test} is both the test file and the training file; give another dataset.test"
         )
@@ -152,21 +155,21 @@ def _read(
 
 def _read_categories(path: str | Path, label: str) -> IntArray:
     """Return the number of each example's category, [n]."""
-    labels = read_labels(existing_file(path, "instructions", _CONTENT), label)
-    return numbered_names(np.array(labels), f"{path}: {label}")[1]
+    labels = read_labels(require_file(path, "instructions", _CONTENT), label)
+    return factorize_names(np.array(labels), f"{path}: {label}")[1]
 
 
-def _with_unified_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:
+def _unify_client_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:
     """Return the sets with one spelling for client names that are the same text."""
-    names = unified_names((one.client for examples in sets for one in examples), where)
+    names = unify_names((one.client for examples in sets for one in examples), where)
     return [[one._replace(client=names[one.client]) for one in examples] for examples in sets]
 
 
-def _numbers_in_order(name: str) -> tuple[int, str]:
+def _make_sort_key(name: str) -> tuple[int, str]:
     return len(name) if name.isdecimal() else 0, name
 
 
-def _owners(examples: Sequence[Conversation], names: Sequence[str]) -> IntArray:
+def _build_client_ids(examples: Sequence[Conversation], names: Sequence[str]) -> IntArray:
     """Return the index of each example's client, [n]; -1 for an example without a known client."""
     index = {name: at for at, name in enumerate(names)}
     return np.array([index.get(one.client, -1) for one in examples], np.int64)
@@ -197,11 +200,13 @@ def _rows(
             " not trained on; dataset.template=plain keeps a <think> block in the content",
             *(path, chat.name, f"{dropped.sum():,}"),
         )
-    _tell(path, lengths, (y != NO_TOKEN).any(1), context)
+    _warn_of_truncation(path, lengths, (y != NO_TOKEN).any(1), context)
     return torch.from_numpy(x), torch.from_numpy(y)
 
 
-def _tell(path: str | Path, lengths: IntArray, answered: np.ndarray, context: int) -> None:
+def _warn_of_truncation(
+    path: str | Path, lengths: IntArray, answered: np.ndarray, context: int
+) -> None:
     long, empty = lengths > context, int((lengths == 0).sum())
     if not long.any() and not empty:
         return
@@ -214,7 +219,9 @@ def _tell(path: str | Path, lengths: IntArray, answered: np.ndarray, context: in
     )
 
 
-def _check_left(path: str | Path, owners: IntArray, names: Sequence[str], context: int) -> None:
+def _check_examples_remain(
+    path: str | Path, owners: IntArray, names: Sequence[str], context: int
+) -> None:
     """Reject a file, or a client in it, that has no example left."""
     for lost in np.setdiff1d(np.arange(len(names)), owners):
         whose = f" of client {names[lost]}" if len(owners) else ""

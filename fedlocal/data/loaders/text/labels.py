@@ -29,7 +29,7 @@ class Row(NamedTuple):
     text: str
 
 
-def is_whole(cell: str) -> bool:
+def is_digits(cell: str) -> bool:
     """Return whether a cell has only digits."""
     return re.fullmatch(r"\s*\d+\s*", cell) is not None
 
@@ -40,7 +40,7 @@ def whole(cell: str) -> str:
     >>> whole(" 2 "), whole("2.0"), whole("2.000e+00"), whole("2.5"), whole("two")
     ('2', '2', '2', '', '')
     """
-    if is_whole(cell):
+    if is_digits(cell):
         return cell.strip()
     written = re.fullmatch(r"\s*\+?\d{1,15}(\.\d*)?(e\+?0?\d)?\s*", cell, re.IGNORECASE)
     return str(int(float(cell))) if written and float(cell).is_integer() else ""
@@ -51,7 +51,7 @@ def is_missing(cell: str) -> bool:
     return _MISSING.fullmatch(cell.strip()) is not None
 
 
-def tell(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
+def warn_of_lines(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
     """Log one warning about a problem in these lines of a file, if there are any."""
     if lines:
         more = f" and {len(lines) - 1} more" * (len(lines) > 1)
@@ -59,7 +59,7 @@ def tell(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
         log.warning("%s, line %d%s%s: %s", path, lines[0], more, place, what)
 
 
-def labelled(path: Path, rows: list[Row], column: str) -> list[Row]:
+def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
     """Return the rows that have a class, and warn about rows without a class or a text.
 
     Among class numbers NA and null are missing values; among names they are names.
@@ -70,16 +70,19 @@ def labelled(path: Path, rows: list[Row], column: str) -> list[Row]:
         missing &= {""}
     for cell in sorted(missing):
         lines = [row.line for row in rows if row.cell == cell]
-        tell(path, lines, f"left out, as the class is {cell or 'missing'}", column)
+        warn_of_lines(path, lines, f"left out, as the class is {cell or 'missing'}", column)
     rows = [row for row in rows if row.cell not in missing]
     empty = [row.line for row in rows if not row.text.strip()]
-    tell(path, empty, "the text is empty; it stays an example, without words")
+    warn_of_lines(path, empty, "the text is empty; it stays an example, without words")
     return rows
 
 
-def tell_doubtful(path: Path, rows: list[Row], column: str) -> None:
+def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
     """Warn about likely typos: variant spellings, names among numbers, single-example classes."""
-    spelling, lines = _spellings([row.cell for row in rows]), defaultdict[str, list[int]](list)
+    spelling, lines = (
+        _unify_spellings([row.cell for row in rows]),
+        defaultdict[str, list[int]](list),
+    )
     for row in rows:
         lines[spelling[row.cell]].append(row.line)
     numbers = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(rows)
@@ -91,20 +94,20 @@ def tell_doubtful(path: Path, rows: list[Row], column: str) -> None:
                 f"{name!r} and {other!r} are two classes; if they are the same class, use one"
                 " spelling"
             )
-            tell(path, lines[name], what, column)
+            warn_of_lines(path, lines[name], what, column)
         elif numbers and not re.fullmatch(r"[-+]?[\d.]+", name):
             what = (
                 f"{name[:40]!r} is not a number, unlike the other classes, and becomes a class of"
                 " its own"
             )
-            tell(path, lines[name], what, column)
+            warn_of_lines(path, lines[name], what, column)
         elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
             single.append(name)
     for name in single if len(single) <= _NAMED else ():
-        tell(path, lines[name], f"the class {name[:40]!r} has no other example", column)
+        warn_of_lines(path, lines[name], f"the class {name[:40]!r} has no other example", column)
 
 
-def check_shared(path: Path, rows: list[Row]) -> None:
+def check_labels_repeat(path: Path, rows: list[Row]) -> None:
     """Reject row numbers in the class column; two texts with two classes are allowed."""
     if 2 < len(rows) == len({row.cell for row in rows}):
         raise ValueError(
@@ -114,14 +117,16 @@ def check_shared(path: Path, rows: list[Row]) -> None:
         )
 
 
-def classes_of(
+def encode_labels(
     path: Path, cells: list[str], first_class: int, reading: int
 ) -> tuple[IntArray, list[str]]:
     """Return the class of every text, and the names of the classes."""
     names = (
-        _spellings(cells) if reading > 2 else {each: normalize("NFC", each) for each in {*cells}}
+        _unify_spellings(cells)
+        if reading > 2
+        else {each: normalize("NFC", each) for each in {*cells}}
     )
-    if all(map(is_whole, names.values())):
+    if all(map(is_digits, names.values())):
         # Only a file that names its columns has got here with a lower class than the first one.
         first = min(first_class, *map(int, names.values()))
         labels = np.array([int(names[cell]) - first for cell in cells])
@@ -132,7 +137,7 @@ def classes_of(
     return np.array([number[cell] for cell in cells]), known
 
 
-def _spellings(cells: list[str]) -> dict[str, str]:
+def _unify_spellings(cells: list[str]) -> dict[str, str]:
     """Return for each cell one spelling of its class: the plain one, or else the commonest.
 
     Spaces and the width of letters do not distinguish classes, and 1.0 is 1 among whole numbers.
@@ -142,7 +147,7 @@ def _spellings(cells: list[str]) -> dict[str, str]:
     }
     if all(map(whole, plain)):
         plain = {cell: whole(cell) for cell in plain}
-        if any(map(is_whole, plain)):
+        if any(map(is_digits, plain)):
             return plain
     usual = {key: key for key in plain.values() if key in plain}
     return {cell: usual.setdefault(key, normalize("NFC", cell)) for cell, key in plain.items()}

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import numpy as np
 
-from fedlocal.data.loaders.download import existing_file
-from fedlocal.data.loaders.text.scripts import lacks_spaces
+from fedlocal.data.loaders.download import require_file
+from fedlocal.data.loaders.text.scripts import is_unsegmented
 from fedlocal.data.loaders.text.vocabulary import Texts
 from fedlocal.utils.reading import read_text
 
 
-def public_words(
+def read_public_words(
     path: str | Path, name: str, max_words: int, reading: int, splits: bool
 ) -> list[str]:
     """Return a text's words by descending frequency, or a word list in alphabetical order.
@@ -28,12 +28,12 @@ def public_words(
     """
     path = _file(path, name)
     text = read_text(path, zeros_are_text=True)
-    texts = Texts([text], reading, split=splits and lacks_spaces([text]))
+    texts = Texts([text], reading, split=splits and is_unsegmented([text]))
     return texts.most_frequent(np.arange(1), 1, max_words, path)
 
 
-def public_characters(path: str | Path, name: str) -> str:
-    """Return the distinct characters of a text, sorted by code point; see `public_words`."""
+def read_public_characters(path: str | Path, name: str) -> str:
+    """Return the distinct characters of a text, sorted by code point; see `read_public_words`."""
     path = _file(path, name)
     characters = "".join(sorted({*read_text(path, zeros_are_text=True)}))
     if not characters:
@@ -43,6 +43,6 @@ def public_characters(path: str | Path, name: str) -> str:
 
 def _file(path: str | Path, name: str) -> Path:
     """Return the expanded path of the public text, which must exist."""
-    return existing_file(
+    return require_file(
         path, name, "a public text with the words and characters of the vocabulary,"
     )

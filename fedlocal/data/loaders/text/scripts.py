@@ -17,15 +17,15 @@ _LEAST_SHARE = 0.01
 
 
 @cache
-def combining_marks() -> str:
+def list_combining_marks() -> str:
     """Return all combining marks, such as the vowels of Hindi and Thai."""
     characters = map(chr, range(0x300, 0x1F000))
     return "".join(mark for mark in characters if unicodedata.category(mark)[0] == "M")
 
 
 @cache
-def _character() -> re.Pattern[str]:
-    return re.compile(f"([{_UNSPACED}][\u200c\u200d{combining_marks()}]*)")
+def _compile_character_regex() -> re.Pattern[str]:
+    return re.compile(f"([{_UNSPACED}][\u200c\u200d{list_combining_marks()}]*)")
 
 
 def split_characters(word: str) -> list[str]:
@@ -36,30 +36,34 @@ def split_characters(word: str) -> list[str]:
     """
     if word.isascii():
         return [word]
-    return [part for piece in _character().split(word) if (part := piece.strip("'"))]
+    return [part for piece in _compile_character_regex().split(word) if (part := piece.strip("'"))]
 
 
-def lacks_spaces(texts: Collection[str]) -> bool:
+def is_unsegmented(texts: Collection[str]) -> bool:
     """Return whether texts use a script without spaces, and nobody has segmented them into words.
 
-    >>> lacks_spaces(["今天的米饭很好吃"]), lacks_spaces(["今天 的 米饭 很 好吃"])
+    >>> is_unsegmented(["今天的米饭很好吃"]), is_unsegmented(["今天 的 米饭 很 好吃"])
     (True, False)
     """
     characters = spaces = 0
     for text in texts:
         if not text.isascii():
             # The text between the characters is at the even places.
-            pieces = _character().split(text)
+            pieces = _compile_character_regex().split(text)
             characters += len(pieces) // 2
             spaces += sum(map(str.isspace, pieces[2:-1:2]))
     is_common = characters >= _LEAST_SHARE * sum(map(len, texts))
     return is_common and characters > _CHARACTERS_PER_SPACE * spaces
 
 
-def count_characters(vocabulary: Collection[str]) -> tuple[int, int]:
+def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
     """Count the entries in scripts without spaces: single characters, and longer words."""
-    found = [word for word in vocabulary if not word.isascii() and _character().search(word)]
-    single = sum(_character().fullmatch(word) is not None for word in found)
+    found = [
+        word
+        for word in vocabulary
+        if not word.isascii() and _compile_character_regex().search(word)
+    ]
+    single = sum(_compile_character_regex().fullmatch(word) is not None for word in found)
     return single, len(found) - single
 
 
@@ -70,6 +74,6 @@ def needs_splitting(texts: Collection[str], vocabulary: Collection[str] | None) 
     do not influence how other texts are read.
     """
     if vocabulary is None:
-        return lacks_spaces(texts)
-    characters, words = count_characters(vocabulary)
+        return is_unsegmented(texts)
+    characters, words = count_unspaced_entries(vocabulary)
     return characters > 0 and words == 0

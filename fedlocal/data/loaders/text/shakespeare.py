@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.flwrlabs import SingleSplit, single_split
+from fedlocal.data.loaders.flwrlabs import SingleSplit, load_single_split
 from fedlocal.data.loaders.leaf import CHARACTERS
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.stratified_split import check_test_fraction
@@ -21,7 +21,7 @@ from fedlocal.data.windows.lazy_windows import lazy_examples, subset_of
 from fedlocal.data.windows.token_stream import TokenStream
 from fedlocal.data.windows.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 
 _LENGTH = 80
 # Number of windows that a pass handles at a time.
@@ -58,15 +58,18 @@ def shakespeare(
         ValueError: A copy with other columns or shuffled rows, or a setting out of range.
     """
     check_test_fraction(test_fraction)
-    split = single_split("shakespeare", ("character_id", "x", "y"), path, revision, download)
+    split = load_single_split("shakespeare", ("character_id", "x", "y"), path, revision, download)
     names, owners = split.owners("character_id")
-    with parsing(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
+    with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
-        text, targets = _ascii(split, "x", _LENGTH, spare=1), _ascii(split, "y", 1)
+        text, targets = (
+            _read_ascii_column(split, "x", _LENGTH, spare=1),
+            _read_ascii_column(split, "y", 1),
+        )
     order = np.argsort(owners, kind="stable")
     _check_order(split.source, text[:-1].reshape(-1, _LENGTH), targets, owners, order)
     train, test = _split(owners, order, test_fraction)
-    alphabet = _to_tokens(text[:-1], targets)
+    alphabet = _tokenize_in_place(text[:-1], targets)
     span = Span(split.source, TokenStream(text), 0, len(text))
     x, y = lazy_examples(WindowSource((span,), _LENGTH))[0], torch.from_numpy(targets).long()
     return DatasetWithVocabulary(
@@ -86,7 +89,9 @@ def shakespeare(
     )
 
 
-def _ascii(split: SingleSplit, column: str, length: int, spare: int = 0) -> NDArray[np.uint8]:
+def _read_ascii_column(
+    split: SingleSplit, column: str, length: int, spare: int = 0
+) -> NDArray[np.uint8]:
     """Return a column's texts of one length, joined, and some zeros: [n * length + spare]."""
     texts = split.table[column]
     joined = np.zeros(len(texts) * length + spare, np.uint8)
@@ -134,7 +139,7 @@ def _split(owners: IntArray, order: IntArray, test_fraction: float) -> tuple[Int
     return order[places < cuts], order[places >= cuts + _LENGTH]
 
 
-def _to_tokens(*texts: NDArray[np.uint8]) -> str:
+def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
     """Replace ASCII codes by tokens in place; return LEAF's alphabet, or else that of the texts."""
     step = _BLOCK * _LENGTH
     blocks = [text[first : first + step] for text in texts for first in range(0, len(text), step)]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 from fedlocal.utils.run_layout import VOCABULARY
 
 
@@ -49,14 +49,14 @@ class DatasetWithVocabulary(Dataset):
     vocabulary: Vocabulary = Vocabulary()
 
 
-def vocabulary_of(dataset: Dataset) -> Vocabulary | None:
+def get_vocabulary(dataset: Dataset) -> Vocabulary | None:
     """Return the vocabulary of a dataset; None if it has none."""
     if isinstance(dataset, DatasetWithVocabulary) and dataset.vocabulary != Vocabulary():
         return dataset.vocabulary
     return None
 
 
-def is_vocabulary(path: str | Path | None) -> bool:
+def is_vocabulary_file(path: str | Path | None) -> bool:
     """Return whether a setting names the vocabulary file of a run."""
     return path is not None and Path(path).name == VOCABULARY
 
@@ -74,7 +74,7 @@ def read_vocabulary(path: str | Path, needed: str = "") -> Vocabulary:
     """
     path = Path(path).expanduser()
     content = read_json(path)
-    with parsing(path, "the vocabulary of a run", "give the file that the run wrote"):
+    with explain_parse_errors(path, "the vocabulary of a run", "give the file that the run wrote"):
         check_format(path, content["format"])
         found = Vocabulary(**content["vocabulary"])
         for key, value in content["vocabulary"].items():

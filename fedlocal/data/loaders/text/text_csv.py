@@ -15,15 +15,21 @@ import numpy as np
 import torch
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.csv_rows import read_rows
-from fedlocal.data.loaders.text.labels import Row, check_shared, classes_of, labelled, tell_doubtful
-from fedlocal.data.loaders.text.public_vocabulary import public_words
-from fedlocal.data.loaders.text.scripts import count_characters, needs_splitting
+from fedlocal.data.loaders.text.labels import (
+    Row,
+    check_labels_repeat,
+    drop_unlabeled_rows,
+    encode_labels,
+    warn_of_label_typos,
+)
+from fedlocal.data.loaders.text.public_vocabulary import read_public_words
+from fedlocal.data.loaders.text.scripts import count_unspaced_entries, needs_splitting
 from fedlocal.data.loaders.text.stored_vocabulary import (
     DatasetWithVocabulary,
     Vocabulary,
-    is_vocabulary,
+    is_vocabulary_file,
     read_vocabulary,
 )
 from fedlocal.data.loaders.text.token_splits import warn_of_unused_splits
@@ -37,7 +43,7 @@ from fedlocal.data.loaders.text.vocabulary import (
 )
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import in_memory
+from fedlocal.utils.reading import explain_memory_errors
 
 
 def text_csv(
@@ -111,8 +117,8 @@ def text_csv(
     files = (path / "train.csv", path / "test.csv") if path.is_dir() else (path,)
     rows, sizes = list[Row](), list[int]()
     for file in files:
-        file = existing_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
-        with in_memory(file):
+        file = require_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
+        with explain_memory_errors(file):
             found, column = read_rows(file, target, first_class, reading, encoding)
         rows += _examples(file, found, column, reading, first=not sizes)
         sizes.append(len(rows))
@@ -124,16 +130,16 @@ def text_csv(
         if reading > 4:
             # The byte order mark of the file.
             given[0] = given[0].removeprefix("\ufeff")
-    elif preparation is not None and is_vocabulary(preparation):
+    elif preparation is not None and is_vocabulary_file(preparation):
         stored = read_vocabulary(preparation, "words")
         given = stored.words
     elif preparation is not None:
-        given = public_words(preparation, "text_csv", max_words, reading, splits)
+        given = read_public_words(preparation, "text_csv", max_words, reading, splits)
     # Vectors exist for both words and characters, so only the words without one are split.
-    split = splits and (count_characters(vectors)[0] > 0 or needs_splitting(contents, given))
-    with in_memory(files[0]):
+    split = splits and (count_unspaced_entries(vectors)[0] > 0 or needs_splitting(contents, given))
+    with explain_memory_errors(files[0]):
         texts = Texts(contents, reading, vectors if reading > 3 else (), split)
-    y, classes = classes_of(path, [row.cell for row in rows], first_class, reading)
+    y, classes = encode_labels(path, [row.cell for row in rows], first_class, reading)
     if path.is_dir():
         train, test = np.arange(sizes[0]), np.arange(*sizes)
     else:
@@ -141,7 +147,7 @@ def text_csv(
     # A run may have taken its vocabulary from private texts.
     known = word_vectors is not None or (preparation is not None and stored is None)
     if stored is not None:
-        y, classes = _renumbered(y, classes, stored.classes)
+        y, classes = _renumber_labels(y, classes, stored.classes)
     words = given or texts.most_frequent(train, min_count, max_words, path)
     x, x_test = texts.tokens(train, words, length), texts.tokens(test, words, length)
     warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if given else "")
@@ -160,7 +166,7 @@ def text_csv(
     )
 
 
-def _renumbered(
+def _renumber_labels(
     y: IntArray, classes: Sequence[str], stored: Sequence[str]
 ) -> tuple[IntArray, Sequence[str]]:
     """Return labels and classes in a run's numbering, if that run had all of these classes."""
@@ -172,11 +178,11 @@ def _renumbered(
 def _examples(path: Path, rows: list[Row], column: str, reading: int, first: bool) -> list[Row]:
     """Drop unlabeled rows and check the labels; `first` marks the training file."""
     if reading > 2:
-        rows = labelled(path, rows, column)
+        rows = drop_unlabeled_rows(path, rows, column)
     if not rows:
         raise ValueError(f"{path}: no examples in the file")
     if reading > 1 and first:
-        check_shared(path, rows)
+        check_labels_repeat(path, rows)
     if reading > 2:
-        tell_doubtful(path, rows, column)
+        warn_of_label_typos(path, rows, column)
     return rows

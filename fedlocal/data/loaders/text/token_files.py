@@ -7,12 +7,16 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.loaders.text.binary_tokens import NUMBERS, BinaryFormat, map_tokens
-from fedlocal.data.loaders.text.corpus import json_texts, warn_of_markup
+from fedlocal.data.loaders.text.corpus import read_json_texts, warn_of_markup
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, is_vocabulary, read_vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import (
+    Vocabulary,
+    is_vocabulary_file,
+    read_vocabulary,
+)
 from fedlocal.data.windows.token_stream import Tokens, TokenStream
 from fedlocal.utils.memory import free_memory
-from fedlocal.utils.reading import FileRefused, parsing, read_bytes, read_text
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_text
 
 # Bytes that a character takes while it is cut into tokens: here, and by the package tokenizers.
 _OWN_BYTES, _TOKENIZER_BYTES = 16, 250
@@ -44,17 +48,17 @@ def read_streams(
     if tokenizer == "bytes":
         cut, size = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in texts], 256
         known = Vocabulary.of_tokenizer(tokenizer, {})
-    elif tokenizer is not None and is_vocabulary(tokenizer):
-        cut, size, known = _by_characters(texts, most, reads_json, Path(tokenizer))
+    elif tokenizer is not None and is_vocabulary_file(tokenizer):
+        cut, size, known = _encode_characters(texts, most, reads_json, Path(tokenizer))
     elif tokenizer not in (None, "characters"):
-        cut, size, known = _by_tokenizer(texts, tokenizer, reads_json)
+        cut, size, known = _encode_with_tokenizer(texts, tokenizer, reads_json)
     elif 0 < len(texts) < len(paths):
         raise ValueError(
             f"{texts[0]} is text and another file has numbers; name the dataset.tokenizer that"
             " produced these token ids, or give all files in one form"
         )
     elif texts:
-        cut, size, known = _by_characters(texts, most, reads_json)
+        cut, size, known = _encode_characters(texts, most, reads_json)
     else:
         cut, size, known = [], None, Vocabulary()
     of_text = {path: TokenStream(tokens[:most]) for path, tokens in zip(texts, cut, strict=True)}
@@ -64,7 +68,7 @@ def read_streams(
 
 def _bytes(path: Path, reads_json: bool) -> bytes:
     """Read a file's bytes, or with `reads_json` the texts of its JSON records as UTF-8."""
-    if reads_json and (text := json_texts(path)) is not None:
+    if reads_json and (text := read_json_texts(path)) is not None:
         return text.encode()
     content = read_bytes(path)
     warn_of_markup(path, content)
@@ -73,7 +77,7 @@ def _bytes(path: Path, reads_json: bool) -> bytes:
 
 def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None) -> str:
     """Return a whole text, if there is enough memory to tokenize its first `most` characters."""
-    if not reads_json or (text := json_texts(path)) is None:
+    if not reads_json or (text := read_json_texts(path)) is None:
         text = read_text(path, zeros_are_text=True)
         warn_of_markup(path, text)
     count = min(len(text), most or len(text))
@@ -85,7 +89,7 @@ def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None
     return text
 
 
-def _by_characters(
+def _encode_characters(
     paths: Sequence[Path], most: int | None, reads_json: bool, stored: Path | None = None
 ) -> tuple[list[Tokens], int, Vocabulary]:
     """Encode the first `most` characters of each text.
@@ -109,27 +113,27 @@ def _by_characters(
     return [index[each] for each in points], len(alphabet), Vocabulary(characters=alphabet)
 
 
-def _by_tokenizer(
+def _encode_with_tokenizer(
     paths: Sequence[Path], name: str, reads_json: bool
 ) -> tuple[list[Tokens], int, Vocabulary]:
-    tokenizer = _tokenizer(name)
+    tokenizer = _load_tokenizer(name)
     texts = (_text(path, reads_json, _TOKENIZER_BYTES) for path in paths)
     cut = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
     streams: list[Tokens] = [np.array(one.ids, np.int32) for one in cut]
     indices = tokenizer.get_vocab()
-    if (unknown := _unknown_token(tokenizer, indices)) is not None:
+    if (unknown := _find_unknown_token(tokenizer, indices)) is not None:
         parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}
         warn_of_unknown_tokens(name, parts, unknown, "choose another dataset.tokenizer, or bytes")
     return streams, max(indices.values()) + 1, Vocabulary.of_tokenizer(name, indices)
 
 
-def _unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:
+def _find_unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:
     """Return the index of the token for unknown text; a Unigram model does not expose its own."""
     stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
     return next((indices[name] for name in (stated, "<unk>", "[UNK]") if name in indices), None)
 
 
-def _tokenizer(name: str) -> Any:
+def _load_tokenizer(name: str) -> Any:
     try:
         from tokenizers import Tokenizer  # pyright: ignore[reportMissingImports]
     except ImportError as error:
@@ -143,13 +147,13 @@ def _tokenizer(name: str) -> Any:
         "give characters, bytes, a tokenizer.json, or a name on Hugging Face if the Hub is"
         " reachable"
     )
-    with parsing(Path(name), "a tokenizer", advice):
+    with explain_parse_errors(Path(name), "a tokenizer", advice):
         if local.suffix == ".json":
-            return _for_whole_texts(Tokenizer.from_str(read_text(local)))
-        return _for_whole_texts(Tokenizer.from_pretrained(name))
+            return _disable_length_limits(Tokenizer.from_str(read_text(local)))
+        return _disable_length_limits(Tokenizer.from_pretrained(name))
 
 
-def _for_whole_texts(tokenizer: Any) -> Any:
+def _disable_length_limits(tokenizer: Any) -> Any:
     """Return an encoder without the truncation and padding that the tokenizer file may set."""
     if hasattr(tokenizer, "compile"):
         # From version 1.0 of the package on.

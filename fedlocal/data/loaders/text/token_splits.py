@@ -6,7 +6,7 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.binary_tokens import NUMBERS
 from fedlocal.utils.run_warnings import get_logger
 
@@ -45,7 +45,7 @@ class _Name(NamedTuple):
 
     @classmethod
     def of(cls, path: Path) -> "_Name":
-        stem = path.name.removesuffix(_type(path))
+        stem = path.name.removesuffix(_get_file_type(path))
         words = tuple(re.findall(r"[^\W\d_]+|\d+", stem.lower()))
         at = max((at for at, word in enumerate(words) if word in _SPLITS), default=None)
         return cls("", words, ()) if at is None else cls(words[at], words[:at], words[at + 1 :])
@@ -65,20 +65,24 @@ class _Name(NamedTuple):
         return (*self.before, *(word for word in self.after if not word.isdecimal()))
 
 
-def split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles:
+def find_split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles:
     """Return the files of each split; see `fedlocal.data.tokens`.
 
     Raises:
         FileNotFoundError: No file to train on, or none at `test`.
         ValueError: `test` is the only file to train on.
     """
-    found = _in_folder(path, reading) if path.is_dir() else _around(path, reading, test is None)
-    train, validation, tests = ([*map(_existing, files)] for files in found)
+    found = (
+        _find_folder_splits(path, reading)
+        if path.is_dir()
+        else _find_file_splits(path, reading, test is None)
+    )
+    train, validation, tests = ([*map(_require_token_file, files)] for files in found)
     if test is None:
         if reading > 1 and not (validation or tests):
             _warn_of_split_folders(path)
         return SplitFiles(train, validation, tests)
-    tested = _existing(test)
+    tested = _require_token_file(test)
     train, validation = (
         [file for file in files if not file.samefile(tested)] for files in (train, validation)
     )
@@ -89,7 +93,7 @@ def split_files(path: Path, test: str | Path | None, reading: int) -> SplitFiles
     return SplitFiles(train, validation, [tested])
 
 
-def owners_of_tests(files: SplitFiles) -> list[int] | None:
+def match_test_files(files: SplitFiles) -> list[int] | None:
     """Return the index of each test file's training file, if they form pairs by their names."""
     train, test = ([_Name.of(file).source for file in each] for each in (files.train, files.test))
     index = {source: at for at, source in enumerate(train)}
@@ -99,45 +103,51 @@ def owners_of_tests(files: SplitFiles) -> list[int] | None:
 
 def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) -> None:
     """Warn about the validation and test files of a training file, except the `used` ones."""
-    _, validation, test = _companions(path)
-    _warn_unused(path.parent, [file for file in (*validation, *test) if file not in used], advice)
+    _, validation, test = _match_sibling_splits(path)
+    _warn_of_unused_files(
+        path.parent, [file for file in (*validation, *test) if file not in used], advice
+    )
 
 
-def file_names(files: Sequence[Path]) -> str:
+def format_file_names(files: Sequence[Path]) -> str:
     """Return the names of the first few files for a message, with the folder of their split."""
     more = f" and {len(files) - 4} more" * (len(files) > 4)
     shown = (Path(*file.parts[-1 - (file.parent.name.lower() in _SPLITS) :]) for file in files[:4])
     return ", ".join(one.as_posix() for one in shown) + more
 
 
-def _warn_unused(folder: Path, files: Sequence[Path], advice: str) -> None:
+def _warn_of_unused_files(folder: Path, files: Sequence[Path], advice: str) -> None:
     if files:
-        log.warning("%s: not used: %s; %s", folder, file_names(files), advice)
+        log.warning("%s: not used: %s; %s", folder, format_file_names(files), advice)
 
 
-def _existing(path: str | Path) -> Path:
-    return existing_file(path, "tokens", _CONTENT)
+def _require_token_file(path: str | Path) -> Path:
+    return require_file(path, "tokens", _CONTENT)
 
 
-def _ending(path: Path) -> str:
+def _get_extension(path: Path) -> str:
     return "".join(path.suffixes[-2 if path.suffix == ".gz" else -1 :])
 
 
-def _type(path: Path) -> str:
+def _get_file_type(path: Path) -> str:
     """Return the ending of a file, unless that marks its split, as in news.train."""
-    return "" if path.suffix[1:] in _SPLITS else _ending(path)
+    return "" if path.suffix[1:] in _SPLITS else _get_extension(path)
 
 
-def _of_same_type(path: Path) -> list[Path]:
-    return [one for one in _listed(path.parent, (_type(path),)) if _type(one) == _type(path)]
+def _list_same_type_files(path: Path) -> list[Path]:
+    return [
+        one
+        for one in _list_files(path.parent, (_get_file_type(path),))
+        if _get_file_type(one) == _get_file_type(path)
+    ]
 
 
-def _listed(folder: Path, endings: tuple[str, ...]) -> list[Path]:
+def _list_files(folder: Path, endings: tuple[str, ...]) -> list[Path]:
     named = (one for one in sorted(folder.glob("[!.]*")) if one.name.endswith(endings))
     return [one for one in named if not one.is_dir()]
 
 
-def _by_split(files: Sequence[Path]) -> SplitFiles:
+def _group_by_split(files: Sequence[Path]) -> SplitFiles:
     names = {file: _Name.of(file) for file in files}
     has_train = any(name.word and name.split == "train" for name in names.values())
     found = SplitFiles([], [], [])
@@ -147,65 +157,65 @@ def _by_split(files: Sequence[Path]) -> SplitFiles:
     return found
 
 
-def _subfolders(folder: Path) -> list[Path]:
+def _list_subfolders(folder: Path) -> list[Path]:
     return [one for one in sorted(folder.glob("[!.]*")) if one.is_dir()]
 
 
-def _split_folders(folder: Path, *splits: str) -> list[Path]:
+def _list_split_folders(folder: Path, *splits: str) -> list[Path]:
     """Return the subfolders whose whole name marks one of these splits."""
-    return [one for one in _subfolders(folder) if _SPLITS.get(one.name.lower()) in splits]
+    return [one for one in _list_subfolders(folder) if _SPLITS.get(one.name.lower()) in splits]
 
 
-def _with_split_folders(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
+def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
     """Return the files of a folder and of its subfolders train, val and test, by split."""
     train, validation, test = (
-        [file for one in _split_folders(folder, split) for file in _listed(one, endings)]
+        [file for one in _list_split_folders(folder, split) for file in _list_files(one, endings)]
         for split in SplitFiles._fields
     )
-    found = _by_split([*_listed(folder, endings), *train])
+    found = _group_by_split([*_list_files(folder, endings), *train])
     # A folder called train holds all training files.
     trained = [file for file in found.train if file.parent != folder] or found.train
     return SplitFiles(trained, [*found.validation, *validation], [*found.test, *test])
 
 
-def _in_folder(folder: Path, reading: int) -> SplitFiles:
+def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
     for endings in (NUMBERS, _TEXTS, _JSON_LINES):
-        if reading > 1 and (found := _with_split_folders(folder, endings)).train:
+        if reading > 1 and (found := _collect_split_files(folder, endings)).train:
             _warn_of_other_files(folder, found)
             return found
-        files = _listed(folder, endings)
+        files = _list_files(folder, endings)
         if train := [f for f in files if f.name.partition(".")[0] not in _FORMERLY_NOT_TRAINED]:
             if reading > 1:
                 log.warning(
                     "%s has only files named as validation or test sets; training on %s",
-                    *(folder, file_names(train)),
+                    *(folder, format_file_names(train)),
                 )
-            return SplitFiles(train, [], _val_next_to(train[0]))
-    unread = _unread_folders(folder)
+            return SplitFiles(train, [], _find_val_file(train[0]))
+    unread = _list_unread_folders(folder)
     raise FileNotFoundError(
         f"dataset tokens: {folder} has no .bin, .npy, .txt or .jsonl to train on"
-        + f"; not searched: {file_names(unread)}; {_SUBFOLDERS}" * bool(unread)
+        + f"; not searched: {format_file_names(unread)}; {_SUBFOLDERS}" * bool(unread)
     )
 
 
-def _unread_folders(folder: Path) -> list[Path]:
+def _list_unread_folders(folder: Path) -> list[Path]:
     """Return the subfolders with tokens or texts that are no splits, or lie within one."""
-    splits = _split_folders(folder, *SplitFiles._fields)
-    below = (one for parent in (folder, *splits) for one in _subfolders(parent))
-    return [one for one in below if one not in splits and _listed(one, _ENDINGS)]
+    splits = _list_split_folders(folder, *SplitFiles._fields)
+    below = (one for parent in (folder, *splits) for one in _list_subfolders(parent))
+    return [one for one in below if one not in splits and _list_files(one, _ENDINGS)]
 
 
 def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
     """Warn about token and text files in and around a folder that belong to no split."""
-    used, places = {*chain(*found)}, (folder, *_split_folders(folder, *SplitFiles._fields))
-    unused = [file for one in places for file in _listed(one, _ENDINGS) if file not in used]
-    _warn_unused(
+    used, places = {*chain(*found)}, (folder, *_list_split_folders(folder, *SplitFiles._fields))
+    unused = [file for one in places for file in _list_files(one, _ENDINGS) if file not in used]
+    _warn_of_unused_files(
         folder,
         unused,
         "a folder is read as either token files, texts or JSON lines, and a subfolder train holds"
         " all training files",
     )
-    _warn_unused(folder, _unread_folders(folder), _SUBFOLDERS)
+    _warn_of_unused_files(folder, _list_unread_folders(folder), _SUBFOLDERS)
 
 
 def _warn_of_split_folders(path: Path) -> None:
@@ -214,41 +224,41 @@ def _warn_of_split_folders(path: Path) -> None:
     inner = next((one for one in (path, path.parent) if _is_train_folder(one)), None)
     if inner or path.is_file():
         root = (inner or path).parent
-        folders = _split_folders(root, "validation", "test")
-        unused = [one for one in folders if _listed(one, _ENDINGS) and one != path.parent]
-        _warn_unused(root, unused, f"dataset.path={root} reads the folders of all splits")
+        folders = _list_split_folders(root, "validation", "test")
+        unused = [one for one in folders if _list_files(one, _ENDINGS) and one != path.parent]
+        _warn_of_unused_files(root, unused, f"dataset.path={root} reads the folders of all splits")
 
 
 def _is_train_folder(path: Path) -> bool:
     return _SPLITS.get(path.name.lower()) == "train" and path.is_dir()
 
 
-def _around(path: Path, reading: int, needs_test: bool) -> SplitFiles:
+def _find_file_splits(path: Path, reading: int, needs_test: bool) -> SplitFiles:
     """Return a single training file with the validation and test files next to it."""
-    val = _val_next_to(_existing(path))
+    val = _find_val_file(_require_token_file(path))
     if reading == 1:
         return SplitFiles([path], [], val)
-    _, validation, test = _companions(path)
+    _, validation, test = _match_sibling_splits(path)
     if needs_test and not (validation or val or test):
-        _, *others = _by_split(_of_same_type(path))
+        _, *others = _group_by_split(_list_same_type_files(path))
         unused = [file for files in others for file in files if file != path]
         advice = (
             f"the names do not match {path.name}, so such a file is read only if dataset.test"
             " names it"
         )
-        _warn_unused(path.parent, unused, advice)
+        _warn_of_unused_files(path.parent, unused, advice)
     return SplitFiles([path], validation or val, test)
 
 
-def _val_next_to(path: Path) -> list[Path]:
-    val = path.with_name(f"val{_ending(path)}")
+def _find_val_file(path: Path) -> list[Path]:
+    val = path.with_name(f"val{_get_extension(path)}")
     return [val] if val.exists() and val != path else []
 
 
-def _companions(path: Path) -> SplitFiles:
+def _match_sibling_splits(path: Path) -> SplitFiles:
     """Return a training file with the files whose names differ only in the split word."""
     own = _Name.of(path)
-    files = _of_same_type(path) if own.split == "train" else []
+    files = _list_same_type_files(path) if own.split == "train" else []
     names = {file: _Name.of(file) for file in files}
 
     def of_split(split: str) -> list[Path]:

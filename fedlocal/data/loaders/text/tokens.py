@@ -17,21 +17,21 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.names import unify_names
 from fedlocal.data.loaders.text.binary_tokens import BinaryFormat, check_token_dtype, report_dtypes
-from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, is_vocabulary
+from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, is_vocabulary_file
 from fedlocal.data.loaders.text.token_files import read_streams
 from fedlocal.data.loaders.text.token_splits import (
     SplitFiles,
-    file_names,
-    owners_of_tests,
-    split_files,
+    find_split_files,
+    format_file_names,
+    match_test_files,
 )
 from fedlocal.data.stratified_split import check_test_fraction
 from fedlocal.data.windows.lazy_windows import lazy_examples
 from fedlocal.data.windows.window_source import Span, WindowSource
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.run_warnings import get_logger
 
@@ -101,7 +101,7 @@ def tokens(
         ValueError: A token outside the vocabulary, a context longer than a file, more windows than
             the memory holds, a file that cannot be read, a setting out of range.
     """
-    check_whole("dataset.context", context, 1)
+    check_integer("dataset.context", context, 1)
     check_test_fraction(test_fraction)
     check_token_dtype(token_dtype)
     is_whole = isinstance(max_tokens, float) and max_tokens.is_integer()
@@ -109,9 +109,9 @@ def tokens(
     sizes = {"vocabulary": vocabulary, "max_tokens": most, "test_windows": test_windows}
     for key, value in sizes.items():
         if value is not None:
-            check_whole(f"dataset.{key}", value, 2)
+            check_integer(f"dataset.{key}", value, 2)
     place = Path(path).expanduser()
-    files = split_files(place, test, reading)
+    files = find_split_files(place, test, reading)
     form = BinaryFormat(token_dtype, detects_npy=reading > 2)
     read = partial(read_streams, tokenizer=tokenizer, most=most, form=form, reads_json=reading > 2)
     try:
@@ -120,7 +120,7 @@ def tokens(
         if place.is_dir() and files.train[0].parent != place:
             # Subfolders leave no doubt about which files are meant.
             raise
-        files = _readable(files, split_files(place, test, 1), read)
+        files = _drop_unreadable_files(files, find_split_files(place, test, 1), read)
         streams, size, known = read([*chain(*files)])
     report_dtypes([*chain(*files)], form)
     spans = {
@@ -132,20 +132,20 @@ def tokens(
     starts, middles, ends = ([spans[file] for file in split] for split in files)
     _check_memory(path, starts, context)
     if not files.test and test_fraction:
-        starts, ends = _ends_apart(starts, test_fraction)
+        starts, ends = _split_off_test_spans(starts, test_fraction)
     sources = [_windows(each, context, vocabulary or size) for each in (starts, middles, ends)]
     train, validation, tests = sources
     every = range(context + 1)
     count = vocabulary or size or 1 + max(one.extremes(every)[1] for one in sources if one)
-    x_val, y_val = _evaluated(validation, test_windows) if validation else (None, None)
+    x_val, y_val = _build_eval_set(validation, test_windows) if validation else (None, None)
     names, owners = _clients(files.train, reading)
     several = len(files.train) > 1
-    is_learnt = tokenizer in (None, "characters") or is_vocabulary(tokenizer)
+    is_learnt = tokenizer in (None, "characters") or is_vocabulary_file(tokenizer)
     is_known = not is_learnt or (vocabulary and size is None)
     return DatasetWithVocabulary(
         "tokens",
         *lazy_examples(train),
-        *_evaluated(tests, test_windows),
+        *_build_eval_set(tests, test_windows),
         x_val=x_val,
         y_val=y_val,
         num_classes=count,
@@ -153,7 +153,9 @@ def tokens(
         client_ids=np.repeat(owners, train.counts)
         if several
         else _parts(len(train), num_clients, path),
-        test_client_ids=_test_owners(files, owners, tests, test_windows) if several else None,
+        test_client_ids=_find_test_client_ids(files, owners, tests, test_windows)
+        if several
+        else None,
         client_names=names if several else None,
         learnt=() if is_known else ("the vocabulary of the texts",),
         set_aside=() if files.test else ("test",),
@@ -161,7 +163,7 @@ def tokens(
     )
 
 
-def _readable(
+def _drop_unreadable_files(
     files: SplitFiles, needed: SplitFiles, read: Callable[[list[Path]], object]
 ) -> SplitFiles:
     """Drop unreadable validation and test files with a warning, except those in `needed`."""
@@ -182,14 +184,14 @@ def _used(
     """Return the files that serve as each set, and log those that were found by their names."""
     found = [*files.validation, *([] if is_test_given else files.test)]
     if short := [file for file in found if len(spans[file].tokens) <= context]:
-        log.warning("not used, as they are shorter than a window: %s", file_names(short))
+        log.warning("not used, as they are shorter than a window: %s", format_file_names(short))
     validation, test = ([file for file in split if file not in short] for split in files[1:])
     if not test:
         validation, test = [], validation
     # nanoGPT's layout needs no explanation.
     if len(short) < len(found) and [file.stem for file in found] != ["val"]:
-        also = f"; validation set: {file_names(validation)}" * bool(validation)
-        log.warning("test set: %s%s", file_names(test), also)
+        also = f"; validation set: {format_file_names(validation)}" * bool(validation)
+        log.warning("test set: %s%s", format_file_names(test), also)
     return SplitFiles(files.train, validation, test)
 
 
@@ -197,19 +199,19 @@ def _clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
     """Return the names of the clients, and the client of each file."""
     names = [file.name for file in files]
     if reading > 1:
-        names = [*unified_names(names, str(files[0].parent)).values()]
+        names = [*unify_names(names, str(files[0].parent)).values()]
     index = {name: at for at, name in enumerate(dict.fromkeys(names))}
     return [*index], np.array([index[name] for name in names], np.int64)
 
 
-def _test_owners(
+def _find_test_client_ids(
     files: SplitFiles, owners: IntArray, tests: WindowSource, most: int | None
 ) -> IntArray | None:
     """Return the client of each test window; None unless each client has its own test tokens."""
-    of_spans = owners_of_tests(files) if files.test else slice(None)
+    of_spans = match_test_files(files) if files.test else slice(None)
     if of_spans is None or not tests:
         return None
-    return owners[of_spans][tests.spans_of(_evaluated_rows(tests, most))]
+    return owners[of_spans][tests.spans_of(_select_eval_rows(tests, most))]
 
 
 def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
@@ -224,7 +226,7 @@ def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None
         )
 
 
-def _ends_apart(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
+def _split_off_test_spans(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
     """Split each stream into its start, for training, and its end, for testing."""
     starts, ends = [], []
     for name, stream, _, stop in spans:
@@ -242,20 +244,20 @@ def _windows(spans: Sequence[Span], context: int, size: int | None) -> WindowSou
     return WindowSource(tuple(spans), context)
 
 
-def _evaluated_rows(source: WindowSource, most: int | None) -> IntArray:
-    return np.arange(len(source))[evenly_spaced(len(source), most)]
+def _select_eval_rows(source: WindowSource, most: int | None) -> IntArray:
+    return np.arange(len(source))[select_evenly_spaced(len(source), most)]
 
 
-def _evaluated(source: WindowSource, most: int | None) -> tuple[Tensor, Tensor]:
+def _build_eval_set(source: WindowSource, most: int | None) -> tuple[Tensor, Tensor]:
     """Return the inputs and targets of all windows, lazily, or of `most` as ordinary tensors."""
     if source and most is None:
         return lazy_examples(source)
-    rows = _evaluated_rows(source, most)
+    rows = _select_eval_rows(source, most)
     windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
     return windows[:, :-1], windows[:, 1:]
 
 
-def evenly_spaced(count: int, most: int | None) -> slice | list[int]:
+def select_evenly_spaced(count: int, most: int | None) -> slice | list[int]:
     """Return the indices of a limited number of evenly spaced windows, the same in every run."""
     return (
         slice(None) if most is None or count <= most else [i * count // most for i in range(most)]
@@ -284,7 +286,7 @@ def _check(span: Span, context: int, size: int | None) -> None:
 def _parts(count: int, num_clients: int | None, path: str | Path) -> IntArray:
     """Return the client of each window: consecutive parts whose sizes differ by at most one."""
     parts = min(8, count) if num_clients is None else num_clients
-    check_whole("K", parts, 1)
+    check_integer("K", parts, 1)
     if parts > count:
         raise ValueError(
             f"{path} has {count} windows to train on, too few for K={parts} clients; give a smaller"

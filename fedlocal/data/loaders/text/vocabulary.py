@@ -17,11 +17,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.coverage import warn_of_unknown_tokens
-from fedlocal.data.loaders.text.scripts import combining_marks, split_characters
+from fedlocal.data.loaders.text.scripts import list_combining_marks, split_characters
 from fedlocal.utils.arrays import IntArray
-from fedlocal.utils.reading import parsing, read_npz
+from fedlocal.utils.reading import explain_parse_errors, read_npz
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
@@ -48,11 +48,11 @@ class Texts:
 
         Args:
             texts: The texts.
-            reading: See `words_of`.
+            reading: See `split_words`.
             known: Words that have vectors, and stay whole; see `parts_of`.
             split: Whether scripts without spaces are split into characters.
         """
-        self._reading = reading if reading < 3 or _have_escapes(texts) else 2
+        self._reading = reading if reading < 3 or _has_escapes(texts) else 2
         self._index: defaultdict[str, int] = defaultdict()
         self._index.default_factory = self._index.__len__
         self._words, self._ends = array("i"), array("q", [0])
@@ -64,7 +64,7 @@ class Texts:
             return [part for piece in pieces for part in parts_of(piece, whole)]
 
         for text in texts:
-            words = words_of(text, self._reading)
+            words = split_words(text, self._reading)
             parted = chain.from_iterable(map(parts, words)) if known or split else words
             self._words.extend(map(self._index.__getitem__, parted))
             self._ends.append(len(self._words))
@@ -129,7 +129,7 @@ def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice
     warn_of_unknown_tokens(path, parts, UNKNOWN, advice)
 
 
-def _have_escapes(texts: Collection[str]) -> bool:
+def _has_escapes(texts: Collection[str]) -> bool:
     r"""Return whether most backslashes before letters begin an escape, and log the decision.
 
     Yelp's reviews have good\nfood for a break. AG News has a backslash alone, as in dwindling\band,
@@ -161,15 +161,15 @@ def _unescaped(found: re.Match[str]) -> str:
     return chr(int(code[1:], 16)) if len(code) > 1 else code if code == "'" else " "
 
 
-def words_of(text: str, reading: int = 3) -> list[str]:
+def split_words(text: str, reading: int = 3) -> list[str]:
     r"""Split a text of any script into words in lower case, equal however the text is encoded.
 
     With reading=2 a backslash begins no escape. With reading=1 accents in code points of their own
     and typographic apostrophes also end a word.
 
-    >>> words_of("Wall St. doesn\u2019t <b>sleep</b>")
+    >>> split_words("Wall St. doesn\u2019t <b>sleep</b>")
     ['wall', 'st', "doesn't", 'b', 'sleep', 'b']
-    >>> words_of(r"Good\nfood, \"bad\" caf\u00e9")
+    >>> split_words(r"Good\nfood, \"bad\" caf\u00e9")
     ['good', 'food', 'bad', 'café']
     """
     if reading > 2:
@@ -179,7 +179,7 @@ def words_of(text: str, reading: int = 3) -> list[str]:
     # Typographic apostrophes, and places where a word may be hyphenated.
     for given, plain in (("\u2019", "'"), ("\u02bc", "'"), ("\u00ad", "")):
         text = text.replace(given, plain)
-    return _word().findall(unicodedata.normalize("NFC", text.lower()))
+    return _compile_word_regex().findall(unicodedata.normalize("NFC", text.lower()))
 
 
 def parts_of(word: str, known: Collection[str]) -> list[str]:
@@ -195,10 +195,10 @@ def parts_of(word: str, known: Collection[str]) -> list[str]:
 
 
 @cache
-def _word() -> re.Pattern[str]:
+def _compile_word_regex() -> re.Pattern[str]:
     # The vowels of Hindi and Thai are marks, which \w does not have. Persian and Indian words may
     # also hold the two joiners.
-    run = rf"\w[\w\u200c\u200d{combining_marks()}]*"
+    run = rf"\w[\w\u200c\u200d{list_combining_marks()}]*"
     return re.compile(f"{run}(?:'{run})*")
 
 
@@ -221,12 +221,12 @@ def read_word_vectors(
         ValueError: Not such a file, a word twice, no words, numbers of words and vectors that
             differ, or NaN or inf.
     """
-    path = existing_file(path, "text_csv", "word vectors as text, or a numpy .npz,")
+    path = require_file(path, "text_csv", "word vectors as text, or a numpy .npz,")
     with path.open("rb") as file:
         start = file.read(2)
     # A .npz is a zip archive.
     if start != b"PK" and path.suffix != ".npz":
-        return _read_text(path, limit, packed=start == b"\x1f\x8b")
+        return _read_text_vectors(path, limit, packed=start == b"\x1f\x8b")
     words, vectors = read_npz(path, "words", "vectors").values()
     if words.dtype.kind != "U" or vectors.dtype.kind != "f":
         raise ValueError(
@@ -256,10 +256,12 @@ def _lines(path: Path, packed: bool) -> Iterator[Iterator[str]]:
             yield (line for line in text if not line.isspace())
 
 
-def _read_text(path: Path, limit: int, packed: bool) -> tuple[list[str], NDArray[np.float32]]:
+def _read_text_vectors(
+    path: Path, limit: int, packed: bool
+) -> tuple[list[str], NDArray[np.float32]]:
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
-        parsing(path, "word vectors", "each line must be a word and its numbers"),
+        explain_parse_errors(path, "word vectors", "each line must be a word and its numbers"),
         _lines(path, packed) as file,
     ):
         first = next(file, "").split()

@@ -44,13 +44,13 @@ def extract_features(
     path = Path(path).expanduser()
     if path.suffix != ".npz":
         raise ValueError(f"path must end in .npz, got {path}")
-    x_train = _features(backbone, data.x_train, batch_size, data.pixels)
+    x_train = _compute_features(backbone, data.x_train, batch_size, data.pixels)
     arrays = {"x_train": x_train, "y_train": data.y_train.cpu().numpy()}
     if data.x_test is not None and data.y_test is not None:
-        arrays["x_test"] = _features(backbone, data.x_test, batch_size, data.pixels)
+        arrays["x_test"] = _compute_features(backbone, data.x_test, batch_size, data.pixels)
         arrays["y_test"] = data.y_test.cpu().numpy()
     if data.x_val is not None and data.y_val is not None:
-        arrays["x_val"] = _features(backbone, data.x_val, batch_size, data.pixels)
+        arrays["x_val"] = _compute_features(backbone, data.x_val, batch_size, data.pixels)
         arrays["y_val"] = data.y_val.cpu().numpy()
     owners = {"client_ids": data.client_ids, "test_client_ids": data.test_client_ids}
     arrays |= {name: ids for name, ids in owners.items() if ids is not None}
@@ -59,7 +59,7 @@ def extract_features(
 
 
 @torch.no_grad()
-def _features(
+def _compute_features(
     backbone: nn.Module, x: Tensor, batch_size: int, pixels: Pixels | None
 ) -> NDArray[np.floating]:
     like = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))

@@ -16,12 +16,12 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.flwrlabs import SingleSplit, single_split
+from fedlocal.data.loaders.flwrlabs import SingleSplit, load_single_split
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
-from fedlocal.data.loaders.vision.image_cache import is_deep
-from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, constants_of, normalized
-from fedlocal.data.stratified_split import check_test_fraction, split_by_place
-from fedlocal.utils.reading import parsing
+from fedlocal.data.loaders.vision.image_cache import has_high_bit_depth
+from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalize_images, resolve_mean_std
+from fedlocal.data.stratified_split import check_test_fraction, split_by_position
+from fedlocal.utils.reading import explain_parse_errors
 
 _CLASSES = tuple(string.digits + string.ascii_uppercase + string.ascii_lowercase)
 _SIZE = 28
@@ -59,13 +59,17 @@ def femnist(
     """
     # Before the images are downloaded and decoded.
     check_test_fraction(test_fraction)
-    constants_of(normalize, channels=1)
-    split = single_split("femnist", ("image", "writer_id", "character"), path, revision, download)
+    resolve_mean_std(normalize, channels=1)
+    split = load_single_split(
+        "femnist", ("image", "writer_id", "character"), path, revision, download
+    )
     names, owners = split.owners("writer_id")
-    train, test = split_by_place(owners, len(owners), test_fraction, seed)
-    with parsing(Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"):
+    train, test = split_by_position(owners, len(owners), test_fraction, seed)
+    with explain_parse_errors(
+        Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"
+    ):
         y = torch.tensor(split.table["character"].cast("int64").to_numpy())
-        x = torch.from_numpy(_images(split))
+        x = torch.from_numpy(_decode_images(split))
     data = DatasetWithVocabulary(
         "femnist",
         x[train],
@@ -81,27 +85,27 @@ def femnist(
         set_aside=("test",),
         vocabulary=Vocabulary(classes=_CLASSES),
     )
-    return normalized(data, normalize)
+    return normalize_images(data, normalize)
 
 
-def _images(split: SingleSplit) -> NDArray[np.uint8]:
+def _decode_images(split: SingleSplit) -> NDArray[np.uint8]:
     """Decode the image files of the table into one array, [n, 1, 28, 28]."""
     files = split.table.select(["image"]).flatten()["image.bytes"]
     images = np.empty((len(files), 1, _SIZE, _SIZE), np.uint8)
     for first in range(0, len(files), _BLOCK):
         for row, file in enumerate(files.slice(first, _BLOCK).to_pylist(), first):
             try:
-                images[row, 0] = _decoded(file)
+                images[row, 0] = _decode_image(file)
             except (OSError, ValueError) as error:
                 raise ValueError(f"the image in row {row}: {error}") from error
     return images
 
 
-def _decoded(file: bytes) -> NDArray[Any]:
+def _decode_image(file: bytes) -> NDArray[Any]:
     from PIL import Image
 
     with Image.open(BytesIO(file), formats=("PNG", "JPEG")) as image:
-        if image.size != (_SIZE, _SIZE) or is_deep(image):
+        if image.size != (_SIZE, _SIZE) or has_high_bit_depth(image):
             raise ValueError(
                 f"it has {image.width} x {image.height} pixels of mode {image.mode}, not"
                 f" {_SIZE} x {_SIZE} of 8 bits"

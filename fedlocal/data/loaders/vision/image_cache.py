@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedlocal.data.memory_check import check_data_fit
 from fedlocal.utils.atomic import write_atomically
-from fedlocal.utils.reading import FileRefused, parsing, regular_file
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, require_regular_file
 from fedlocal.utils.run_warnings import get_logger
 
 if TYPE_CHECKING:
@@ -52,14 +52,14 @@ def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]
     from PIL import Image
 
     with (
-        parsing(file, "an image", "save or download it again"),
-        Image.open(regular_file(file), formats=_FORMATS) as image,
+        explain_parse_errors(file, "an image", "save or download it again"),
+        Image.open(require_regular_file(file), formats=_FORMATS) as image,
     ):
         _check_lossless(file, image)
-        return _on(file, image, background).convert("RGB"), image.mode
+        return _remove_transparency(file, image, background).convert("RGB"), image.mode
 
 
-def is_deep(image: "Image") -> bool:
+def has_high_bit_depth(image: "Image") -> bool:
     """Return whether an image that is opened, and not yet loaded, has more than 8 bits a channel.
 
     Pillow truncates such channels: it clips grayscale at 255, and keeps the high byte of colors.
@@ -68,7 +68,7 @@ def is_deep(image: "Image") -> bool:
 
 
 def _check_lossless(file: Path, image: "Image") -> None:
-    if is_deep(image):
+    if has_high_bit_depth(image):
         raise FileRefused(
             f"{file} has more than 8 bits per channel (mode {image.mode}), which RGB cannot"
             " represent; convert it to 8 bits per channel, or load the raw values with dataset=npz"
@@ -79,7 +79,7 @@ def _check_lossless(file: Path, image: "Image") -> None:
         raise FileRefused(f"{file} has {frames} frames; an image of one frame is needed")
 
 
-def _on(file: Path, image: "Image", background: Colour | None) -> "Image":
+def _remove_transparency(file: Path, image: "Image", background: Colour | None) -> "Image":
     """Return the image without transparent pixels."""
     from PIL import Image
 
@@ -151,8 +151,8 @@ def read_images(
 
         write_atomically(kept, write)
     # Copy on write: torch has no tensors that cannot be written to.
-    with parsing(kept, "a cache of decoded images", "delete it"):
-        return torch.from_numpy(np.load(regular_file(kept), mmap_mode="c"))
+    with explain_parse_errors(kept, "a cache of decoded images", "delete it"):
+        return torch.from_numpy(np.load(require_regular_file(kept), mmap_mode="c"))
 
 
 def _decode(

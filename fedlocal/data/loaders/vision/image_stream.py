@@ -14,7 +14,7 @@ from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.listings import digest_files
 from fedlocal.data.lazy.stream import ExampleStream, Pairs, stack_pairs
 from fedlocal.data.loaders.vision.image_cache import Colour, read_rgb
-from fedlocal.data.pixels import Pixels, standardise
+from fedlocal.data.pixels import Pixels, standardize_bytes
 from fedlocal.utils.arrays import IntArray
 
 if TYPE_CHECKING:
@@ -66,4 +66,4 @@ class ImageFiles:
         batch, scaling = stack_pairs(examples), self.scaling
         if scaling is None:
             return batch
-        return batch._replace(x=standardise(batch.x.numpy(), scaling.mean, scaling.std))
+        return batch._replace(x=standardize_bytes(batch.x.numpy(), scaling.mean, scaling.std))

@@ -13,13 +13,18 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.names import unified_names
+from fedlocal.data.loaders.names import unify_names
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import Colour, read_images, stretch
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
-from fedlocal.data.loaders.vision.scaling import UNIT, Normalize, normalize_streamed, normalized
+from fedlocal.data.loaders.vision.scaling import (
+    UNIT,
+    Normalize,
+    normalize_images,
+    normalize_streamed,
+)
 from fedlocal.data.memory_check import check_data_fit
-from fedlocal.data.pixels import Pixels, standardise
+from fedlocal.data.pixels import Pixels, standardize_bytes
 from fedlocal.data.stratified_split import stratified_split
 from fedlocal.utils.run_warnings import get_logger
 
@@ -74,7 +79,7 @@ def imagefolder(
             or images outside of the class folders.
     """
     path = Path(path).expanduser()
-    colour = () if reading == 1 and background is None else _colour(background)
+    colour = () if reading == 1 and background is None else _parse_background(background)
     if not path.is_dir():
         raise FileNotFoundError(
             f"dataset imagefolder: no folder {path}; it should hold one subfolder of images per"
@@ -119,8 +124,10 @@ def imagefolder(
     check_data_fit(f"dataset imagefolder at size={size}", len(train.y) + len(test.y), 15 * size**2)
     files = [*map(Path, train.files + test.files)]
     images = read_images("imagefolder", files, size, stretch, background=colour).numpy()
-    scaled = (standardise(part, UNIT.mean, UNIT.std) for part in np.split(images, [len(train.y)]))
-    return normalized(assemble(*scaled), normalize)
+    scaled = (
+        standardize_bytes(part, UNIT.mean, UNIT.std) for part in np.split(images, [len(train.y)])
+    )
+    return normalize_images(assemble(*scaled), normalize)
 
 
 class _Listing(NamedTuple):
@@ -140,9 +147,9 @@ class _Listing(NamedTuple):
 
 def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
     """Return the training and test folders, if they exist."""
-    train, test = train_and_test(path, reading)
+    train, test = find_train_test_folders(path, reading)
     if train and test:
-        others = [name for name, part in subfolders(path) if part not in (train, test)]
+        others = [name for name, part in list_subfolders(path) if part not in (train, test)]
         if others:
             log.warning("dataset imagefolder: %s has %s, not read", path, ", ".join(others))
         return train, test
@@ -154,9 +161,9 @@ def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
 
 
 def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
-    places = subfolders(folder) if clients else [("", folder)]
+    places = list_subfolders(folder) if clients else [("", folder)]
     found = {name for _, place in places for name in class_names(place, reading)}
-    check_case(sorted(found), str(folder))
+    check_case_collisions(sorted(found), str(folder))
     owner_of = _names({owner for owner, _ in places}, f"{folder}: clients", reading)
     class_of = _names(found, f"{folder}: classes", reading)
     owners, classes = sorted({*owner_of.values()}), sorted({*class_of.values()})
@@ -165,7 +172,7 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
     listed = [
         (owner_of[owner], (file, class_of[name]))
         for owner, place in places
-        for file, name in images_of(place, reading)
+        for file, name in list_class_images(place, reading)
     ]
     labeled = [entry for _, entry in listed]
     labels = [name for _, name in labeled]
@@ -176,7 +183,7 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
             " in a format that is read, such as PNG; convert them, or move folders that are not"
             " classes elsewhere"
         )
-    inside = shared_inside(folder, labeled) if clients is None else []
+    inside = find_shared_subfolders(folder, labeled) if clients is None else []
     if inside:
         log.warning(
             "dataset imagefolder: the folders %s are treated as the classes, but share the"
@@ -193,7 +200,7 @@ def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
     """Map each folder name to its canonical spelling."""
     if reading < 3:
         return {name: name for name in spellings}
-    return unified_names(sorted(spellings), where)
+    return unify_names(sorted(spellings), where)
 
 
 def _places(names: list[str], among: list[str]) -> NDArray[np.int64]:
@@ -202,7 +209,7 @@ def _places(names: list[str], among: list[str]) -> NDArray[np.int64]:
     return np.array([place[name] for name in names], dtype=np.int64)
 
 
-def _colour(background: Sequence[int] | None) -> Colour | None:
+def _parse_background(background: Sequence[int] | None) -> Colour | None:
     if background is None:
         return None
     levels = tuple(background)
@@ -214,7 +221,7 @@ def _colour(background: Sequence[int] | None) -> Colour | None:
     return cast(Colour, levels)
 
 
-def subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
+def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
     """List the subfolders that are not hidden, with their names in one Unicode form.
 
     With reading=1 names stay as they are, see `fedlocal.data.imagefolder`.
@@ -225,12 +232,12 @@ def subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
     return sorted((unicodedata.normalize("NFC", path.name), path) for path in found)
 
 
-def train_and_test(folder: Path, reading: int = 2) -> tuple[Path | None, Path | None]:
+def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None, Path | None]:
     """Return the subfolders for training and for testing, None for one that is not there."""
     if reading == 1:
-        exact = dict(subfolders(folder, reading))
+        exact = dict(list_subfolders(folder, reading))
         return exact.get("train"), exact.get("test")
-    found = {path.name.lower(): path for _, path in subfolders(folder)}
+    found = {path.name.lower(): path for _, path in list_subfolders(folder)}
     train, test = ([found[name] for name in names if name in found] for names in (_TRAIN, _TEST))
     return next(iter(train), None), next(iter(test), None)
 
@@ -245,9 +252,9 @@ def class_names(folder: Path, reading: int = 2) -> list[str]:
         ValueError: Names that differ in case only, train and test folders in place of classes, or
             images outside the subfolders.
     """
-    names = sorted({name for name, _ in subfolders(folder, reading)})
-    check_case(names, str(folder))
-    parts = [part.name for part in train_and_test(folder, reading) if part is not None]
+    names = sorted({name for name, _ in list_subfolders(folder, reading)})
+    check_case_collisions(names, str(folder))
+    parts = [part.name for part in find_train_test_folders(folder, reading) if part is not None]
     if len(parts) == 2:
         raise ValueError(
             f"{folder} has the splits {parts[0]} and {parts[1]}, which are not classes; give the"
@@ -262,12 +269,16 @@ def class_names(folder: Path, reading: int = 2) -> list[str]:
     return names
 
 
-def images_of(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
+def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
     """List each image in the class folders, at any depth, with its class; skip hidden files.
 
     A warning counts the files that are not images, or in formats that are not read.
     """
-    files = [(file, name) for name, path in subfolders(folder, reading) for file in _below(path)]
+    files = [
+        (file, name)
+        for name, path in list_subfolders(folder, reading)
+        for file in _walk_visible_files(path)
+    ]
     left = [file for file, _ in files if not _is_image(file)]
     if left:
         endings = sorted({file.suffix.lower() or "without ending" for file in left})
@@ -278,7 +289,7 @@ def images_of(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
     return [(file, name) for file, name in files if _is_image(file)]
 
 
-def shared_inside(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
+def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
     """Return the subfolders that class folders share, as CLIENT/CLASS/image does.
 
     There are none where class folders hold images themselves, or each a single folder `images`.
@@ -290,7 +301,7 @@ def shared_inside(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]
     return sorted(name for (name,) in found) if shared else []
 
 
-def check_case(names: list[str], where: str) -> None:
+def check_case_collisions(names: list[str], where: str) -> None:
     """Raise ValueError where two classes differ in upper and lower case only."""
     lowered = Counter(name.lower() for name in names)
     twice = [name for name in names if lowered[name.lower()] > 1]
@@ -306,14 +317,14 @@ def hidden(path: Path) -> bool:
     return path.name.startswith(".") or path.name in ("__MACOSX", "Thumbs.db", "desktop.ini")
 
 
-def _below(folder: Path) -> Iterator[Path]:
-    for root, names in sorted(_folders(folder)):
+def _walk_visible_files(folder: Path) -> Iterator[Path]:
+    for root, names in sorted(_walk_folders(folder)):
         parts = Path(root).relative_to(folder).parts
         if not any(hidden(Path(part)) for part in parts):
             yield from (Path(root, name) for name in sorted(names) if not hidden(Path(name)))
 
 
-def _folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
+def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
     """Yield each folder with its files; links are followed, but not to a folder already seen."""
     seen = set[str]()
     for root, _, names in os.walk(folder, followlinks=True):

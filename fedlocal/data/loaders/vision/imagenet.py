@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import existing_file
+from fedlocal.data.loaders.download import require_file
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary, Vocabulary
 from fedlocal.data.loaders.vision.image_cache import crop, read_images
 from fedlocal.data.loaders.vision.image_stream import ImageFiles
 from fedlocal.data.loaders.vision.imagefolder import hidden
-from fedlocal.data.loaders.vision.scaling import Normalize, constants_of
+from fedlocal.data.loaders.vision.scaling import Normalize, resolve_mean_std
 from fedlocal.data.pixels import IMAGENET
 from fedlocal.utils.reading import read_text
 
@@ -102,11 +102,15 @@ def _load(
     root = Path(root).expanduser()
     if size < 1:
         raise ValueError(f"dataset {name}: size must be >= 1, got {size}")
-    pixels = constants_of(normalize, channels=3) or IMAGENET
-    train = _by_folder(name, root / "train")
+    pixels = resolve_mean_std(normalize, channels=3) or IMAGENET
+    train = _list_class_images(name, root / "train")
     classes = sorted({label for _, label in train})
     annotated = (root / "val" / _ANNOTATIONS).is_file()
-    val = _annotated(name, root / "val") if annotated else _by_folder(name, root / "val")
+    val = (
+        _list_annotated_images(name, root / "val")
+        if annotated
+        else _list_class_images(name, root / "val")
+    )
     parts: list[Tensor] = []
     for listed in (train, val):
         files, y = [file for file, _ in listed], _indices(name, classes, listed)
@@ -126,7 +130,7 @@ def _load(
     )
 
 
-def _by_folder(name: str, folder: Path) -> list[tuple[Path, str]]:
+def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
     """List every image below folder/WNID, however deep, with its WNID."""
     if not folder.is_dir():
         raise FileNotFoundError(
@@ -138,7 +142,7 @@ def _by_folder(name: str, folder: Path) -> list[tuple[Path, str]]:
         (file, wnid)
         for wnid in wnids
         for file in sorted((folder / wnid).rglob("*"))
-        if file.suffix.lower() in _ENDINGS and not _within_hidden(file, folder)
+        if file.suffix.lower() in _ENDINGS and not _has_hidden_part(file, folder)
     ]
     if not listed:
         raise FileNotFoundError(
@@ -148,11 +152,11 @@ def _by_folder(name: str, folder: Path) -> list[tuple[Path, str]]:
     return listed
 
 
-def _within_hidden(file: Path, folder: Path) -> bool:
+def _has_hidden_part(file: Path, folder: Path) -> bool:
     return any(hidden(Path(part)) for part in file.relative_to(folder).parts)
 
 
-def _annotated(name: str, folder: Path) -> list[tuple[Path, str]]:
+def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
     """List the images of val/images with their WNIDs: a line has the file, WNID and a box."""
     lines = read_text(folder / _ANNOTATIONS).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
@@ -162,7 +166,7 @@ def _annotated(name: str, folder: Path) -> list[tuple[Path, str]]:
             f"{folder / _ANNOTATIONS}: a line must have a file and a WordNet id, got {short}"
         )
     return [
-        (existing_file(folder / "images" / file, name, "an image"), wnid)
+        (require_file(folder / "images" / file, name, "an image"), wnid)
         for file, wnid, *_ in fields
     ]
 

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.inputs import load_inputs
 from fedlocal.data.loaders.text.stored_vocabulary import DatasetWithVocabulary
-from fedlocal.data.pixels import IMAGENET, Pixels, standardise_in_place
+from fedlocal.data.pixels import IMAGENET, Pixels, standardize_in_place
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
 
@@ -39,51 +39,51 @@ class ScaledImages(DatasetWithVocabulary):
     scaling: Pixels | None = None
 
 
-def scaling_of(dataset: Dataset) -> Pixels | None:
+def get_image_scaling(dataset: Dataset) -> Pixels | None:
     """Return the mean and std by which a model's input images are scaled; None if unknown."""
     return dataset.scaling if isinstance(dataset, ScaledImages) else dataset.pixels
 
 
-def normalized(data: Dataset, normalize: Normalize) -> Dataset:
+def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
     """Return a loader's dataset with its images scaled; floats are changed in place.
 
     Args:
         data: Images are [n, C, H, W] or [n, H, W]: floats from 0 to 1, or bytes with `pixels`.
-        normalize: See `constants_of`. "standard" takes the statistics of the training images, and
-            None keeps the inputs as they are, whether they are images or not.
+        normalize: See `resolve_mean_std`. "standard" takes the statistics of the training images,
+            and None keeps the inputs as they are, whether they are images or not.
 
     Raises:
-        ValueError: The inputs are not such images, or as `constants_of`.
+        ValueError: The inputs are not such images, or as `resolve_mean_std`.
     """
     parts = [x for x in (data.x_train, data.x_test, data.x_val) if x is not None and x.numel()]
     if normalize is None and data.pixels is not None:
         return data
-    if problem := _why_no_images(data, parts):
+    if problem := _explain_not_images(data, parts):
         if normalize is None:
             return data
         if normalize == "standard":
-            return _standardized(data, parts)
+            return _standardize_images(data, parts)
         raise ValueError(f"dataset.normalize is for images, but the inputs of {problem}")
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
-    pixels = constants_of("unit" if normalize is None else normalize, parts[0].shape[1])
+    pixels = resolve_mean_std("unit" if normalize is None else normalize, parts[0].shape[1])
     if pixels is None:
-        pixels, data = _measured(parts[0]), replace(data, learnt=(*data.learnt, LEARNT))
+        pixels, data = _measure_mean_std(parts[0]), replace(data, learnt=(*data.learnt, LEARNT))
     if data.pixels is not None:
         return replace(data, pixels=pixels)
     for x in parts:
-        standardise_in_place(x, pixels.mean, pixels.std)
+        standardize_in_place(x, pixels.mean, pixels.std)
     return _record_scaling(data, pixels)
 
 
 def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Normalize) -> Dataset:
-    """Return a dataset of streamed RGB images that is scaled as `normalized` scales loaded ones.
+    """Return a dataset of streamed RGB images, scaled like those of `normalize_images`.
 
     Args:
         open_scaled: Returns the dataset whose images are scaled by these constants.
-        normalize: See `constants_of`; "standard" reads the training images twice.
+        normalize: See `resolve_mean_std`; "standard" reads the training images twice.
     """
-    stated = constants_of(normalize, channels=3)
-    pixels = stated or _measured(open_scaled(UNIT).x_train)
+    stated = resolve_mean_std(normalize, channels=3)
+    pixels = stated or _measure_mean_std(open_scaled(UNIT).x_train)
     data = open_scaled(pixels)
     return _record_scaling(data if stated else replace(data, learnt=(*data.learnt, LEARNT)), pixels)
 
@@ -92,7 +92,7 @@ def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
     return ScaledImages(**vars(data), scaling=pixels)
 
 
-def _standardized(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
+def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
     """Standardize images of an unknown scale; leave other inputs unchanged, with a warning.
 
     Two released recipes set "standard", and they must accept any inputs.
@@ -101,13 +101,13 @@ def _standardized(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
         log.warning("dataset.normalize has no effect: the inputs of %s are not images", data.name)
         return data
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
-    measured = _measured(parts[0])
+    measured = _measure_mean_std(parts[0])
     for x in parts:
-        standardise_in_place(x, measured.mean, measured.std)
+        standardize_in_place(x, measured.mean, measured.std)
     return replace(data, learnt=(*data.learnt, LEARNT))
 
 
-def constants_of(normalize: Normalize, channels: int) -> Pixels | None:
+def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
     """Return a mean and a std for each channel; None where the dataset decides.
 
     Args:
@@ -118,10 +118,10 @@ def constants_of(normalize: Normalize, channels: int) -> Pixels | None:
     Raises:
         ValueError: An unknown name, or constants that do not fit.
 
-    >>> constants_of("symmetric", 3)
+    >>> resolve_mean_std("symmetric", 3)
     Pixels(mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5))
     """
-    given = None if normalize is None else _parsed(normalize)
+    given = None if normalize is None else _parse_normalize(normalize)
     if given is None:
         return None
     for values in (given.mean, given.std):
@@ -133,7 +133,7 @@ def constants_of(normalize: Normalize, channels: int) -> Pixels | None:
     return Pixels(*(values * (channels // len(values)) for values in (given.mean, given.std)))
 
 
-def _parsed(normalize: object) -> Pixels | None:
+def _parse_normalize(normalize: object) -> Pixels | None:
     if isinstance(normalize, str) and normalize in _NAMED:
         return _NAMED[normalize]
     if not isinstance(normalize, Mapping) or {*normalize} != {"mean", "std"}:
@@ -164,7 +164,7 @@ def _numbers(key: str, given: object) -> tuple[float, ...]:
     return tuple(numbers)
 
 
-def _why_no_images(data: Dataset, parts: Sequence[Tensor]) -> str:
+def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
     """Return what keeps the inputs from being images on a known scale; "" if they are."""
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         return (
@@ -182,7 +182,7 @@ def _why_no_images(data: Dataset, parts: Sequence[Tensor]) -> str:
     return ""
 
 
-def _measured(images: Tensor) -> Pixels:
+def _measure_mean_std(images: Tensor) -> Pixels:
     """Return the mean and std of each channel; a constant channel gets the std 1."""
     top = 1 if images.is_floating_point() else 255
     # A float64 copy of all images may not fit into memory.

@@ -14,11 +14,11 @@ import torch
 from numpy.typing import NDArray
 
 from fedlocal.data.dataset import Dataset
-from fedlocal.data.loaders.download import download_with, read_idx
-from fedlocal.data.loaders.merging import with_test_merged
-from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, constants_of
-from fedlocal.data.pixels import Pixels, standardise
-from fedlocal.utils.checks import check_whole
+from fedlocal.data.loaders.download import download_with_torchvision, read_idx
+from fedlocal.data.loaders.merging import merge_test_set
+from fedlocal.data.loaders.vision.scaling import Normalize, ScaledImages, resolve_mean_std
+from fedlocal.data.pixels import Pixels, standardize_bytes
+from fedlocal.utils.checks import check_integer
 
 _EMNIST_CLASSES = {
     "byclass": 62,
@@ -73,12 +73,12 @@ def mnist(
     Source: LeCun, Bottou, Bengio, Haffner. 1998. http://yann.lecun.com/exdb/mnist/
     """
     if size is not None:
-        check_whole("dataset.size", size, 1)
+        check_integer("dataset.size", size, 1)
         if size > _LARGEST_SIZE:
             raise ValueError(f"dataset.size must be at most {_LARGEST_SIZE} for mnist, got {size}")
     parts = _load("mnist", "MNIST", root, download)
     parts = parts if size is None else [(_resize_images(x, size), y) for x, y in parts]
-    return _dataset("mnist", parts, 10, normalize, merge_test)
+    return _build_dataset("mnist", parts, 10, normalize, merge_test)
 
 
 def _resize_images(images: NDArray[np.uint8], size: int) -> NDArray[np.uint8]:
@@ -106,7 +106,7 @@ def fashion_mnist(
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
     parts = _load("fashion_mnist", "FashionMNIST", root, download)
-    return _dataset("fashion_mnist", parts, 10, normalize, merge_test)
+    return _build_dataset("fashion_mnist", parts, 10, normalize, merge_test)
 
 
 def kmnist(
@@ -124,7 +124,7 @@ def kmnist(
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
     parts = _load("kmnist", "KMNIST", root, download)
-    return _dataset("kmnist", parts, 10, normalize, merge_test)
+    return _build_dataset("kmnist", parts, 10, normalize, merge_test)
 
 
 def emnist(
@@ -164,17 +164,19 @@ def emnist(
         transposed=True,
         options={"split": split},
     )
-    return _dataset("emnist", parts, _EMNIST_CLASSES[split], normalize, merge_test)
+    return _build_dataset("emnist", parts, _EMNIST_CLASSES[split], normalize, merge_test)
 
 
-def _dataset(
+def _build_dataset(
     name: str, parts: _Parts, num_classes: int, normalize: Normalize, merge_test: bool
 ) -> Dataset:
     standard = _STANDARD[name]
-    pixels = constants_of(normalize, len(standard.mean)) or standard
-    train, test = ((standardise(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in parts)
+    pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
+    train, test = (
+        (standardize_bytes(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in parts
+    )
     data = ScaledImages(name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=())
-    return with_test_merged(data) if merge_test else data
+    return merge_test_set(data) if merge_test else data
 
 
 def _load(
@@ -190,9 +192,9 @@ def _load(
     root = Path(root).expanduser()
     folder = root / class_name / "raw"
     names = [f"{p}-{kind}-ubyte" for p in prefixes for kind in ("images-idx3", "labels-idx1")]
-    if download and any(_find(folder, file) is None for file in names):
-        download_with(class_name, root, name, **(options or {}))
-    arrays = [read_idx(_required(folder, file, name)) for file in names]
+    if download and any(_find_idx_file(folder, file) is None for file in names):
+        download_with_torchvision(class_name, root, name, **(options or {}))
+    arrays = [read_idx(_require_idx_file(folder, file, name)) for file in names]
     parts: _Parts = []
     for images, labels in zip(arrays[::2], arrays[1::2], strict=True):
         if images.ndim != 3 or labels.ndim != 1:
@@ -205,13 +207,13 @@ def _load(
     return parts
 
 
-def _find(folder: Path, file: str) -> Path | None:
+def _find_idx_file(folder: Path, file: str) -> Path | None:
     candidates = (folder / file, folder / f"{file}.gz")
     return next((path for path in candidates if path.is_file()), None)
 
 
-def _required(folder: Path, file: str, name: str) -> Path:
-    path = _find(folder, file)
+def _require_idx_file(folder: Path, file: str, name: str) -> Path:
+    path = _find_idx_file(folder, file)
     if path is None:
         raise FileNotFoundError(
             f"dataset {name}: no {file} (or .gz) in {folder}; put the four idx files there "
@@ -239,8 +241,8 @@ def cifar10(
 
     Source: Krizhevsky. 2009. https://www.cs.toronto.edu/~kriz/cifar.html
     """
-    parts = _cifar("cifar10", "CIFAR10", "cifar-10-batches-py", root, download)
-    return _dataset("cifar10", parts, 10, normalize, merge_test)
+    parts = _load_cifar("cifar10", "CIFAR10", "cifar-10-batches-py", root, download)
+    return _build_dataset("cifar10", parts, 10, normalize, merge_test)
 
 
 def cifar100(
@@ -256,8 +258,8 @@ def cifar100(
         normalize: Scaling of the images; see `mnist`.
         merge_test: Whether to append the test set to the training set, which leaves no test set.
     """
-    parts = _cifar("cifar100", "CIFAR100", "cifar-100-python", root, download)
-    return _dataset("cifar100", parts, 100, normalize, merge_test)
+    parts = _load_cifar("cifar100", "CIFAR100", "cifar-100-python", root, download)
+    return _build_dataset("cifar100", parts, 100, normalize, merge_test)
 
 
 def svhn(
@@ -281,10 +283,14 @@ def svhn(
     """
     content = "train_32x32.mat and test_32x32.mat"
     sets = (_open("svhn", "SVHN", root, content, download, split=s) for s in ("train", "test"))
-    return _dataset("svhn", [(each.data, each.labels) for each in sets], 10, normalize, merge_test)
+    return _build_dataset(
+        "svhn", [(each.data, each.labels) for each in sets], 10, normalize, merge_test
+    )
 
 
-def _cifar(name: str, class_name: str, folder: str, root: str | Path, download: bool) -> _Parts:
+def _load_cifar(
+    name: str, class_name: str, folder: str, root: str | Path, download: bool
+) -> _Parts:
     content = f"the folder {folder}"
     sets = (_open(name, class_name, root, content, download, train=t) for t in (True, False))
     return [(each.data.transpose(0, 3, 1, 2), np.asarray(each.targets, np.int64)) for each in sets]
@@ -301,7 +307,7 @@ def _open(
         # what those store in a dtype. https://github.com/numpy/numpy/pull/31177
         warnings.filterwarnings("ignore", message=r"dtype\(\): align should be passed")
         if download:
-            return download_with(class_name, root, name, **part)
+            return download_with_torchvision(class_name, root, name, **part)
         try:
             return getattr(datasets, class_name)(str(root), **part)
         except RuntimeError as error:

@@ -15,7 +15,7 @@ from fedlocal.utils.text_encoding import find_encoding
 NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{]+)""", re.I)
 
 
-def arff_as_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
+def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     """Convert ARFF to CSV with a header, and count the extra header lines; None for other text."""
     first = next((line for line in _lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
     if not re.match(r"\W*@relation\s", first, re.I):

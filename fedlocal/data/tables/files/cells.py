@@ -65,7 +65,7 @@ def is_missing(cell: str) -> bool:
     return not cell or cell == "?" or cell.lower() in MISSING_NUMBERS
 
 
-def is_truth(cell: str) -> bool:
+def is_boolean(cell: str) -> bool:
     """Return whether a cell is "true" or "false", ignoring case."""
     return cell.lower() in _TRUTH
 
@@ -81,7 +81,7 @@ def decimal_sign(cells: Iterable[str]) -> str | None:
     return None if not any(votes) else "." if sum(votes) >= 0 else ","
 
 
-def clean(column: Any, decimal: str | None) -> tuple[Any, str]:
+def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
     """Return a column of text as float64, int64, bool, or text in NFC without outer spaces.
 
     A unit that all numbers share is returned separately: 20 % is 20. `decimal` is the file's
@@ -95,10 +95,10 @@ def clean(column: Any, decimal: str | None) -> tuple[Any, str]:
 
     codes, values = pd.factorize(column)
     cells = [*map(clean_text, values.tolist())]
-    bare, unit = _without_unit(cells)
-    numbers = _as_numbers(bare, decimal)
+    bare, unit = _strip_shared_unit(cells)
+    numbers = _parse_numbers(bare, decimal)
     if numbers is None:
-        return _texts(cells, codes, column), ""
+        return _build_text_column(cells, codes, column), ""
     # The last one is for code -1, a missing cell.
     complete = None not in numbers and (codes >= 0).all()
     found = np.array(numbers) if complete else np.array([*numbers, None], float)
@@ -114,33 +114,33 @@ def as_text(column: Any) -> Any:
     if column.dtype.kind == "f":
         # A whole number is the same text as integer and as float.
         different = [int(value) if value.is_integer() else value for value in different]
-    return _texts([*map(clean_text, different)], codes, column)
+    return _build_text_column([*map(clean_text, different)], codes, column)
 
 
-def _texts(cells: list[str], codes: Any, column: Any) -> Any:
-    """Rebuild a text column from factorized cells and codes; see `with_twins`."""
+def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
+    """Rebuild a text column from factorized cells and codes; see `merge_width_variants`."""
     import pandas as pd
 
-    meant = with_twins(cells)
+    meant = merge_width_variants(cells)
     # The last one is for code -1, a missing cell.
     text = pd.Series([cell or None for cell in (*meant, "")], dtype=pd.Series(["text"]).dtype)
     return pd.Series(text.array.take(codes), column.index, copy=False)
 
 
-def with_twins(cells: list[str]) -> list[str]:
+def merge_width_variants(cells: list[str]) -> list[str]:
     """Replace each full-width cell by its normal-width form, if that form is among the cells."""
     known = {*cells}
     return [twin if (twin := cell.translate(_TYPED)) in known else cell for cell in cells]
 
 
-def meaning(cell: str) -> str | float:
+def parse_cell(cell: str) -> str | float:
     """Parse a single cell into a number, "true" or "false", or normalized text.
 
-    >>> [meaning(cell) for cell in ("1.0", "01", "TRUE", "Bern")]
+    >>> [parse_cell(cell) for cell in ("1.0", "01", "TRUE", "Bern")]
     [1.0, 1, 'true', 'Bern']
     """
     number = _value(cell, ".")
-    text = cell.lower() if is_truth(cell) else clean_text(cell).translate(_TYPED)
+    text = cell.lower() if is_boolean(cell) else clean_text(cell).translate(_TYPED)
     return text if number is None else number
 
 
@@ -149,10 +149,10 @@ def clean_text(value: Any) -> str:
     return _SPACES.sub(" ", unicodedata.normalize("NFC", str(value)).strip(_BLANK))
 
 
-def _without_unit(cells: list[str]) -> tuple[list[str], str]:
+def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     """Return the cells without the unit that all of them have, and the unit.
 
-    >>> _without_unit(["20 %", "7%", ""]), _without_unit(["12 kg", "12 lb"])
+    >>> _strip_shared_unit(["20 %", "7%", ""]), _strip_shared_unit(["12 kg", "12 lb"])
     ((['20', '7', ''], '%'), (['12 kg', '12 lb'], ''))
     """
     present = [*filterfalse(is_missing, cells)]
@@ -166,11 +166,11 @@ def _without_unit(cells: list[str]) -> tuple[list[str], str]:
     return [cell.removeprefix(before).removesuffix(after).strip() for cell in cells], before + after
 
 
-def _as_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
+def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
     """Return the values of cells that are all numbers, or all truth values, None for missing."""
     plain = [cell.translate(_TYPED) for cell in cells]
     present = [*filterfalse(is_missing, plain)]
-    if present and all(map(is_truth, present)):
+    if present and all(map(is_boolean, present)):
         return [_TRUTH.get(cell.lower()) for cell in plain]
     signs = [sign for sign in _OTHER if all(map(_NUMBERS[sign].fullmatch, present))]
     if not present or not signs:

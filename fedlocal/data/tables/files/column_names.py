@@ -7,7 +7,11 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
 
-from fedlocal.data.tables.files.damage import are_regular, check_end, check_rows
+from fedlocal.data.tables.files.damage import (
+    check_not_truncated,
+    check_row_widths,
+    has_equal_row_widths,
+)
 from fedlocal.data.tables.files.examples import counted
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
@@ -22,22 +26,22 @@ def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, 
     width = next((place + 1 for place in frame.columns[::-1] if frame[place].count()), 1)
     names = layout.names or [f"column {k + 1}" for k in range(min(width, layout.usual))]
     beyond = layout.names and width == len(names) + 1 and names[-1]
-    if beyond and not frame[width - 1].hasnans and _names_rows(frame[0]):
+    if beyond and not frame[width - 1].hasnans and _is_index_column(frame[0]):
         # R names all columns but this one.
         names = ["", *names]
     elif width > len(names):
-        check_rows(source, layout, len(names))
+        check_row_widths(source, layout, len(names))
     called = {place: name for place, name in enumerate(names) if name}
     width = max(width, max(called, default=0) + 1)
-    if frame[width - 1].hasnans and not are_regular(source, layout, width):
-        check_rows(source, layout, width)
-    check_end(source, layout, frame[width - 1])
+    if frame[width - 1].hasnans and not has_equal_row_widths(source, layout, width):
+        check_row_widths(source, layout, width)
+    check_not_truncated(source, layout, frame[width - 1])
     gaps = [place for place in range(width) if place not in called and not frame[place].count()]
     note = counted(len(gaps), "empty column", "left out")
     return frame.drop(columns=[*gaps, *frame.columns[width:]]), called, note
 
 
-def _names_rows(first: Any) -> bool:
+def _is_index_column(first: Any) -> bool:
     """Return whether the first column names or counts the rows.
 
     Otherwise, rows with one more cell than the header may be due to a decimal comma in a

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from fedlocal.data.tables.files.cells import LARGEST, as_text, clean, is_number
+from fedlocal.data.tables.files.cells import LARGEST, as_text, is_number, parse_text_column
 from fedlocal.utils.reading import FileRefused
 
 Units = dict[str, str]
@@ -30,18 +30,18 @@ def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple
             continue
         elif kind.kind == "b" or not pd.api.types.is_numeric_dtype(kind):
             try:
-                changed[name], units[name] = clean(frame[name], decimal)
+                changed[name], units[name] = parse_text_column(frame[name], decimal)
             except ValueError as error:
                 raise FileRefused(f"{path}, column {name}: {error}") from None
         elif kind.kind in "iu" and not frame[name].hasnans:
             changed[name] = frame[name].astype("int64" if kind != "uint64" else "str")
         else:
             changed[name] = frame[name].astype("float64")
-    frame = _replaced(frame, [pd.DataFrame(changed, copy=False)] if changed else [])
+    frame = _replace_columns(frame, [pd.DataFrame(changed, copy=False)] if changed else [])
     return frame, {name: unit for name, unit in units.items() if unit}
 
 
-def floats_of(frame: Any) -> Iterator[tuple[Any, Any]]:
+def iterate_float_blocks(frame: Any) -> Iterator[tuple[Any, Any]]:
     """Yield the float columns' names, [k], and values, [n, k], a million cells at a time."""
     floats, step = frame.select_dtypes("float64"), 1 + (1 << 20) // (len(frame) + 1)
     for start in range(0, floats.shape[1] if len(frame) else 0, step):
@@ -49,7 +49,7 @@ def floats_of(frame: Any) -> Iterator[tuple[Any, Any]]:
         yield some.columns, some.to_numpy()
 
 
-def with_whole_numbers(frame: Any) -> Any:
+def cast_integral_floats(frame: Any) -> Any:
     """Convert columns of 1.0, 2.0, ... to integers; programs write these after a missing cell."""
     import pandas as pd
 
@@ -57,14 +57,14 @@ def with_whole_numbers(frame: Any) -> Any:
         return ((values.round() == values) & (abs(values) < LARGEST)).all(axis=0)
 
     found = []
-    for names, values in floats_of(frame):
+    for names, values in iterate_float_blocks(frame):
         # Check the first rows first, to skip fractional columns quickly.
         if whole(values[:100]).any() and (are := whole(values)).any():
             found.append(pd.DataFrame(values[:, are].astype("int64"), frame.index, names[are]))
-    return _replaced(frame, found)
+    return _replace_columns(frame, found)
 
 
-def _replaced(frame: Any, parts: list[Any]) -> Any:
+def _replace_columns(frame: Any, parts: list[Any]) -> Any:
     """Replace columns by those of `parts` at once; setting each one takes quadratic time."""
     import pandas as pd
 
@@ -74,14 +74,22 @@ def _replaced(frame: Any, parts: list[Any]) -> Any:
     return pd.concat([others, *parts], axis=1)[frame.columns]
 
 
-def odd_cells(frame: Any, decimal: str, lines: Callable[[list[int]], list[int]]) -> dict[str, str]:
+def describe_non_numeric(
+    frame: Any, decimal: str, lines: Callable[[list[int]], list[int]]
+) -> dict[str, str]:
     """Describe the cells that make numeric columns text; `lines` gives the rows' line numbers."""
-    found = {name: odd for name, column in frame.items() if len(odd := _odd(column, decimal))}
+    found = {
+        name: odd
+        for name, column in frame.items()
+        if len(odd := _find_non_numeric(column, decimal))
+    }
     first = lines([odd.index[0] for odd in found.values()])
-    return {name: _told(found[name], line) for name, line in zip(found, first, strict=True)}
+    return {
+        name: _describe_cells(found[name], line) for name, line in zip(found, first, strict=True)
+    }
 
 
-def _odd(column: Any, decimal: str) -> Any:
+def _find_non_numeric(column: Any, decimal: str) -> Any:
     """Return the non-numeric cells, if most cells are numbers or all of these stand for numbers."""
     # Check the first rows first, to skip text columns quickly.
     for some in ((present := column.dropna()).head(1000), present):
@@ -97,7 +105,7 @@ def _advice(cell: str) -> str:
     return next((advice for form, advice in _FORMS.items() if re.fullmatch(form, cell)), "")
 
 
-def _told(odd: Any, line: int) -> str:
+def _describe_cells(odd: Any, line: int) -> str:
     cell, advice = odd.iloc[0], "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
         word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'

@@ -20,7 +20,7 @@ _CUT_OFF = "if the file is cut off here, copy it again, else "
 
 
 @contextmanager
-def text_of(source: Source, layout: Layout) -> Iterator[TextIO]:
+def open_table_body(source: Source, layout: Layout) -> Iterator[TextIO]:
     """Open the table as a text stream that starts at the first example."""
     source.file.seek(layout.start)
     text = io.TextIOWrapper(source.file, layout.encoding, newline="")
@@ -38,13 +38,13 @@ def parts_of(source: Source, layout: Layout) -> Iterator[bytes]:
 
 def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]:
     """Return each row's first line number in the file; `rows` count non-blank rows from 0."""
-    with text_of(source, layout) as text:
+    with open_table_body(source, layout) as text:
         starts = (row.line for row in split(text, layout.separator) if row.cells)
         found = [*islice(starts, max(rows, default=-1) + 1)]
     return [source.line(layout.lines + found[row]) for row in rows]
 
 
-def are_regular(source: Source, layout: Layout, width: int) -> bool:
+def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
     """Return whether all rows clearly have equal widths, counting separators outside quotes."""
     import numpy as np
 
@@ -65,7 +65,7 @@ def are_regular(source: Source, layout: Layout, width: int) -> bool:
     return pending == (0 if end == ord("\n") else usual)
 
 
-def check_rows(source: Source, layout: Layout, width: int) -> None:
+def check_row_widths(source: Source, layout: Layout, width: int) -> None:
     """Reject a row with more than `width` cells, or with too few, as any cell may be missing.
 
     A single text below the table is a note, not a row.
@@ -76,7 +76,7 @@ def check_rows(source: Source, layout: Layout, width: int) -> None:
         return source.refused(layout.lines + row.line, f"{count}; {advice}")
 
     usual, short = max(width, layout.usual), None
-    with text_of(source, layout) as text:
+    with open_table_body(source, layout) as text:
         rows = split(text, layout.separator)
         for row in rows:
             if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
@@ -90,7 +90,7 @@ def check_rows(source: Source, layout: Layout, width: int) -> None:
         raise refused(short, usual, _CUT_OFF + _SHORT)
 
 
-def check_end(source: Source, layout: Layout, column: Any) -> None:
+def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
     """Reject a file that is truncated in its last cell, which could create a spurious class.
 
     Such a file has no final line break, and its last cell is a prefix of other cells of the column.
@@ -109,7 +109,7 @@ def check_end(source: Source, layout: Layout, column: Any) -> None:
 def check_quotes(source: Source, layout: Layout) -> None:
     """Reject an unmatched quote, which would merge several lines into one cell."""
     last = 0
-    with text_of(source, layout) as text:
+    with open_table_body(source, layout) as text:
         try:
             for row in split(text, layout.separator, strict=True):
                 last = row.last

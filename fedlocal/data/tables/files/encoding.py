@@ -38,7 +38,7 @@ _KINDS = {
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 
 
-def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str, str]:
+def read_text_sample(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str, str]:
     """Return the length of the byte order mark, the encoding, and the start of the text.
 
     Raises:
@@ -58,7 +58,7 @@ def first_text(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str,
     return mark, encoding, text
 
 
-def check_western(path: Path, file: BinaryIO, encoding: str) -> None:
+def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
     """Reject a file that is not in this encoding, unless it is clearly cp1252 and not UTF-8.
 
     Spreadsheets write cp1252 in western Europe and in America.
@@ -82,14 +82,14 @@ def check_western(path: Path, file: BinaryIO, encoding: str) -> None:
         raise FileRefused(
             f"{path}, line {where}: not {encoding}; save the file as UTF-8, or set the encoding"
             " that decodes it correctly (on the command line dataset.encoding=...):"
-            f" {_readings(shown)}"
+            f" {_describe_decodings(shown)}"
         )
 
 
-def _readings(line: bytes) -> str:
+def _describe_decodings(line: bytes) -> str:
     """Return a word as each likely encoding reads it.
 
-    >>> _readings("7,Größe".encode("mac_roman"))
+    >>> _describe_decodings("7,Größe".encode("mac_roman"))
     "Grš§e with encoding='cp1252', Größe with encoding='mac_roman', Grљ§e with encoding='cp1251'"
     """
     words = [word for word in re.split(rb"[\s,;|\"]+", line) if not word.isascii()]

@@ -24,7 +24,7 @@ def counted(count: int, noun: str, rest: str) -> str:
     return f"{count} {noun}{'s' * (count > 1)} {rest}" * (count > 0)
 
 
-def without_empty_rows(frame: Any) -> Any:
+def drop_empty_rows(frame: Any) -> Any:
     """Return the rows that have a value."""
     import numpy as np
 
@@ -38,7 +38,7 @@ def without_empty_rows(frame: Any) -> Any:
     return frame[~empty] if empty.any() else frame
 
 
-def _without_names(frame: Any, names: Mapping[int, str]) -> Any:
+def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
     """Return the rows that do not repeat the header in the columns at these positions."""
     rows = frame.index if names and all(kind.kind == "O" for kind in frame.dtypes[[*names]]) else []
     for place, name in names.items():
@@ -49,8 +49,8 @@ def _without_names(frame: Any, names: Mapping[int, str]) -> Any:
 
 def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Choices, list[str]]:
     """Return the example rows, the given or guessed counts of `below` and `totals`, and notes."""
-    others = _without_names(frame, names)
-    rows, ends = without_empty_rows(others), {"below": list[str](), "totals": list[str]()}
+    others = _drop_repeated_headers(frame, names)
+    rows, ends = drop_empty_rows(others), {"below": list[str](), "totals": list[str]()}
     repeated, empty = len(frame) - len(others), len(others) - len(rows)
     for (kind, found), guess in zip(ends.items(), (_is_note, _is_totals), strict=True):
         while len(rows) > 1 and len(found) != given.get(kind):

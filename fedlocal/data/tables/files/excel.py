@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
 
-from fedlocal.utils.reading import FileRefused, parsing
+from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 
 def require(path: Path, package: str) -> None:
@@ -19,15 +19,15 @@ def require(path: Path, package: str) -> None:
         raise ModuleNotFoundError(needs) from error
 
 
-def sheet_as_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, str]:
+def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, str]:
     """Return the text, the first line of each row, the sheet's name, and a note on other sheets."""
     import pandas as pd
 
     require(path, "openpyxl")
-    with parsing(path, "an .xlsx file", "save it as CSV"):
+    with explain_parse_errors(path, "an .xlsx file", "save it as CSV"):
         sheets = pd.read_excel(path, None, header=None, dtype=object, keep_default_na=False)
         if _has_merged_cells(path):
-            _fill_down(path, sheets)
+            _fill_merged_cells(path, sheets)
         filled = {each: sheet for each, sheet in sheets.items() if sheet.size}
         name = name or max(filled, key=lambda each: _is_table(filled[each]), default=None)
         if name is None or name not in filled:
@@ -52,7 +52,7 @@ def _has_merged_cells(path: Path) -> bool:
         return any(b"mergeCell " in book.read(part) for part in parts)
 
 
-def _fill_down(path: Path, sheets: dict[str, Any]) -> None:
+def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
     """Copy the value of merged cells into each of their rows, e.g. a client's name."""
     from openpyxl import load_workbook
 

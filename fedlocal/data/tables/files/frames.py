@@ -8,16 +8,24 @@ from typing import Any, NamedTuple
 
 from fedlocal.data.tables.files.cells import as_text
 from fedlocal.data.tables.files.column_names import columns, places_of, unique
-from fedlocal.data.tables.files.column_types import odd_cells, typed, with_whole_numbers
+from fedlocal.data.tables.files.column_types import (
+    cast_integral_floats,
+    describe_non_numeric,
+    typed,
+)
 from fedlocal.data.tables.files.damage import lines_of
-from fedlocal.data.tables.files.encoding import check_western, first_text
-from fedlocal.data.tables.files.examples import Choices, counted, examples, without_empty_rows
+from fedlocal.data.tables.files.encoding import check_cp1252_fallback, read_text_sample
+from fedlocal.data.tables.files.examples import Choices, counted, drop_empty_rows, examples
 from fedlocal.data.tables.files.layout import Layout, find_layout
-from fedlocal.data.tables.files.naming import are_codes, as_parsed, names_in
-from fedlocal.data.tables.files.packing import Source, first_bytes, read_parquet, unpacked
+from fedlocal.data.tables.files.naming import (
+    has_numeric_collisions,
+    mask_missing_names,
+    parse_if_numeric,
+)
+from fedlocal.data.tables.files.packing import Source, read_magic_bytes, read_parquet, unpacked
 from fedlocal.data.tables.files.parsing import parse
 from fedlocal.data.tables.files.separator import is_prose
-from fedlocal.utils.reading import FileRefused, in_memory
+from fedlocal.utils.reading import FileRefused, explain_memory_errors
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -94,14 +102,14 @@ def read_sheet(
     except LookupError:
         raise ValueError(f"there is no encoding {given['encoding']!r}; try 'cp1252'") from None
     path, given = Path(path), given | {"texts": texts, "target": target, "client": client}
-    with in_memory(path):
-        if first_bytes(path) == b"PAR1":
-            return _parquet(path, given)
+    with explain_memory_errors(path):
+        if read_magic_bytes(path) == b"PAR1":
+            return _read_parquet_sheet(path, given)
         with unpacked(path, given.get("sheet")) as source:
             return _text(source, {**given, **source.fixed, "keep": keep})
 
 
-def say_odd(path: Path, odd: Mapping[str, str]) -> None:
+def warn_of_non_numeric(path: Path, odd: Mapping[str, str]) -> None:
     """Warn about the cells that make numeric columns text; see `Sheet.odd`."""
     told = [f"column {name} is text because of {why}" for name, why in odd.items()]
     if told:
@@ -109,34 +117,34 @@ def say_odd(path: Path, odd: Mapping[str, str]) -> None:
         log.warning("%s: %s%s", path, "; ".join(told[:5]), more)
 
 
-def _parquet(path: Path, given: Choices) -> Sheet:
+def _read_parquet_sheet(path: Path, given: Choices) -> Sheet:
     frame = read_parquet(path)
     frame.columns = names = unique(map(str, frame.columns))
     clients = [names[place] for place in places_of(names, given["client"])]
-    codes = {name for name in clients if are_codes(as_text(frame[name]))}
+    codes = {name for name in clients if has_numeric_collisions(as_text(frame[name]))}
     line = range(1, len(frame) + 1).__getitem__
     sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
     sheet = _typed(sheet, given, codes, partial(map, line))
-    return sheet._replace(frame=with_whole_numbers(sheet.frame))
+    return sheet._replace(frame=cast_integral_floats(sheet.frame))
 
 
 def _text(source: Source, given: Choices) -> Sheet:
     """Read a text table, falling back to cp1252 if decoding fails."""
-    mark, encoding, text = first_text(source.path, source.file, given.get("encoding"))
+    mark, encoding, text = read_text_sample(source.path, source.file, given.get("encoding"))
     try:
         try:
-            return _sheet(source, find_layout(source, mark, encoding, given), given)
+            return _build_sheet(source, find_layout(source, mark, encoding, given), given)
         except UnicodeDecodeError:
-            check_western(source.path, source.file, encoding)
-            return _sheet(source, find_layout(source, mark, "cp1252", given), given)
+            check_cp1252_fallback(source.path, source.file, encoding)
+            return _build_sheet(source, find_layout(source, mark, "cp1252", given), given)
     except FileRefused:
         if is_prose(text):
             raise FileRefused(f"{source.path}: not a table but running text") from None
         raise
 
 
-def _sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
-    frame, codes = _parsed(source, layout, given)
+def _build_sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
+    frame, codes = _parse_rows(source, layout, given)
     frame, called, gaps = columns(source, layout, frame)
     frame, ends, rows = examples(frame, called if layout.names else {}, {**given, **layout.chosen})
     places = frame.columns.tolist()
@@ -146,19 +154,19 @@ def _sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
     sheet = Sheet(source.path, frame, "", units, {}, {**source.fixed, **layout.chosen, **ends}, int)
     sheet = _typed(sheet, given, {name_of[k] for k in codes}, partial(lines_of, source, layout))
     # Signs for missing numbers, such as a dash, are known only now.
-    frame = without_empty_rows(sheet.frame)
+    frame = drop_empty_rows(sheet.frame)
     dashes = counted(len(sheet.frame) - len(frame), "row", "of missing values left out")
     notes = ", ".join(filter(None, [source.note, *layout.notes, gaps, *rows, dashes, sheet.notes]))
     line = partial(_line, source.path, given.get("sheet"), layout, frame.index)
     return sheet._replace(
-        frame=with_whole_numbers(frame.reset_index(drop=True)),
+        frame=cast_integral_floats(frame.reset_index(drop=True)),
         notes=notes,
         line=line,
         places=frame.index,
     )
 
 
-def _parsed(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:
+def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:
     """Return all rows, and the positions of class or client columns whose names are codes."""
     names = unique([""] * layout.shifted + (layout.names or [""] * layout.width))
     find = partial(places_of, names)
@@ -166,9 +174,13 @@ def _parsed(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[i
     named = find(given["client"]) | (find(given["target"]) & {*layout.texts})
     frame, codes = parse(source, layout, named), []
     for place in sorted(named):
-        cells = names_in(source.path, names[place], frame[place], place in find(*given["keep"]))
-        codes += [place] if are_codes(cells) else []
-        frame[place] = cells if place in {*codes, *find(*given["texts"])} else as_parsed(cells)
+        cells = mask_missing_names(
+            source.path, names[place], frame[place], place in find(*given["keep"])
+        )
+        codes += [place] if has_numeric_collisions(cells) else []
+        frame[place] = (
+            cells if place in {*codes, *find(*given["texts"])} else parse_if_numeric(cells)
+        )
     return frame, codes
 
 
@@ -180,7 +192,7 @@ def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
     words = frame.select_dtypes(exclude=["number", "bool"])
     notes = ", ".join(f"{name} in {unit}" for name, unit in units.items())
     units = {name: unit for name, unit in sheet.units.items() if name not in words} | units
-    odd = odd_cells(words.drop(columns=[*kept]), decimal or ".", lines)
+    odd = describe_non_numeric(words.drop(columns=[*kept]), decimal or ".", lines)
     return sheet._replace(frame=frame, notes=notes, units=units, odd=odd)
 
 

@@ -14,7 +14,7 @@ VALUE = re.compile(r"\d([-./])\d+\1\d|\d:\d\d|^[<>\u2264\u2265]|^\([\d.,]{2,}\)$
 BRACKETS = re.compile(r"\[([^][]*)\]|\(([^()]*)\)")
 
 
-def find_head(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row, bool, bool]:
+def find_header(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row, bool, bool]:
     """Return the title row count, the next row, whether it is a header, and if units follow."""
     header = given.get("header")
     titles = sum(row.line <= given.get("above", 0) for row in rows[:-1])
@@ -25,7 +25,7 @@ def find_head(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row
         # numpy.savetxt writes the names as a comment.
         name = first.cells[0].lstrip("# ")
         first = first._replace(cells=[name] * bool(name) + first.cells[1:])
-    below = _likely_examples(first, below)
+    below = _select_example_rows(first, below)
     if header is None and (header := _has_header(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
         on_line = "on the command line dataset.header=true or dataset.header=false"
@@ -44,12 +44,12 @@ def _count_titles(rows: list[Row]) -> int:
     """Count the title rows above the table; they fill at most half of its columns."""
     width = usual(rows)
     for place, row in enumerate(rows):
-        if not row.cells[-1] and _are_names(rows[place + 1 :], width):
+        if not row.cells[-1] and _has_full_header(rows[place + 1 :], width):
             return place + 1
         if (
             not row.cells[0]
             and row.filled == width - 1
-            and not _are_names(rows[place + 1 :], width)
+            and not _has_full_header(rows[place + 1 :], width)
         ):
             # R and pandas leave the first name out.
             return place
@@ -59,14 +59,14 @@ def _count_titles(rows: list[Row]) -> int:
     return 0
 
 
-def _are_names(rows: list[Row], width: int) -> bool:
+def _has_full_header(rows: list[Row], width: int) -> bool:
     """Return whether the first row names each column, and the second is an example."""
     if len(rows) < 2 or len(rows[0].cells) != width or any(map(is_missing, rows[0].cells)):
         return False
     return not any(map(is_numeric, rows[0].some)) and any(map(is_numeric, rows[1].some))
 
 
-def _likely_examples(first: Row, rows: list[Row]) -> list[Row]:
+def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
     """Return the rows without repeated names, and without totals or notes at the end."""
     if not any(map(is_numeric, first.some)):
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
@@ -121,7 +121,7 @@ def _has_units(rows: list[Row]) -> bool:
     return bracketed or alone or (len(units) > 1 and len(known) > ("" in units))
 
 
-def unit_in(cell: str) -> str:
+def parse_unit(cell: str) -> str:
     """Return the unit that a cell of the line of units states: kg for `[kg]`, none for `-`."""
     bare = cell[1:-1].strip() if BRACKETS.fullmatch(cell) else cell
     return "" if is_missing(bare) else bare

@@ -6,11 +6,17 @@ import re
 from itertools import islice
 from typing import Any, BinaryIO, NamedTuple
 
-from fedlocal.data.tables.files.cells import decimal_sign, is_missing, is_numeric, is_truth
+from fedlocal.data.tables.files.cells import decimal_sign, is_boolean, is_missing, is_numeric
 from fedlocal.data.tables.files.examples import Choices, counted
-from fedlocal.data.tables.files.header import find_head, unit_in
+from fedlocal.data.tables.files.header import find_header, parse_unit
 from fedlocal.data.tables.files.packing import Source
-from fedlocal.data.tables.files.separator import SEPARATORS, Row, find_separator, rows_of, usual
+from fedlocal.data.tables.files.separator import (
+    SEPARATORS,
+    Row,
+    find_separator,
+    split_stripped_rows,
+    usual,
+)
 from fedlocal.utils.reading import FileRefused
 
 # Cells in a line. A column takes far more time and memory than a row.
@@ -44,19 +50,23 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
     Raises:
         ValueError: An empty file, or an ambiguity that the user must resolve.
     """
-    lines, whole = _first_lines(source.file, mark, encoding)
+    lines, whole = _read_first_lines(source.file, mark, encoding)
     _check_width(source, lines)
     # Excel understands such a first line.
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
     shown = ["\n", *lines[1:]] if declared else lines
     separator = given.get("separator") or (declared[1] if declared else find_separator(shown))
-    rows = [row for row in rows_of(shown, separator)[: None if whole else -1] if any(row.cells)]
+    rows = [
+        row
+        for row in split_stripped_rows(shown, separator)[: None if whole else -1]
+        if any(row.cells)
+    ]
     if not rows:
         raise FileRefused(f"{source.path}: holds no table")
-    titles, first, header, units = find_head(source, rows, given)
+    titles, first, header, units = find_header(source, rows, given)
     if not (examples := rows[titles + header + units :]):
         raise FileRefused(f"{source.path}: no examples below the header {first}")
-    decimal = given["decimal"] if "decimal" in given else _decimal(examples, separator)
+    decimal = given["decimal"] if "decimal" in given else _detect_decimal_sign(examples, separator)
     last = rows[titles + units]
     before = last.last if header else first.line - 1
     signs: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
@@ -66,10 +76,10 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
         lines=before,
         names=first.cells if header else None,
         shifted=header and any(examples[0].cells[len(first.cells) :]),
-        units=[*map(unit_in, last.cells)] if units else [],
+        units=[*map(parse_unit, last.cells)] if units else [],
         width=max(len(row.cells) for row in (first, *rows[titles + header :])),
         usual=usual(examples),
-        texts=_texts(examples),
+        texts=_find_text_columns(examples),
         chosen=signs | {"above": first.line - 1, "header": header, "units": units},
         notes=[
             f"encoding {encoding}" * (encoding != "utf-8"),
@@ -82,7 +92,7 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
     )
 
 
-def _first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], bool]:
+def _read_first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], bool]:
     """Read a sample of leading lines; also return whether it covers the whole file."""
     file.seek(mark)
     sample, whole = b"", False
@@ -108,17 +118,17 @@ def _check_width(source: Source, lines: list[str]) -> None:
             )
 
 
-def _decimal(rows: list[Row], separator: str) -> str | None:
+def _detect_decimal_sign(rows: list[Row], separator: str) -> str | None:
     sign = decimal_sign(cell for row in rows for cell in row.some)
     sign = sign or decimal_sign(cell for row in rows for cell in row.cells)
     return sign or ("." if separator == "," else None)
 
 
-def _texts(rows: list[Row]) -> list[int]:
+def _find_text_columns(rows: list[Row]) -> list[int]:
     def is_text(place: int) -> bool:
         cells = {row.cells[place] for row in rows if place < len(row.cells)}
         known = [cell for cell in cells if not is_missing(cell)]
-        return bool(known) and not any(is_numeric(cell) or is_truth(cell) for cell in known)
+        return bool(known) and not any(is_numeric(cell) or is_boolean(cell) for cell in known)
 
     longest = max((row.cells for row in rows), key=len)
     return [place for place, cell in enumerate(longest) if not is_numeric(cell) and is_text(place)]

@@ -9,7 +9,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def names_in(path: Path, name: str, column: Any, kept: bool) -> Any:
+def mask_missing_names(path: Path, name: str, column: Any, kept: bool) -> Any:
     """Return a column with words such as NA as missing values, and warn about these words.
 
     R writes NA for a missing label, and others write None for a class: only a user knows.
@@ -26,7 +26,7 @@ def names_in(path: Path, name: str, column: Any, kept: bool) -> Any:
     return column.mask(words)
 
 
-def as_parsed(column: Any) -> Any:
+def parse_if_numeric(column: Any) -> Any:
     """Return a column of text as pandas parses it, as numbers if it has only these."""
     import pandas as pd
 
@@ -39,10 +39,10 @@ def as_parsed(column: Any) -> Any:
     return column if numbers.abs().max() >= LARGEST else numbers
 
 
-def are_codes(column: Any) -> bool:
+def has_numeric_collisions(column: Any) -> bool:
     """Return whether distinct texts parse to the same number: 01234 and 1234, or 7E1 and 70.
 
     Programs write 1.0 for 1 where a cell was missing once.
     """
     different = column.drop_duplicates().dropna().str.replace(r"\.0*$", "", regex=True)
-    return bool(as_parsed(different.drop_duplicates()).duplicated().any())
+    return bool(parse_if_numeric(different.drop_duplicates()).duplicated().any())

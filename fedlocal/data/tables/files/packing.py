@@ -10,10 +10,15 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from fedlocal.data.loaders.download import check_unpacked
-from fedlocal.data.tables.files.arff import arff_as_csv
-from fedlocal.data.tables.files.excel import require, sheet_as_csv
+from fedlocal.data.tables.files.arff import convert_arff_to_csv
+from fedlocal.data.tables.files.excel import convert_sheet_to_csv, require
 from fedlocal.utils.memory import free_memory
-from fedlocal.utils.reading import FileRefused, check_size, parsing, regular_file
+from fedlocal.utils.reading import (
+    FileRefused,
+    check_unpacked_size,
+    explain_parse_errors,
+    require_regular_file,
+)
 
 
 class Source(NamedTuple):
@@ -35,13 +40,13 @@ class _Gzip(gzip.GzipFile):
 
     def read(self, size: int | None = -1) -> bytes:
         data = super().read(size)
-        check_size(Path(self.name), self.tell(), "if that is right, unpack it: gunzip")
+        check_unpacked_size(Path(self.name), self.tell(), "if that is right, unpack it: gunzip")
         return data
 
 
-def first_bytes(path: Path) -> bytes:
+def read_magic_bytes(path: Path) -> bytes:
     """Return the first bytes, which identify the file type; reject a file larger than free RAM."""
-    size, free = regular_file(path).stat().st_size / 1e9, free_memory() / 1e9
+    size, free = require_regular_file(path).stat().st_size / 1e9, free_memory() / 1e9
     if size > free:
         raise FileRefused(f"{path} has {size:.1f} GB, and {free:.1f} GB of memory are free")
     with path.open("rb") as file:
@@ -51,16 +56,16 @@ def first_bytes(path: Path) -> bytes:
 @contextmanager
 def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
     """Open a file by its content, not its name; `sheet` selects a worksheet, None detects it."""
-    magic = first_bytes(path)
+    magic = read_magic_bytes(path)
     check_unpacked(path)
     if magic == b"\xd0\xcf\x11\xe0":
         raise FileRefused(f"{path}: an old Excel file; save it as .xlsx or CSV")
     if magic == b"PK\3\4":
-        text, starts, sheet, note = sheet_as_csv(path, sheet)
+        text, starts, sheet, note = convert_sheet_to_csv(path, sheet)
         fixed = {"encoding": "utf-8", "sheet": sheet}
         yield Source(path, io.BytesIO(text), note, fixed, partial(bisect, starts))
     elif magic.startswith(b"\x1f\x8b"):
-        with parsing(path, "a gzip file", "download it again"), _Gzip(path) as file:
+        with explain_parse_errors(path, "a gzip file", "download it again"), _Gzip(path) as file:
             yield _text(path, file)
     else:
         with path.open("rb") as file:
@@ -69,7 +74,7 @@ def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
 
 def _text(path: Path, file: Any) -> Source:
     """Wrap an open text file as a `Source`, converting ARFF to CSV."""
-    if (found := arff_as_csv(path, file)) is None:
+    if (found := convert_arff_to_csv(path, file)) is None:
         return Source(path, file)
     text, above = found
     fixed = {"separator": ",", "header": True, "above": 0, "units": False, "below": 0, "totals": 0}
@@ -81,7 +86,7 @@ def read_parquet(path: Path) -> Any:
     import pandas as pd
 
     require(path, "pyarrow")
-    with parsing(path, "a .parquet file"):
+    with explain_parse_errors(path, "a .parquet file"):
         frame = pd.read_parquet(path)
     frame.attrs = {}
     return frame.reset_index(drop=isinstance(frame.index, pd.RangeIndex))

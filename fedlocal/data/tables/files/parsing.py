@@ -8,8 +8,13 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.files.cells import LARGEST, MISSING
-from fedlocal.data.tables.files.column_types import floats_of
-from fedlocal.data.tables.files.damage import check_quotes, check_rows, parts_of, text_of
+from fedlocal.data.tables.files.column_types import iterate_float_blocks
+from fedlocal.data.tables.files.damage import (
+    check_quotes,
+    check_row_widths,
+    open_table_body,
+    parts_of,
+)
 from fedlocal.data.tables.files.layout import Layout
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.utils.reading import FileRefused
@@ -47,7 +52,7 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read(source, layout, texts, low_memory=False, **options)
-    large = (places[_largest(values) >= LARGEST] for places, values in floats_of(frame))
+    large = (places[_largest(values) >= LARGEST] for places, values in iterate_float_blocks(frame))
     if rounded := [place for places in large for place in places if _is_rounded(frame[place])]:
         frame = _read(source, layout, [*texts, *rounded], low_memory=False, **options)
     for place in named if wide else ():
@@ -74,7 +79,9 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
 
     source.file.seek(layout.start)
     # pandas decodes UTF-8 in less time.
-    opened = nullcontext(source.file) if layout.encoding == "utf-8" else text_of(source, layout)
+    opened = (
+        nullcontext(source.file) if layout.encoding == "utf-8" else open_table_body(source, layout)
+    )
     try:
         with opened as content, warnings.catch_warnings():
             # Only warnings say that cells are lost, or of mixed types.
@@ -94,7 +101,7 @@ def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any
         reason = " ".join(str(error).split())
         if "inside string" in reason:
             check_quotes(source, layout)
-        check_rows(source, layout, layout.usual)
+        check_row_widths(source, layout, layout.usual)
         raise FileRefused(f"{source.path}: {reason}; is a quote missing?") from None
     # A copy holds all columns of a type in one array, so that no later step takes them one by one.
     return frame.copy() if layout.width > WIDE else frame

@@ -50,7 +50,7 @@ def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterato
         csv.field_size_limit(limit)
 
 
-def rows_of(lines: list[str], separator: str) -> list[Row]:
+def split_stripped_rows(lines: list[str], separator: str) -> list[Row]:
     """Return the rows of a sample, without spaces around their cells."""
     return [row._replace(cells=[*map(str.strip, row.cells)]) for row in split(lines, separator)]
 
@@ -65,17 +65,21 @@ def find_separator(lines: list[str]) -> str:
     lines = lines[:LINES]
     text = "".join(lines)
     present = [each for each in SEPARATORS if each in text or (each == " " and "\t" in text)]
-    rows = {each: rows_of(lines, each) if each in present else [] for each in SEPARATORS}
+    rows = {
+        each: split_stripped_rows(lines, each) if each in present else [] for each in SEPARATORS
+    }
     # A title above the table may have as many words as it has columns.
     rows = {each: some[10:] if len(some) > 20 else some for each, some in rows.items()}
-    regularity = {each: _regularity(rows[each]) for each in SEPARATORS}
+    regularity = {each: _score_regularity(rows[each]) for each in SEPARATORS}
     best = max(SEPARATORS, key=lambda each: regularity[each])
     if best == " ":
         # Cells may have spaces: 20 mg,m
         other = max([*SEPARATORS][:-1], key=lambda each: regularity[each])
         words = [cell for row in rows[" "] for cell in row.some if " " not in cell]
         joined = [word for word in words if other in word and not is_numeric(word)]
-        if 2 * len(joined) > len(rows[" "]) and _leading(rows[other]) >= _leading(rows[" "]):
+        if 2 * len(joined) > len(rows[" "]) and _count_leading_numbers(
+            rows[other]
+        ) >= _count_leading_numbers(rows[" "]):
             return other
     return best if any(regularity[best]) else ","
 
@@ -88,16 +92,18 @@ def is_prose(text: str) -> bool:
     return (
         len(text.split()) >= 3 * len(lines) > 3
         and 20 * len(re.findall(r"\d", text)) < len(text)
-        and all(_regularity(rows_of(lines, each))[0] <= 0.5 for each in SEPARATORS)
+        and all(
+            _score_regularity(split_stripped_rows(lines, each))[0] <= 0.5 for each in SEPARATORS
+        )
     )
 
 
-def _leading(rows: list[Row]) -> int:
+def _count_leading_numbers(rows: list[Row]) -> int:
     """Return how many cells begin with a number, which a unit may follow."""
     return sum(is_numeric(cell.split(" ")[0]) for row in rows for cell in row.some)
 
 
-def _regularity(rows: list[Row]) -> tuple[float, float]:
+def _score_regularity(rows: list[Row]) -> tuple[float, float]:
     """Return the share of rows with the most common width, and the share of numeric cells."""
     filled = [row for row in rows if any(row.cells)]
     if not filled or (width := usual(filled)) == 1:

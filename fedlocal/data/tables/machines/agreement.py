@@ -16,7 +16,7 @@ from fedlocal.data.tables.machines.class_numbering import (
 )
 from fedlocal.data.tables.machines.schema import Schema, are_permuted, digest_columns, read_schema
 from fedlocal.data.tables.preparation import Preparation
-from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -35,7 +35,7 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
     target, columns = preparation.target, preparation.columns
     classes = list(target.classes or ())
     notation = preparation.notation
-    scaling = [*map(_scaling, columns), preparation.marked, sorted(notation.missing)]
+    scaling = [*map(_describe_scaling, columns), preparation.marked, sorted(notation.missing)]
     return json.dumps(
         {
             # Indices need no names: a machine may have them, and another one names.
@@ -50,7 +50,7 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
     )
 
 
-def _scaling(column: Kind) -> tuple[Any, ...]:
+def _describe_scaling(column: Kind) -> tuple[Any, ...]:
     if isinstance(column, Number):
         return column.mean, column.scale
     return column.values if isinstance(column, Category) else (column.low, column.high, column.fill)
@@ -96,7 +96,7 @@ def _read_machine(name: str, text: str) -> _Machine:
     return _Machine(name, facts, schema, stated is not None)
 
 
-def check_alike(outlines: Mapping[str, str]) -> None:
+def check_machines_agree(outlines: Mapping[str, str]) -> None:
     """Reject the last machine if it would encode an example differently from an earlier one.
 
     Args:
@@ -108,7 +108,7 @@ def check_alike(outlines: Mapping[str, str]) -> None:
     machines = [_read_machine(*named) for named in outlines.items()]
     units = {one.name: one.facts.get("units", {}) for one in machines}
     for name in {name: None for own in units.values() for name in own}:
-        common_unit(name, {machine: own.get(name, "") for machine, own in units.items()})
+        resolve_unit(name, {machine: own.get(name, "") for machine, own in units.items()})
     for check in (_check_scaling, _check_classes, _check_columns):
         for earlier in machines[:-1]:
             check(earlier, machines[-1])
@@ -166,7 +166,7 @@ def _are_different(one: object, other: object) -> bool:
 
 
 def warn_of_differences(outlines: Mapping[str, str]) -> None:
-    """Warn of differences that may be harmless, between machines that `check_alike` accepts."""
+    """Warn of possibly harmless differences that `check_machines_agree` accepts."""
     machines = [_read_machine(name, text) for name, text in outlines.items() if text]
     for describe in (_describe_other_classes, _describe_other_columns):
         for one, other in combinations(machines, 2):

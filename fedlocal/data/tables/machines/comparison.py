@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from fedlocal.data.tables.columns import listed
-from fedlocal.data.tables.differences import FEW, apart, are_alike, mismatch_warnings
+from fedlocal.data.tables.differences import FEW, apart, are_similar_spellings, describe_mismatches
 from fedlocal.data.tables.machines.description import CLASSES, is_withheld
 from fedlocal.data.tables.overview import (
     CLASS,
@@ -17,7 +17,7 @@ from fedlocal.data.tables.overview import (
     ROWS,
     SUM,
     Overview,
-    shown_classes,
+    label_class_rows,
 )
 from fedlocal.data.tables.preparation import Preparation
 
@@ -25,17 +25,19 @@ from fedlocal.data.tables.preparation import Preparation
 Parts = Mapping[str, Mapping[str, Any]]
 
 
-def texts_in(parts: Parts) -> set[str]:
+def collect_categories(parts: Parts) -> set[str]:
     """Return the text values of a column that any machine's description lists."""
     return {text for part in parts.values() for text in part.get("values", ())}
 
 
-def differences(columns: Mapping[str, Parts]) -> list[str]:
+def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
     """Return warnings about disjoint ranges, texts that some machines lack, and rare classes."""
     ranges, lone = dict[str, str](), dict[str, list[str]]()
     for name, parts in columns.items():
         ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
-        lone |= {f"{name} = {text}": files for text, files in _find_lone_texts(parts).items()}
+        lone |= {
+            f"{name} = {text}": files for text, files in _find_unshared_categories(parts).items()
+        }
     rare = [
         f"{file} has a class with too few rows to be listed, and its machine rejects that class"
         " unless another description lists it; describe that table with --least 1, or take these"
@@ -44,13 +46,13 @@ def differences(columns: Mapping[str, Parts]) -> list[str]:
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [*rare, *mismatch_warnings(ranges, lone), *_explain_withheld(columns)]
+    return [*rare, *describe_mismatches(ranges, lone), *_explain_withheld(columns)]
 
 
-def _find_lone_texts(parts: Parts) -> dict[str, list[str]]:
+def _find_unshared_categories(parts: Parts) -> dict[str, list[str]]:
     """Return the machines that list each text which other machines may spell differently."""
     named = {file: part for file, part in parts.items() if "values" in part}
-    texts = texts_in(parts)
+    texts = collect_categories(parts)
     # Descriptions have no frequencies, and among many categories some are absent by chance.
     may_be_rare = len(texts) > FEW and all(part["kind"] != CLASSES for part in named.values())
     lone = dict[str, list[str]]()
@@ -60,11 +62,11 @@ def _find_lone_texts(parts: Parts) -> dict[str, list[str]]:
         # A machine with rare texts may have it among them.
         if not any(len(holders) == 1 or not part["unnamed"] for part in others):
             continue
-        known = texts_in({file: named[file] for file in holders})
+        known = collect_categories({file: named[file] for file in holders})
         if (
             not may_be_rare
             or any(_has_substitute(part, known) for part in others)
-            or any(are_alike(text, other) for other in texts - {text})
+            or any(are_similar_spellings(text, other) for other in texts - {text})
         ):
             lone[text] = holders
     return lone
@@ -105,7 +107,7 @@ def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
         counts[SUM, f"mean of {target.name}"] = rows * [goal["mean"] for goal in goals]
     elif target.classes and all("counts" in goal for goal in goals):
         sizes = [dict(zip(goal["values"], goal["counts"], strict=True)) for goal in goals]
-        for place, line in shown_classes(target).items():
+        for place, line in label_class_rows(target).items():
             counts[CLASS, line] = [each.get(target.classes[place], 0) for each in sizes]
     known = [{part["name"].casefold(): part["known"] for part in e["columns"]} for e in told]
     for column in made.columns:

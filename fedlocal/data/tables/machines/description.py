@@ -13,19 +13,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedlocal.data.tables.columns import Column, numbers_of, texts_of
-from fedlocal.data.tables.differences import span_of
+from fedlocal.data.tables.differences import compute_typical_range
 from fedlocal.data.tables.fitting import MOST_CATEGORIES
 from fedlocal.data.tables.identifiers import ID, MANY
-from fedlocal.data.tables.machines.first_line import read_named
+from fedlocal.data.tables.machines.first_line import read_with_header_hint
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.overview import Overview, overview_here
-from fedlocal.data.tables.preparation import say_left_out
+from fedlocal.data.tables.overview import Overview, build_local_overview
+from fedlocal.data.tables.preparation import describe_left_out
 from fedlocal.data.tables.rows import Roles, checked, read_rows
-from fedlocal.data.tables.sheets import located
-from fedlocal.data.tables.splits import ties_of
+from fedlocal.data.tables.sheets import locate_cell_errors
+from fedlocal.data.tables.splits import build_split_constraints
 from fedlocal.data.tables.target import Target, fit_target
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing, read_json
+from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # Rows that must share a text before a description names it: few rows may be one person.
 LEAST = 5
@@ -77,16 +77,18 @@ def described(
     path, expected = Path(path).expanduser(), [] if target is None else [target.lower()]
     roles = Roles(target, None, drop, keep, group, None, Notation.of(missing, units))
     rows = read_rows(
-        path, roles, lambda r: [read_named(path, expected, target=r.target, keep=keep)]
+        path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
     )
-    frame, goal, ties = rows.frame, rows.frame[rows.target], ties_of(rows)
+    frame, goal, ties = rows.frame, rows.frame[rows.target], build_split_constraints(rows)
     unsure = [name for name in rows.inputs if name not in rows.roles.keep]
-    left_out = rows.left_out | {name: why for name in unsure if (why := _names_rows(frame[name]))}
+    left_out = rows.left_out | {
+        name: why for name in unsure if (why := _explain_private_column(frame[name]))
+    }
     inputs = [name for name in rows.inputs if name not in left_out]
     # Where a person has several rows, `least` counts persons.
     who = pd.Series(np.arange(len(frame)) if ties is None else ties.groups, frame.index)
     notation = checked(path, rows, inputs)
-    with located(rows.sheets):
+    with locate_cell_errors(rows.sheets):
         # A machine may hold one class only.
         one = goal.nunique() < 2 and task != "numbers"
         here = Target(rows.target, (*texts_of(goal[:1]),)) if one else fit_target(goal, task)
@@ -106,10 +108,10 @@ def described(
             "positive": positive,
             "indicators": indicators,
         }
-    return found, overview_here(frame, here, inputs, rows.roles.group)
+    return found, build_local_overview(frame, here, inputs, rows.roles.group)
 
 
-def _names_rows(column: Column) -> str:
+def _explain_private_column(column: Column) -> str:
     """Return why a column's texts must not leave the machine; "" if they may be listed."""
     import pandas as pd
 
@@ -131,7 +133,7 @@ def _describe_column(
     A constant column gets the same description, or withholding would show that somebody differs.
     """
     known, holders = column.dropna(), who[column.notna()]
-    is_common = _mark_common(known, holders)
+    is_common = _mark_most_common(known, holders)
     if least <= 1 or holders[~is_common].nunique() >= least:
         return _compute_statistics(column, who, least, classes)
     if not classes and holders[is_common].nunique() < least:
@@ -147,7 +149,7 @@ def _describe_column(
     return about | {WITHHELD: True}
 
 
-def _mark_common(known: Column, who: Column) -> NDArray[np.bool_]:
+def _mark_most_common(known: Column, who: Column) -> NDArray[np.bool_]:
     """Mark the rows with the value from which the fewest persons differ in any of their rows."""
     import pandas as pd
 
@@ -184,7 +186,7 @@ def _compute_statistics(column: Column, who: Column, least: int, classes: bool) 
         "truth": is_bool_dtype(column),
         "unique": bool(whole and column.is_unique),
         # With ten rows or more, the range omits the smallest and the largest row.
-        "usual": span_of(values) if who.nunique() >= 2 * max(least, LEAST) else None,
+        "usual": compute_typical_range(values) if who.nunique() >= 2 * max(least, LEAST) else None,
     }
 
 
@@ -209,7 +211,7 @@ def lines(description: Mapping[str, Any]) -> list[str]:
     } | Notation.of(**description["notation"]).lines()
     about = f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
     told = [f"{what}: {', '.join(names)}" for what, names in said.items() if names]
-    return [about, *told, *say_left_out(description["left_out"])]
+    return [about, *told, *describe_left_out(description["left_out"])]
 
 
 def read_description(path: Path) -> dict[str, Any]:
@@ -220,7 +222,9 @@ def read_description(path: Path) -> dict[str, Any]:
         ValueError: No description.
     """
     stored = read_json(path)
-    with parsing(path, "the description of a table", "`fedlocal-deploy describe TABLE` makes one"):
+    with explain_parse_errors(
+        path, "the description of a table", "`fedlocal-deploy describe TABLE` makes one"
+    ):
         check_format(path, stored["format"])
         if "columns" not in stored:
             raise ValueError("it describes no columns")

@@ -10,7 +10,7 @@ from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.utils.reading import FileRefused
 
 
-def read_named(path: Path, expected: Collection[str], **named: Any) -> Sheet:
+def read_with_header_hint(path: Path, expected: Collection[str], **named: Any) -> Sheet:
     """Read a table, also where its header looks like an example: 0, 1, 2, y.
 
     Args:

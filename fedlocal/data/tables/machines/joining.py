@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from fedlocal.data.tables.columns import find_columns, listed, other_case
-from fedlocal.data.tables.fitting import MOST_CATEGORIES, Fitted, split_fitted
+from fedlocal.data.tables.columns import find_columns, listed, match_ignoring_case
+from fedlocal.data.tables.fitting import MOST_CATEGORIES, Fitted, select_fitted_inputs
 from fedlocal.data.tables.inputs import Category, Number
-from fedlocal.data.tables.machines.comparison import Parts, differences, texts_in
+from fedlocal.data.tables.machines.comparison import Parts, collect_categories, describe_differences
 from fedlocal.data.tables.machines.description import CLASSES, FEW, NUMBERS, TEXTS, is_withheld
 from fedlocal.data.tables.notation import Notation
-from fedlocal.data.tables.preparation import Preparation, learnt_for
-from fedlocal.data.tables.target import Target, check_different
-from fedlocal.data.tables.units import common_unit
+from fedlocal.data.tables.preparation import Preparation, list_fitted_statistics
+from fedlocal.data.tables.target import Target, check_spelling_variants
+from fedlocal.data.tables.units import resolve_unit
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.run_warnings import get_logger
 
@@ -63,22 +63,24 @@ def join(
                 f"{file}: there is no column {name}{near}, which {next(iter(parts))} has; rename"
                 f" one, or leave it out with --drop {name!r}"
             )
-    notation = _notation(descriptions, columns)
-    for line in differences(columns):
+    notation = _merge_notations(descriptions, columns)
+    for line in describe_differences(columns):
         log.warning("%s", line)
     chosen = (
-        _one("positive", (each.get("positive") for each in told)) if positive is None else positive
+        _merge_setting("positive", (each.get("positive") for each in told))
+        if positive is None
+        else positive
     )
-    target = _joined_target(goal, columns.pop(goal)).with_positive(chosen)
+    target = _merge_target(goal, columns.pop(goal)).with_positive(chosen)
     rows = sum(each["rows"] for each in told)
-    fitted = {name: _joined(name, parts, rows) for name, parts in columns.items()}
-    inputs, left_out = split_fitted(fitted, goal, left_out)
+    fitted = {name: _merge_column(name, parts, rows) for name, parts in columns.items()}
+    inputs, left_out = select_fitted_inputs(fitted, goal, left_out)
     marks = indicators or any(each.get("indicators") for each in told)
     return Preparation(
         *(target, inputs, left_out, ", ".join(dict.fromkeys(each["source"] for each in told))),
-        *(learnt_for(target, inputs), notation),
+        *(list_fitted_statistics(target, inputs), notation),
         tuple(each.name for each in inputs if marks and isinstance(each, Number) and each.missing),
-        _one("group", (each.get("group") for each in told)),
+        _merge_setting("group", (each.get("group") for each in told)),
     )
 
 
@@ -87,7 +89,7 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
     columns, goals = dict[str, dict[str, Any]](), dict[str, str]()
     for file, each in descriptions.items():
         parts: dict[str, Any] = {one["name"]: one for one in (each["target"], *each["columns"])}
-        names = other_case(parts, columns)
+        names = match_ignoring_case(parts, columns)
         if names:
             taken = listed([f"{name} for {other}" for name, other in names.items()])
             log.warning(
@@ -108,7 +110,7 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
     return goal, columns
 
 
-def _one(setting: str, given: Iterable[str | None]) -> str | None:
+def _merge_setting(setting: str, given: Iterable[str | None]) -> str | None:
     """Return the value of a setting, on which all descriptions that set it must agree."""
     values = {value.casefold(): value for value in given if value is not None}
     if len(values) > 1:
@@ -118,7 +120,7 @@ def _one(setting: str, given: Iterable[str | None]) -> str | None:
     return next(iter(values.values()), None)
 
 
-def _notation(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
+def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
     own = {file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()}
     if len({frozenset(each.missing) for each in own.values()}) > 1:
         log.warning(
@@ -130,7 +132,7 @@ def _notation(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
     for name, parts in columns.items():
         numbers = {file: part for file, part in parts.items() if part["kind"] == NUMBERS}
         written = {file: own[file].units.get(part["name"], "") for file, part in numbers.items()}
-        units[name] = common_unit(name, written, lambda file, of=numbers: of[file].get("usual"))
+        units[name] = resolve_unit(name, written, lambda file, of=numbers: of[file].get("usual"))
     return replace(reduce(or_, own.values()), units={k: unit for k, unit in units.items() if unit})
 
 
@@ -146,9 +148,9 @@ def _kind(name: str, parts: Parts) -> str:
     return next(iter(kinds), "")
 
 
-def _joined_target(name: str, parts: Parts) -> Target:
+def _merge_target(name: str, parts: Parts) -> Target:
     if (kind := _kind(name, parts)) not in (CLASSES, TEXTS):
-        mean, std, _ = _pooled(parts) if kind else (0.0, 0.0, 0.0)
+        mean, std, _ = _pool_statistics(parts) if kind else (0.0, 0.0, 0.0)
         if not std and any(map(is_withheld, parts.values())):
             raise ValueError(
                 f"the target {name} cannot be scaled: too few rows differ from its most common"
@@ -156,13 +158,13 @@ def _joined_target(name: str, parts: Parts) -> Target:
                 " with dataset.preparation"
             )
         return Target(name, None, mean, std or 1.0)
-    classes = texts_in(parts)
+    classes = collect_categories(parts)
     if len(classes) < 2:
         raise ValueError(
             f"the target {name} needs two classes, and the descriptions name"
             f" {listed(classes) or 'none'}; --least 1 also lists classes with few rows"
         )
-    check_different(name, sorted(classes))
+    check_spelling_variants(name, sorted(classes))
     named = [(file, set(part["values"])) for file, part in parts.items() if len(part["values"]) > 1]
     for file, own in named[1:]:
         if own.isdisjoint(named[0][1]):
@@ -174,13 +176,13 @@ def _joined_target(name: str, parts: Parts) -> Target:
     return Target(name, tuple(sorted(classes, key=float if numbers else str)))
 
 
-def _joined(name: str, parts: Parts, rows: int) -> Fitted:
+def _merge_column(name: str, parts: Parts, rows: int) -> Fitted:
     """Merge a column's descriptions into a preprocessing rule, or a reason to exclude it."""
     kind = _kind(name, parts)
     missing = rows - sum(part["known"] for part in parts.values())
     if kind == TEXTS:
-        texts = sorted(texts_in(parts))
-        check_different(name, texts)
+        texts = sorted(collect_categories(parts))
+        check_spelling_variants(name, texts)
         others = sum(part.get("unnamed", 0) for part in parts.values())
         if not 0 < len(texts) <= MOST_CATEGORIES:
             return f"{len(texts) + others} different texts"
@@ -189,7 +191,7 @@ def _joined(name: str, parts: Parts, rows: int) -> Fitted:
         return Category(name, (*texts, *([None] if missing else [])))
     if not kind:
         return FEW
-    mean, std, median = _pooled(parts)
+    mean, std, median = _pool_statistics(parts)
     if not std and not missing:
         return "one value"
     known = [part for part in parts.values() if part["kind"] == NUMBERS]
@@ -201,7 +203,7 @@ def _joined(name: str, parts: Parts, rows: int) -> Fitted:
     return Number(name, median, mean, std or 1.0, missing, unique=unique, usual=usual)
 
 
-def _pooled(parts: Parts) -> tuple[float, float, float]:
+def _pool_statistics(parts: Parts) -> tuple[float, float, float]:
     """Return mean and standard deviation of all rows, and the mean of the medians."""
     known = [part for part in parts.values() if part["kind"] == NUMBERS]
     rows, means, deviations, medians = (

@@ -33,14 +33,14 @@ def log_task(node_folder: Path, task: Task, refusal: str | None) -> None:
     with open(descriptor, "a+b") as log:
         size = log.tell()
         tail = log.read(size - log.seek(max(0, size - _TAIL - len(line))))
-        if not _repeats(line, tail):
+        if not _is_repeated_entry(line, tail):
             # A power failure may have cut the last line.
             log.write(b"\n" * (tail[-1:] not in b"\n") + line + b"\n")
             log.flush()
             os.fsync(descriptor)
 
 
-def _repeats(line: bytes, tail: bytes) -> bool:
+def _is_repeated_entry(line: bytes, tail: bytes) -> bool:
     _, run, rest = line.split(b",", 2)
     entries = (earlier.split(b",", 2) for earlier in reversed(tail.splitlines()))
     return next((entry[2:] == [rest] for entry in entries if entry[1:2] == [run]), False)

@@ -38,7 +38,7 @@ def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
         if (claim := api.acquire()) is None:
             time.sleep(_IDLE_SECONDS)
         elif child := _fork():
-            _wait(child, parent)
+            _wait_for_child(child, parent)
         else:
             _run_and_exit(partial(api.serve, claim, partial(reply_to, node_folder, claim.kind)))
 
@@ -95,7 +95,7 @@ def _unload_fedlocal() -> None:
         del sys.modules[name]
 
 
-def _wait(child: int, parent: int) -> None:
+def _wait_for_child(child: int, parent: int) -> None:
     while not os.waitpid(child, os.WNOHANG)[0]:
         if os.getppid() != parent:
             os.kill(child, signal.SIGKILL)

@@ -40,7 +40,7 @@ def parse_settings(line: str) -> list[Setting]:
     except ValueError:
         raise refusal(line, "has unbalanced quotes") from None
     parser = OverridesParser.create()
-    return [_parse(text, parser) for text in texts]
+    return [_parse_setting(text, parser) for text in texts]
 
 
 def refusal(text: str, reason: str) -> NotAllowed:
@@ -56,7 +56,7 @@ def parts_of(value: Any) -> Iterator[Any]:
             yield from parts_of(inner)
 
 
-def _parse(text: str, parser: OverridesParser) -> Setting:
+def _parse_setting(text: str, parser: OverridesParser) -> Setting:
     if not (found := _ASSIGNMENT.fullmatch(text)) or REMOVED in text:
         raise refusal(text, "is not of the form KEY=VALUE")
     try:

@@ -55,7 +55,7 @@ def check_overrides(
                 _check_target(setting, files)
         elif setting.key in OPTIONS:
             _check_option(setting, further)
-        elif setting.key.endswith("._target_") or _names_forward(setting):
+        elif setting.key.endswith("._target_") or _is_forward_target(setting):
             _check_target(setting, files)
         elif setting.key not in further:
             _check_value(setting, last[setting.key], datasets == {"dataset=on_nodes"})
@@ -75,7 +75,7 @@ def _resolve_rule(rule: str, given: Mapping[str, Setting]) -> str:
     return rule[: found.start("alias")] + respell(found["alias"]) + rule[found.end() :]
 
 
-def _names_forward(setting: Setting) -> bool:
+def _is_forward_target(setting: Setting) -> bool:
     """Return whether a setting is `model.forward` naming a function, not a model's argument."""
     return (
         setting.key == "model.forward" and isinstance(setting.value, str) and "." in setting.value

@@ -15,8 +15,8 @@ from fedlocal.flower.refusals import (
     DECLINED,
     DIFFERENT,
     SPENT,
+    add_sender,
     read_refusal,
-    with_sender,
     write_refusal,
 )
 from fedlocal.flower.wire_numbers import ErrorCode
@@ -38,8 +38,10 @@ def reply_to(
         message: The server's message.
         context: The run's context; changed in place.
     """
-    task = Task(kind, message.metadata.run_id, Bundle(app), context.run_config, _overrides(message))
-    decision = _decide(node_folder, task)
+    task = Task(
+        kind, message.metadata.run_id, Bundle(app), context.run_config, _read_overrides(message)
+    )
+    decision = _decide_admission(node_folder, task)
     refusal = str(decision) if isinstance(decision, NotAllowed) else None
     decision = _log(node_folder, task, refusal) or decision
     if isinstance(decision, NotAllowed):
@@ -60,17 +62,17 @@ def _log(node_folder: Path, task: Task, refusal: str | None) -> NotAllowed | Non
     try:
         log_task(node_folder, task, refusal)
     except OSError as error:
-        return _failure("the audit log cannot be written", error)
+        return _report_failure("the audit log cannot be written", error)
     return None
 
 
-def _overrides(message: Message) -> str | None:
+def _read_overrides(message: Message) -> str | None:
     """Return the text that `records.read_run_spec` reads; that module imports torch."""
     record = message.content.config_records.get("pact") if message.has_content() else None
     return None if record is None else str(record.get("overrides", ""))
 
 
-def _decide(node_folder: Path, task: Task) -> Rules | NotAllowed:
+def _decide_admission(node_folder: Path, task: Task) -> Rules | NotAllowed:
     try:
         if (rules := load_rules(node_folder)) is None:
             return NotAllowed("", "the rules were removed, and the node has not been restarted")
@@ -78,11 +80,11 @@ def _decide(node_folder: Path, task: Task) -> Rules | NotAllowed:
     except NotAllowed as refused:
         return refused
     except Exception as error:
-        return _failure("the rules cannot be read or applied", error)
+        return _report_failure("the rules cannot be read or applied", error)
     return rules
 
 
-def _failure(what: str, error: Exception) -> NotAllowed:
+def _report_failure(what: str, error: Exception) -> NotAllowed:
     """Print an error, which may quote the site's files, and return a refusal that does not."""
     print(visible(f"{what}: {error}"), file=sys.stderr, flush=True)
     return NotAllowed("", f"{what}; the node's own output gives the reason")
@@ -93,7 +95,7 @@ def _refuse(reason: str, task: Task, message: Message, context: Context) -> Mess
     if task.overrides is None:
         return Message(Error(ErrorCode.LOAD_CLIENT_APP_EXCEPTION, reason), reply_to=message)
     site = context.node_config.get("site-name") or context.node_config.get("partition-id", "")
-    return Message(with_sender(write_refusal(DIFFERENT, reason), str(site)), reply_to=message)
+    return Message(add_sender(write_refusal(DIFFERENT, reason), str(site)), reply_to=message)
 
 
 def _run(bundle: Bundle, apps: Path, message: Message, context: Context) -> Message:

@@ -70,21 +70,21 @@ def load_rules(node_folder: Path) -> Rules | None:
     table = read_toml(file) if file.exists() else {}
     section = table.pop(SECTION, None)
     try:
-        for stray in _misplaced(table):
+        for stray in _find_misplaced_rules(table):
             text = f"{stray} has no effect as a rule; rules belong in a section named [{SECTION}]"
             # Every plain value of [node-config] is also a valid setting for a user's app.
             value = flatten(table).get(stray)
-            if (section and not _may_be_of_app(stray, table)) or not (
+            if (section and not _can_be_app_setting(stray, table)) or not (
                 stray.startswith("node-config.") and isinstance(value, Value)
             ):
                 raise ValueError(text)
             print(visible(f"{file}: {text}"), file=sys.stderr)
-        return None if section is None else _parse(section, node_folder)
+        return None if section is None else _parse_rules(section, node_folder)
     except ValueError as error:
         raise ValueError(f"{file}: {error}") from None
 
 
-def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+def _find_misplaced_rules(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
     """Yield the keys and sections that look like rules."""
     # An app may have node settings named like the two rules that only permit more.
     rules = (*KEYS[:2], *LIMIT_KEYS) if prefix == "node-config." else KEYS
@@ -94,16 +94,16 @@ def _misplaced(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
             yield prefix + key
         for inner in value if isinstance(value, list) else [value]:
             if isinstance(inner, dict):
-                yield from _misplaced(inner, f"{prefix}{key}.")
+                yield from _find_misplaced_rules(inner, f"{prefix}{key}.")
 
 
-def _may_be_of_app(stray: str, table: Mapping[str, Any]) -> bool:
+def _can_be_app_setting(stray: str, table: Mapping[str, Any]) -> bool:
     """Return whether a setting named like a limit may belong to an app of version 0.5."""
     is_budget = {"epsilon", "delta", "preparation"} <= {*table.get("node-config", ())}
     return stray.rpartition(".")[2].lower().replace("-", "_") in LIMIT_KEYS and not is_budget
 
 
-def _parse(section: object, folder: Path) -> Rules:
+def _parse_rules(section: object, folder: Path) -> Rules:
     if not isinstance(section, dict):
         raise ValueError(f"{SECTION} must be a section [{SECTION}], got {section!r}")
     if unknown := [key for key in section if key not in KEYS]:
@@ -113,10 +113,14 @@ def _parse(section: object, folder: Path) -> Rules:
     hashes = "hashes of 64 hexadecimal digits, which `fedlocal-deploy hash` prints"
     settings = '"KEY" or "KEY=VALUE", without +, hydra, per_strategy or a _target_ without value'
     rules = Rules(
-        frozenset(map(str.lower, _texts(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes))),
-        _flag(section, "secure_aggregation"),
-        _flag(section, "scores"),
-        frozenset(_texts(section, "settings", _SETTING, settings)),
+        frozenset(
+            map(
+                str.lower, _read_string_list(section, "apps", re.compile("[0-9a-fA-F]{64}"), hashes)
+            )
+        ),
+        _read_flag(section, "secure_aggregation"),
+        _read_flag(section, "scores"),
+        frozenset(_read_string_list(section, "settings", _SETTING, settings)),
         parse_limits(section, folder),
     )
     # Further settings could import code, or read files that derive from the rows.
@@ -129,7 +133,9 @@ def _parse(section: object, folder: Path) -> Rules:
     return rules
 
 
-def _texts(section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: str) -> list[str]:
+def _read_string_list(
+    section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: str
+) -> list[str]:
     given = section.get(key, [])
     is_list = isinstance(given, list)
     for one in given if is_list else [given]:
@@ -138,7 +144,7 @@ def _texts(section: Mapping[str, Any], key: str, form: re.Pattern[str], wanted: 
     return given
 
 
-def _flag(section: Mapping[str, Any], key: str) -> bool:
+def _read_flag(section: Mapping[str, Any], key: str) -> bool:
     if not isinstance(given := section.get(key, False), bool):
         raise ValueError(f"{SECTION}.{key} must be true or false, got {given!r}")
     return given

@@ -21,17 +21,20 @@ def is_defined(target: str, files: Mapping[str, bytes]) -> bool:
     if not re.fullmatch(r"[A-Za-z]\w*(\.[A-Za-z]\w*)+", target, re.ASCII):
         return False
     *modules, name = target.split(".")
-    if _is_hidden(modules[0], files):
+    if _is_shadowed(modules[0], files):
         return False
     for depth in range(1, len(modules)):
         package = "/".join(modules[:depth])
         # An attribute of a package takes precedence over its submodule.
-        if f"{package}.py" in files or _last_binding(modules[depth], package, files) is not None:
+        if (
+            f"{package}.py" in files
+            or _find_last_binding(modules[depth], package, files) is not None
+        ):
             return False
-    return isinstance(_last_binding(name, "/".join(modules), files), _DEFINITIONS)
+    return isinstance(_find_last_binding(name, "/".join(modules), files), _DEFINITIONS)
 
 
-def _is_hidden(module: str, files: Mapping[str, bytes]) -> bool:
+def _is_shadowed(module: str, files: Mapping[str, bytes]) -> bool:
     """Return whether another top-level module shadows the app's module of this name."""
     if module in sys.stdlib_module_names or module in sys.modules:
         return True
@@ -43,13 +46,15 @@ def _source(module: str, files: Mapping[str, bytes]) -> bytes | None:
     return files.get(f"{module}/__init__.py", files.get(f"{module}.py"))
 
 
-def _last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
+def _find_last_binding(name: str, module: str, files: Mapping[str, bytes]) -> ast.stmt | None:
     """Return the last statement of a module that may bind a name."""
     body = ast.parse(_source(module, files) or b"").body
-    return next((statement for statement in reversed(body) if _binds(statement, name)), None)
+    return next(
+        (statement for statement in reversed(body) if _can_bind_name(statement, name)), None
+    )
 
 
-def _binds(node: ast.AST, name: str) -> bool:
+def _can_bind_name(node: ast.AST, name: str) -> bool:
     match node:
         case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
             return node.name == name
@@ -57,4 +62,4 @@ def _binds(node: ast.AST, name: str) -> bool:
             return node.id == name
         case ast.alias():
             return (node.asname or node.name.partition(".")[0]) in (name, "*")
-    return any(_binds(child, name) for child in ast.iter_child_nodes(node))
+    return any(_can_bind_name(child, name) for child in ast.iter_child_nodes(node))

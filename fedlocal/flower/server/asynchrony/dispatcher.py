@@ -7,16 +7,16 @@ from time import monotonic, sleep
 
 from flwr.app import Message, RecordDict
 
-from fedlocal.flower.eager_steps import follow_node
+from fedlocal.flower.eager_steps import adopt_node_trace_status
 from fedlocal.flower.inline_payloads import restore_payloads
 from fedlocal.flower.node import FRESH
 from fedlocal.flower.pending_reply import PendingReply
-from fedlocal.flower.refusals import CHANGES, cause_of
+from fedlocal.flower.refusals import CHANGES, read_refusal_cause
 from fedlocal.flower.server.asynchrony.event_file import EventFile
 from fedlocal.flower.server.asynchrony.readiness import Readiness
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.quorum import check_declined, prepare_content
-from fedlocal.flower.server.round_requests import Request, create_payload_reader, settle
+from fedlocal.flower.server.round_requests import Request, create_payload_reader, process_replies
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import Stopped
 from fedlocal.rounds.clock.arrivals import Event, EventKind
@@ -196,21 +196,21 @@ class Dispatcher:
         name = registry.sites[site].name
         replies = {site: content}
         restore_payloads(content)
-        follow_node(sim.tracing, content, name)
+        adopt_node_trace_status(sim.tracing, content, name)
         check_declined(registry, replies)
         _, plan = build_request(state, site)
         is_fresh = state.clients.counted[site] == FRESH
         # Warnings name the round of this plan.
         request = Request(plan._replace(round_index=state.round_index), whole=True, afresh=is_fresh)
         read = create_payload_reader(sim, plan)
-        settled = settle(sim, {site: request}, replies, read, registry.sites)
+        settled = process_replies(sim, {site: request}, replies, read, registry.sites)
         if settled.values:
             self._answered.add(name)
             self._store.save(state, plan, settled.values)
             return EventKind.ARRIVAL
         self._refusals[name] = content
         registry.check_data_faults(range(len(registry.sites)), replies, self._readiness.spare)
-        if cause_of(content) in CHANGES:
+        if read_refusal_cause(content) in CHANGES:
             registry.dismiss(site)
         needs_reset = settled.again[site].afresh and not is_fresh
         return EventKind.RESET if needs_reset else EventKind.ABANDON

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from fedlocal.rounds.clock.arrivals import HEADER, Event, format_events, parse_events
 from fedlocal.utils.atomic import sync_folder, write_atomically
-from fedlocal.utils.reading import FileRefused, parsing, read_text
+from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_text
 
 
 class EventFile:
@@ -37,6 +37,6 @@ class EventFile:
 
 def _read_whole_lines(path: Path) -> list[Event]:
     """Return the events, without a last line that a crash has cut off before it took effect."""
-    with parsing(path, "the order of arrivals", "restore it"):
+    with explain_parse_errors(path, "the order of arrivals", "restore it"):
         text = read_text(path)
     return parse_events(text.rpartition("\n")[0], path)

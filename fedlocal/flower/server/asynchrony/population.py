@@ -6,11 +6,11 @@ from typing import Any
 from fedlocal.flower.server.asynchrony.dispatcher import Dispatcher
 from fedlocal.flower.server.asynchrony.update_store import UpdateStore
 from fedlocal.flower.server.attendance import count_updates
-from fedlocal.flower.server.remote_population import FlowerNodes, count_uploads
+from fedlocal.flower.server.remote_population import FlowerNodes, commit_uploads
 from fedlocal.flower.server.round_requests import (
     RemoteClients,
     create_payload_reader,
-    upload_reader,
+    create_upload_reader,
 )
 from fedlocal.flower.sites import named
 from fedlocal.methods.simulation import AnySimulation
@@ -40,7 +40,7 @@ class AsynchronousNodes(FlowerNodes):
         """See `Population.train`."""
         uploads = self._obtain_uploads(sim, state, plan)
         remote = state.clients._replace(machines=self.registry.machines())
-        return count_uploads(sim, remote, plan, uploads, plan.invited)
+        return commit_uploads(sim, remote, plan, uploads, plan.invited)
 
     def _obtain_uploads(
         self, sim: Simulation, state: RunState, plan: RoundPlan
@@ -96,5 +96,5 @@ class RealOrderNodes(AsynchronousNodes, EventSource):
 def _unpack_uploads(
     sim: Simulation, plan: RoundPlan, payloads: dict[int, bytes]
 ) -> dict[int, Upload]:
-    read = upload_reader(sim, plan)
+    read = create_upload_reader(sim, plan)
     return {client: read(client, data) for client, data in payloads.items()}

@@ -7,7 +7,7 @@ from time import monotonic
 from fedlocal.flower.server.quorum import LONGEST_RETRY
 from fedlocal.flower.server.site_registry import SiteRegistry
 from fedlocal.flower.sites import named
-from fedlocal.utils.plurals import count_of
+from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
@@ -56,7 +56,7 @@ class Readiness:
             registry.mark_awaited(awaited)
             registry.save()
             if is_paused:
-                needed = count_of(self._min_nodes, "site")
+                needed = format_count(self._min_nodes, "site")
                 log.warning("the run needs %s, and waits for %s", needed, named(sites))
         # A failing site may still finish the request that it has.
         extra = registry.timeout_seconds if busy - answering else 0

@@ -14,7 +14,7 @@ import numpy as np
 from fedlocal.rounds.run_state import RoundPlan, RunState
 from fedlocal.utils.atomic import sync_folder, write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
-from fedlocal.utils.reading import parsing
+from fedlocal.utils.reading import explain_parse_errors
 from fedlocal.utils.run_layout import UPDATE_PREFIX
 
 
@@ -35,19 +35,25 @@ class UpdateStore:
         # This also makes the last checkpoint durable, which replaces the earlier updates.
         sync_folder(self.folder)
         for other in self.folder.glob(f"{UPDATE_PREFIX}*"):
-            if not other.name.startswith(_name_round(state)):
+            if not other.name.startswith(_format_round_prefix(state)):
                 other.unlink()
 
     def load(self, state: RunState, plan: RoundPlan) -> dict[int, bytes]:
         """Return the payloads of a plan's members; raise FileRefused if any is not stored."""
         file = self.locate(state, plan)
-        with parsing(file, "stored updates"), file.open("rb") as raw, np.load(raw) as archive:
+        with (
+            explain_parse_errors(file, "stored updates"),
+            file.open("rb") as raw,
+            np.load(raw) as archive,
+        ):
             check_format(file, int(archive["format"]))
             return {client: archive[str(client)].tobytes() for client in plan.members.tolist()}
 
     def locate(self, state: RunState, plan: RoundPlan) -> Path:
         """Return the file of a plan's updates."""
-        return self.folder / f"{_name_round(state)}{plan.members[0]}-{plan.round_index}.npz"
+        return (
+            self.folder / f"{_format_round_prefix(state)}{plan.members[0]}-{plan.round_index}.npz"
+        )
 
     def clear(self) -> None:
         """Remove all updates."""
@@ -55,7 +61,7 @@ class UpdateStore:
             file.unlink()
 
 
-def _name_round(state: RunState) -> str:
+def _format_round_prefix(state: RunState) -> str:
     # The state of a request has the request's index in place of the server's round.
     index = state.in_flight.exchanges // len(state.clients.counted)
     return f"{UPDATE_PREFIX}{state.clients.run}-{index}-"

@@ -12,7 +12,7 @@ from fedlocal.slots.mixing.robust.bucketing import Bucketing
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
 from fedlocal.slots.mixing.robust.nearest_neighbour_mixing import NearestNeighbourMixing
 from fedlocal.slots.mixing.screening import Screening
-from fedlocal.utils.checks import check_whole, did_you_mean
+from fedlocal.utils.checks import check_integer, did_you_mean
 from fedlocal.utils.run_warnings import warn
 from fedlocal.utils.spelling import respell
 from fedlocal.vectors.trees import Tree
@@ -42,9 +42,9 @@ class RobustRule(Screening):
         """Raise ValueError for a non-integer f, or an unknown pre-aggregation step."""
         super().__post_init__()
         if self.f is not None:
-            check_whole("f", self.f, 0, "; it is the number of Byzantine clients")
+            check_integer("f", self.f, 0, "; it is the number of Byzantine clients")
         given = (self.before,) if isinstance(self.before, str | Blend) else self.before
-        object.__setattr__(self, "before", tuple(map(as_blend, given)))
+        object.__setattr__(self, "before", tuple(map(parse_pre_aggregation, given)))
 
     @abstractmethod
     def most(self, rows: int) -> int:
@@ -104,10 +104,10 @@ class RobustRule(Screening):
         return weighted_median(reports, info.weights)
 
 
-def as_blend(given: Any) -> Blend:
+def parse_pre_aggregation(given: Any) -> Blend:
     """Return the pre-aggregation step of this name; a step object is returned unchanged.
 
-    >>> as_blend("bucketing:3")
+    >>> parse_pre_aggregation("bucketing:3")
     Bucketing(size=3)
     """
     if isinstance(given, Blend):

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.blend import Blend
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.rng import Purpose, generator
 from fedlocal.vectors.trees import weighted_mean
 
@@ -34,7 +34,7 @@ class Bucketing(Blend):
 
     def __post_init__(self) -> None:
         """Raise ValueError unless size is a whole number >= 1."""
-        check_whole("the size of bucketing", self.size, 1, "; 2 is usual, 1 changes nothing")
+        check_integer("the size of bucketing", self.size, 1, "; 2 is usual, 1 changes nothing")
 
     def rows(self, clients: int) -> int:
         return -(-clients // self.size)

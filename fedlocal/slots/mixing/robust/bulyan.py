@@ -13,7 +13,7 @@ from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
 from fedlocal.slots.mixing.robust.distances import squared_distances
-from fedlocal.slots.mixing.robust.krum import krum_scores
+from fedlocal.slots.mixing.robust.krum import compute_krum_scores
 from fedlocal.vectors.trees import Tree
 
 
@@ -58,8 +58,8 @@ class Bulyan(RobustRule):
         row with the smaller score among all rows is then selected first.
         """
         apart, chosen = squared_distances(changes), list[int]()
-        left: list[int] = krum_scores(apart, f).argsort(stable=True).tolist()
+        left: list[int] = compute_krum_scores(apart, f).argsort(stable=True).tolist()
         while len(chosen) < len(changes) - 2 * f:
-            scores = krum_scores(apart[left][:, left], f)
+            scores = compute_krum_scores(apart[left][:, left], f)
             chosen.append(left.pop(int(scores.argmin())))
         return chosen

@@ -19,8 +19,8 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
-from fedlocal.slots.mixing.robust.distances import distances_to
-from fedlocal.utils.checks import check_number, check_whole
+from fedlocal.slots.mixing.robust.distances import compute_distances
+from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.vectors.trees import weighted_mean
 
 
@@ -56,7 +56,7 @@ class CenteredClipping(RobustRule):
         """Raise ValueError for a number out of range."""
         super().__post_init__()
         check_number("tau", self.tau, above=0)
-        check_whole("iterations", self.iterations, 1)
+        check_integer("iterations", self.iterations, 1)
 
     def most(self, rows: int) -> int:
         return (rows - 1) // 2
@@ -69,7 +69,7 @@ class CenteredClipping(RobustRule):
         scale = torch.where(moved > 0, moved, 1.0)
         centre = state.centre * scale
         for _ in range(self.iterations):
-            shares = (self.tau * scale / distances_to(centre, changes)).clamp(max=1.0)
+            shares = (self.tau * scale / compute_distances(centre, changes)).clamp(max=1.0)
             weights = info.weights * shares
             centre = (1 - weights.sum()) * centre + weighted_mean(changes, weights)
         return centre, Centre(centre / scale)

@@ -4,7 +4,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedlocal.utils.device import has_float64, in_float64
+from fedlocal.utils.device import has_float64, to_float64
 
 # Tolerance of normalized weights; sums of fractions such as 1/7 have a smaller rounding error.
 ROUNDING = 1e-6
@@ -19,7 +19,7 @@ def weighted_median(rows: Tensor, weights: Tensor) -> Tensor:
     >>> weighted_median(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4))
     tensor([3.])
     """
-    values, own = _sorted(rows, weights)
+    values, own = _sort_columns(rows, weights)
     below = own.cumsum(0)
     lower = (below < 0.5 - ROUNDING).sum(0, keepdim=True)
     upper = (below <= 0.5 + ROUNDING).sum(0, keepdim=True)
@@ -36,7 +36,7 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     >>> trimmed_mean(torch.tensor([[1.0], [2.0], [9.0], [4.0]]), torch.ones(4), 0.25)
     tensor([3.])
     """
-    values, own = _sorted(rows, weights)
+    values, own = _sort_columns(rows, weights)
     above = own.cumsum(0)
     kept = above.clamp(max=1 - cut) - (above - own).clamp(min=cut)
     # Mask instead of multiplying by zero, because trimmed values may be infinite.
@@ -45,7 +45,7 @@ def trimmed_mean(rows: Tensor, weights: Tensor, cut: float) -> Tensor:
     return parts.sum(0).to(rows.device)
 
 
-def _sorted(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
+def _sort_columns(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
     """Sort each column of rows [S, ...]; return the values and their normalized weights.
 
     Equal weights are [S, 1, ...]. Both are on the CPU if the rows' device lacks float64: in float32
@@ -64,5 +64,5 @@ def _sorted(rows: Tensor, weights: Tensor) -> tuple[Tensor, Tensor]:
 
 def _shares(weights: Tensor) -> Tensor:
     """Normalize the weights to sum to 1, in float64."""
-    shares = in_float64(weights)
+    shares = to_float64(weights)
     return shares / shares.sum()

@@ -7,7 +7,7 @@ new array as large as all updates, and allocating it would take longer than the 
 import torch
 from torch import Tensor
 
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.device import to_float64
 
 # Columns per block, chosen so that a block of a few dozen rows fits in the cache.
 COLUMNS = 1 << 13
@@ -22,7 +22,7 @@ def squared_distances(rows: Tensor) -> Tensor:
     >>> squared_distances(torch.tensor([[0.0, 0.0], [3.0, 4.0]])).tolist()
     [[0.0, 25.0], [25.0, 0.0]]
     """
-    parts = (in_float64(part) for part in rows.split(COLUMNS, dim=1))
+    parts = (to_float64(part) for part in rows.split(COLUMNS, dim=1))
     above = sum((torch.pdist(part).square() for part in parts), torch.zeros(()))
     apart = above.new_zeros(len(rows), len(rows))
     apart[*torch.triu_indices(*apart.shape, offset=1)] = above
@@ -30,10 +30,10 @@ def squared_distances(rows: Tensor) -> Tensor:
     return (apart + apart.T).nan_to_num(nan=torch.inf)
 
 
-def distances_to(point: Tensor, rows: Tensor) -> Tensor:
+def compute_distances(point: Tensor, rows: Tensor) -> Tensor:
     """Return the distance of each row of rows [S, P] to the point [P], [S].
 
-    >>> distances_to(torch.tensor([0.0, 0.0]), torch.tensor([[3.0, 4.0], [0.0, 0.0]]))
+    >>> compute_distances(torch.tensor([0.0, 0.0]), torch.tensor([[3.0, 4.0], [0.0, 0.0]]))
     tensor([5., 0.])
     """
     parts = zip(rows.split(COLUMNS, dim=1), point.split(COLUMNS), strict=True)

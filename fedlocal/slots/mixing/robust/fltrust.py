@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import Tree
 
@@ -44,7 +44,7 @@ class FLTrust(RobustRule):
     def __post_init__(self) -> None:
         """Raise ValueError for non-uniform weights, or unless root_examples is an integer >= 1."""
         super().__post_init__()
-        check_whole("root_examples", self.root_examples, 1, "; the paper uses 100")
+        check_integer("root_examples", self.root_examples, 1, "; the paper uses 100")
         if self.weights != "uniform":
             raise ValueError(
                 f"FLTrust computes its own weights, got weights={self.weights}; use weights=uniform"

@@ -16,9 +16,9 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import weighted_median
-from fedlocal.slots.mixing.robust.distances import COLUMNS, distances_to
-from fedlocal.utils.checks import check_number, check_whole
-from fedlocal.utils.device import in_float64
+from fedlocal.slots.mixing.robust.distances import COLUMNS, compute_distances
+from fedlocal.utils.checks import check_integer, check_number
+from fedlocal.utils.device import to_float64
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 # Smallest distance in Weiszfeld's steps, which divide by it.
@@ -59,7 +59,7 @@ class GeometricMedian(RobustRule):
         super().__post_init__()
         check_number("smoothing", self.smoothing, least=0)
         if self.iterations is not None:
-            check_whole("iterations", self.iterations, 1)
+            check_integer("iterations", self.iterations, 1)
 
     def most(self, rows: int) -> int:
         return (rows - 1) // 2
@@ -67,25 +67,29 @@ class GeometricMedian(RobustRule):
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         start, weights = weighted_median(changes, info.weights), info.weights
         if self.iterations is None:
-            return nearest_to_all(start, changes, weights, self.smoothing), state
+            return compute_geometric_median(start, changes, weights, self.smoothing), state
         return self.approach(start, changes, weights), state
 
     def approach(self, point: Tensor, rows: Tensor, weights: Tensor) -> Tensor:
         """Return the point [P] that the Weiszfeld iterations reach from `point`."""
         smallest = self.smoothing or SMALLEST
         for _ in range(self.iterations or 1):
-            apart = distances_to(point, rows)
+            apart = compute_distances(point, rows)
             spread, pulls = apart @ weights, weights / apart.clamp(min=smallest)
             at = apart < (NEAR * spread).clamp(min=smallest)
             before, point = point, weighted_mean(rows, pulls / pulls.sum())
             if at.any() and not at.all():
-                point = _beyond(before, point, rows, torch.where(at, 0, pulls), weights[at].sum())
+                point = _take_vardi_zhang_step(
+                    before, point, rows, torch.where(at, 0, pulls), weights[at].sum()
+                )
             if (point - before).norm() <= TOLERANCE * spread:
                 break
         return point
 
 
-def _beyond(at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor) -> Tensor:
+def _take_vardi_zhang_step(
+    at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor
+) -> Tensor:
     """Return the next iterate from a point at one of the rows, where a plain step would stall.
 
     The iterate stays at `nearby` unless the other rows pull more than the weight `own` that lies
@@ -98,7 +102,9 @@ def _beyond(at: Tensor, nearby: Tensor, rows: Tensor, pulls: Tensor, own: Tensor
     return away + own / pull * (at - away) if pull > own else nearby
 
 
-def nearest_to_all(start: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0) -> Tensor:
+def compute_geometric_median(
+    start: Tensor, rows: Tensor, weights: Tensor, smoothing: float = 0.0
+) -> Tensor:
     """Return the geometric median of the rows, [P]; `start` itself if it is already optimal.
 
     The result is exact to about eight digits. It depends only on the distances between the rows, so
@@ -119,7 +125,7 @@ def nearest_to_all(start: Tensor, rows: Tensor, weights: Tensor, smoothing: floa
         return start
     usual = float(apart[apart > 0].median())
     least = max(smoothing / usual, SMOOTH)
-    total = _Total(places / usual, apart / usual, in_float64(weights).cpu()[known], least)
+    total = _Total(places / usual, apart / usual, to_float64(weights).cpu()[known], least)
     point = total.nearest()
     return weighted_mean(rows, total.shares(point).to(rows)) if point.any() else start
 
@@ -179,9 +185,9 @@ def _places(start: Tensor, rows: Tensor) -> Tensor:
     Non-finite rows map to NaN.
     """
     if rows.shape[1] <= len(rows):
-        return (in_float64(rows) - in_float64(start)).cpu()
+        return (to_float64(rows) - to_float64(start)).cpu()
     parts = zip(rows.split(COLUMNS, dim=1), start.split(COLUMNS), strict=True)
-    away = (in_float64(part) - in_float64(there) for part, there in parts)
+    away = (to_float64(part) - to_float64(there) for part, there in parts)
     products = sum((part @ part.T for part in away), torch.zeros(())).cpu()
     lengths = products.diagonal().sqrt()
     known = lengths.isfinite()

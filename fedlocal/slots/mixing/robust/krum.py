@@ -13,7 +13,7 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.distances import squared_distances
-from fedlocal.utils.checks import check_whole
+from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.trees import Tree, weighted_mean
 
 
@@ -47,7 +47,7 @@ class Krum(RobustRule):
     def scores(self, changes: Tensor) -> Tensor:
         """Return the score of each row, [S]."""
         apart = squared_distances(changes) ** (self.power // 2)
-        return krum_scores(apart, self.dishonest(len(changes)))
+        return compute_krum_scores(apart, self.dishonest(len(changes)))
 
 
 @dataclass(frozen=True)
@@ -69,7 +69,7 @@ class MultiKrum(Krum):
         """Raise ValueError for an m that is not a whole number >= 1."""
         super().__post_init__()
         if self.m is not None:
-            check_whole("m", self.m, 1, "; it is the number of updates to average")
+            check_integer("m", self.m, 1, "; it is the number of updates to average")
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
         count = self.m or len(changes) - self.dishonest(len(changes))
@@ -78,7 +78,7 @@ class MultiKrum(Krum):
         return weighted_mean(changes[chosen], weights / weights.sum()), state
 
 
-def krum_scores(apart: Tensor, f: int) -> Tensor:
+def compute_krum_scores(apart: Tensor, f: int) -> Tensor:
     """Return each row's sum of its S - f - 2 (at least 1) smallest distances to others, [S].
 
     Args:

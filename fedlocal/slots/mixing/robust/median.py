@@ -12,7 +12,7 @@ from torch import Tensor
 from fedlocal.slots.guarantees import Round
 from fedlocal.slots.mixing.robust.base import RobustRule
 from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
-from fedlocal.utils.device import in_float64
+from fedlocal.utils.device import to_float64
 from fedlocal.vectors.trees import Tree
 
 # Maximum fraction of the weight trimmed from each end, which leaves only the median.
@@ -69,6 +69,6 @@ class TrimmedMean(RobustRule):
 
     def _trimmed(self, rows: Tensor, weights: Tensor) -> Tensor:
         """Return the mean after trimming the weight of the f heaviest rows from each end."""
-        shares = in_float64(weights)
+        shares = to_float64(weights)
         heaviest = shares.topk(self.dishonest(len(rows))).values.sum() / shares.sum()
         return trimmed_mean(rows, weights, min(float(heaviest), MOST))

@@ -5,7 +5,11 @@ import json
 import pytest
 
 from fedlocal.data import on_nodes
-from fedlocal.data.tables.machines.agreement import check_alike, outline, warn_of_differences
+from fedlocal.data.tables.machines.agreement import (
+    check_machines_agree,
+    outline,
+    warn_of_differences,
+)
 from fedlocal.data.tables.machines.schema import Schema, add_schema
 from tests.support.flower.site_files import write_function, write_images
 from tests.support.paths import ROOT
@@ -26,7 +30,7 @@ def compare(tmp_path, caplog):
             own = write_function(tmp_path, f"{IMPORTS}; return {result}")
             data = on_nodes(1, [3], classes, own=own, **options)
             outlines[f"site {number}"] = add_schema(outline(data.preparation), data.schema)
-            check_alike(outlines)
+            check_machines_agree(outlines)
         warn_of_differences(outlines)
         return "\n".join(one for one in caplog.messages if "have no examples" not in one)
 
@@ -153,7 +157,7 @@ def test_other_columns_get_a_warning(compare):
 @pytest.mark.parametrize("entry", [[], {}, vars(Schema(classes={"a": []}))])
 def test_an_invalid_schema_is_refused(entry):
     with pytest.raises(ValueError, match="no schema of columns and classes"):
-        check_alike({"site": json.dumps({"schema": entry})})
+        check_machines_agree({"site": json.dumps({"schema": entry})})
 
 
 @pytest.mark.slow

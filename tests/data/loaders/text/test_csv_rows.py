@@ -6,7 +6,7 @@ import io
 import pytest
 
 from fedlocal.data import text_csv
-from fedlocal.data.loaders.text.vocabulary import words_of
+from fedlocal.data.loaders.text.vocabulary import split_words
 
 PLAIN = "text,label\nböse,neg\ngut,pos\nböse gut,neg\ngut,pos\n"
 # Tokens of length 2, and labels: gut is 2 and böse 3.
@@ -121,7 +121,7 @@ def test_refusals(read, content, message):
 
 def test_escapes():
     text = r"Good\n\nfood,\r\n\tdon\'t \"eat\" caf\u00e9 a\\new \ud83d\ude00"
-    assert words_of(text) == ["good", "food", "don't", "eat", "café", "a", "new"]
+    assert split_words(text) == ["good", "food", "don't", "eat", "café", "a", "new"]
 
 
 def test_breaks_as_yelp_writes_them(read):

@@ -7,7 +7,7 @@ import torch
 
 from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.data import text, text_csv, tokens
-from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, read_vocabulary, vocabulary_of
+from fedlocal.data.loaders.text.stored_vocabulary import Vocabulary, get_vocabulary, read_vocabulary
 from fedlocal.data.stratified_split import split_validation
 from fedlocal.utils.run_layout import VOCABULARY
 
@@ -22,7 +22,7 @@ def here(tmp_path, monkeypatch):
 
 
 def store(dataset):
-    Path(VOCABULARY).write_text(vocabulary_of(dataset).to_json())
+    Path(VOCABULARY).write_text(get_vocabulary(dataset).to_json())
 
 
 def differences(dataset, caplog):

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from fedlocal.data import text_csv
-from fedlocal.data.loaders.text.vocabulary import words_of
+from fedlocal.data.loaders.text.vocabulary import split_words
 from fedlocal.models import text_cnn
 
 NEWS = """\
@@ -76,11 +76,11 @@ WORDS = {
 def test_words_of_any_script_are_whole(language, form):
     text = WORDS[language]
     given = unicodedata.normalize(form, text)
-    assert words_of(f"({given}).") == unicodedata.normalize("NFC", text).split(" ")
+    assert split_words(f"({given}).") == unicodedata.normalize("NFC", text).split(" ")
 
 
 def test_words_as_word_processors_write_them():
-    assert words_of("The street\u2019s \u2018old\u2019 hos\u00adpi\u00adtal \u263a\ufe0f") == [
+    assert split_words("The street\u2019s \u2018old\u2019 hos\u00adpi\u00adtal \u263a\ufe0f") == [
         *("the", "street's", "old", "hospital"),
     ]
 

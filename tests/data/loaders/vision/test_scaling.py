@@ -12,10 +12,10 @@ from PIL import Image
 from fedlocal import data as loaders
 from fedlocal.config.build import build
 from fedlocal.config.compose import compose
-from fedlocal.config.data import dataset_of
+from fedlocal.config.data import build_dataset
 from fedlocal.config.privacy_leaks import find_preprocessing_costs
 from fedlocal.data.loaders.vision import torchvision_sets
-from fedlocal.data.loaders.vision.scaling import scaling_of
+from fedlocal.data.loaders.vision.scaling import get_image_scaling
 
 RNG = np.random.default_rng(0)
 # The channels differ in mean and spread, and the test images from the training images.
@@ -83,7 +83,7 @@ def assert_scaled(data, constants, train=TRAIN, test=TEST):
         seen = x if data.pixels is None else data.pixels.scale(torch.zeros(1)).numbers(x)
         expected = ((images / 255 - mean) / std).transpose(0, 3, 1, 2)
         np.testing.assert_allclose(seen, expected, atol=2e-6)
-    scaling = scaling_of(data)
+    scaling = get_image_scaling(data)
     np.testing.assert_allclose([scaling.mean, scaling.std], [mean, std], atol=1e-7)
 
 
@@ -132,7 +132,9 @@ def test_leaf_scales_floats_and_bytes(tmp_path):
 )
 def test_cifar10_and_npz_give_the_same_bits_on_the_command_line(tmp_path, typed, constants):
     sources = ("dataset=cifar10 dataset.root=.", f"dataset=npz dataset.path={saved(tmp_path)}")
-    one, other = (dataset_of(compose(f"{each} dataset.normalize={typed}").cfg) for each in sources)
+    one, other = (
+        build_dataset(compose(f"{each} dataset.normalize={typed}").cfg) for each in sources
+    )
     assert torch.equal(one.x_train, other.x_train) and torch.equal(one.x_test, other.x_test)
     assert_scaled(one, constants)
 
@@ -141,7 +143,7 @@ def test_names_and_constants_override_each_other(tmp_path):
     line, typed = f"dataset=npz dataset.path={saved(tmp_path)}", "{mean:0.25,std:0.5}"
     for first, last, constants in (("unit", typed, (0.25, 0.5)), (typed, "unit", (0, 1))):
         cfg = compose(f"{line} dataset.normalize={first} dataset.normalize={last}").cfg
-        assert_scaled(dataset_of(cfg), constants)
+        assert_scaled(build_dataset(cfg), constants)
 
 
 def test_measured_constants_have_a_privacy_cost(tmp_path):
@@ -172,7 +174,7 @@ def test_a_constant_channel_is_only_centered(tmp_path):
 
 def test_the_scaling_of_digits_restores_their_range():
     data = loaders.digits(flat=False)
-    (mean,), (std,) = scaling_of(data).mean, scaling_of(data).std
+    (mean,), (std,) = get_image_scaling(data).mean, get_image_scaling(data).std
     assert [*(data.x_train * std + mean).aminmax()] == pytest.approx([0, 1], abs=1e-6)
 
 
@@ -186,7 +188,7 @@ def test_the_scaling_of_digits_restores_their_range():
 )
 def test_other_inputs_are_refused(tmp_path, inputs, message):
     path = saved(tmp_path, x_train=inputs(TRAIN), x_test=inputs(TEST))
-    assert scaling_of(loaders.npz(path)) is None
+    assert get_image_scaling(loaders.npz(path)) is None
     with pytest.raises(ValueError, match=f"normalize is for images, but the inputs of {message}"):
         loaders.npz(path, normalize="unit")
 
@@ -216,7 +218,7 @@ def test_merge_test_appends_the_test_set(tmp_path):
         expected = np.concatenate([TRAIN, TEST]).transpose(0, 3, 1, 2) / 127.5 - 1
         np.testing.assert_allclose(data.x_train, expected, atol=1e-6)
         assert data.y_train.tolist() == [*Y_TRAIN, *Y_TEST] and data.x_test is None
-        assert scaling_of(data).mean == (0.5, 0.5, 0.5)
+        assert get_image_scaling(data).mean == (0.5, 0.5, 0.5)
 
 
 def test_merged_examples_keep_their_clients(tmp_path, caplog):
@@ -243,7 +245,7 @@ def test_standard_accepts_the_inputs_that_released_recipes_accepted(tmp_path, ca
     np.savez(tmp_path / "images.npz", x_train=x, y_train=y)
     found = loaders.npz(tmp_path / "images.npz", normalize="standard")
     mean, std = (f(x, axis=(0, 2, 3), keepdims=True) for f in (np.mean, np.std))
-    assert np.allclose(found.x_train, (x - mean) / std) and scaling_of(found) is None
+    assert np.allclose(found.x_train, (x - mean) / std) and get_image_scaling(found) is None
     np.savez(tmp_path / "flat.npz", x_train=x.reshape(6, -1), y_train=y)
     flat = loaders.npz(tmp_path / "flat.npz", normalize="standard")
     assert np.array_equal(flat.x_train, x.reshape(6, -1)) and "are not images" in caplog.text

@@ -10,7 +10,11 @@ import torch
 from fedlocal.data import read_table
 from fedlocal.data.loaders.nodes.local_files import read_local
 from fedlocal.data.loaders.nodes.on_nodes import on_nodes
-from fedlocal.data.tables.machines.agreement import check_alike, outline, warn_of_differences
+from fedlocal.data.tables.machines.agreement import (
+    check_machines_agree,
+    outline,
+    warn_of_differences,
+)
 from fedlocal.data.tables.machines.description import describe, read_description
 from fedlocal.data.tables.machines.joining import join
 from fedlocal.data.tables.preparation import read_preparation
@@ -220,10 +224,10 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
     shared = outline(read_local(hospitals[0]).preparation)
     here = tmp_path / "a.csv"
     plain = read_as(here, "age,weight,y\n1,2,0\n2,3,1\n")
-    check_alike({"a": plain, "b": "", "c": plain})
-    check_alike({"a": shared, "b": outline(read_local(hospitals[1]).preparation)})
+    check_machines_agree({"a": plain, "b": "", "c": plain})
+    check_machines_agree({"a": shared, "b": outline(read_local(hospitals[1]).preparation)})
     named = read_as(here, "age,weight,y\n1,2,cat\n2,3,dog\n")
-    check_alike({"a": named, "b": plain})
+    check_machines_agree({"a": named, "b": plain})
     warn_of_differences({"a": named, "b": plain})
     assert caplog.messages == []
     turned = read_as(here, "weight,age,y\n1,2,0\n2,3,1\n")
@@ -236,10 +240,10 @@ def test_machines_that_read_their_data_differently(tmp_path, hospitals, caplog):
         ),
     }.items():
         with pytest.raises(ValueError, match=reason):
-            check_alike({"a": named, "b": other})
+            check_machines_agree({"a": named, "b": other})
     # Programs of earlier versions ran with names of their own.
     renamed = {"a": plain, "b": read_as(here, "Alter,Gewicht,y\n1,2,0\n2,3,1\n")}
-    check_alike(renamed)
+    check_machines_agree(renamed)
     warn_of_differences(renamed)
     assert "the columns are matched by position" in caplog.text
 

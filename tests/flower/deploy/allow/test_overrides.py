@@ -7,14 +7,14 @@ import shlex
 import pytest
 import yaml
 
-from fedlocal.config.arguments import OF_EVERY_DATASET, override_text
-from fedlocal.config.known_keys import top_level
+from fedlocal.config.arguments import OF_EVERY_DATASET, format_override_value
+from fedlocal.config.known_keys import read_top_level_names
 from fedlocal.config.users_names import OWN
 from fedlocal.flower.deploy.allow.literals import REMOVED
 from fedlocal.flower.deploy.allow.overrides import OPTIONS
 from fedlocal.flower.deploy.allow.rules import NotAllowed
 from fedlocal.flower.deploy.allow.targets import is_defined
-from fedlocal.flower.server.node_overrides import with_preparation
+from fedlocal.flower.server.node_overrides import inline_preprocessing
 from fedlocal.utils.flat_config import flatten
 from tests.support.deploy.overrides import (
     check,
@@ -36,7 +36,7 @@ REFUSED = {
 
 
 def test_every_option_is_classified():
-    assert {*OPTIONS} == {*top_level()[1]}
+    assert {*OPTIONS} == {*read_top_level_names()[1]}
     for group, accepted in OPTIONS.items():
         found = {file.stem for file in (ROOT / "conf" / group).glob("*.yaml")}
         refused = found - {"none"} if group in CLOSED else {*REFUSED.get(group, "").split()}
@@ -51,12 +51,14 @@ def test_every_key_and_default_of_an_accepted_option_is_in_accepted_toml():
         content = yaml.safe_load(text)
         for entry in content.pop("defaults", []):
             for other, option in entry.items() if isinstance(entry, dict) else ():
-                overrides.add(f"{other.split('/')[-1].split('@')[0]}={override_text(option)}")
+                overrides.add(
+                    f"{other.split('/')[-1].split('@')[0]}={format_override_value(option)}"
+                )
         prefix = f"{group}." if group and "@package _global_" not in text else ""
         for key, value in flatten(content, prefix).items():
             if not key.startswith("hydra.") and not key.endswith("_"):
                 is_open = "${" in str(value) or value == "???"
-                overrides.add(f"++{key}={override_text(1 if is_open else value)}")
+                overrides.add(f"++{key}={format_override_value(1 if is_open else value)}")
     check(shlex.join(overrides))
 
 
@@ -71,7 +73,7 @@ def test_the_commands_of_the_manual_pass():
 def test_an_inlined_preparation_passes(tmp_path):
     columns = {"it's ${cost}": [0, 1], "_target_": ["a\\b", 'c"'], "é": [0, 1]}
     (file := tmp_path / "public.json").write_text(json.dumps({"columns": columns}))
-    check(with_preparation(f"dataset=on_nodes dataset.preparation={file}"))
+    check(inline_preprocessing(f"dataset=on_nodes dataset.preparation={file}"))
 
 
 @pytest.mark.parametrize(

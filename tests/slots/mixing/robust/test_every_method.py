@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from fedlocal.rounds.simulation import initial_state
+from fedlocal.rounds.simulation import init_run_state
 from fedlocal.rounds.single_round import advance
 from fedlocal.runtime import Loop, Vmapped
 from fedlocal.slots.mixing import Bucketing, CenteredClipping
@@ -24,7 +24,7 @@ QUICK = {"local_sgd", "scaffold", "mime", "vrl_sgd", "choco_sgd", "double_compre
 
 
 def states(sim, rounds=3):
-    state = initial_state(sim)
+    state = init_run_state(sim)
     for _ in range(rounds):
         state, row, _ = advance(sim, state)
         yield state, row

@@ -19,7 +19,7 @@ from fedlocal.slots.mixing import (
     TrimmedMean,
 )
 from fedlocal.slots.mixing.robust.coordinates import trimmed_mean, weighted_median
-from fedlocal.slots.mixing.robust.distances import COLUMNS, distances_to, squared_distances
+from fedlocal.slots.mixing.robust.distances import COLUMNS, compute_distances, squared_distances
 from tests.support.problems.least_squares import distance
 from tests.support.slots.mixing_rows import ROWS, info, result
 
@@ -276,7 +276,7 @@ def test_distances_of_long_rows_that_are_nearly_equal():
     exact = rows.double().numpy()
     between = ((exact[:, None] - exact) ** 2).sum(2)
     np.testing.assert_allclose(squared_distances(rows), between, rtol=1e-12)
-    np.testing.assert_allclose(distances_to(rows[1], rows), between[1] ** 0.5, rtol=1e-5)
+    np.testing.assert_allclose(compute_distances(rows[1], rows), between[1] ** 0.5, rtol=1e-5)
 
 
 def test_clipping_starts_at_the_last_result():
