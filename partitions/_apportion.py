@@ -39,7 +39,8 @@ def level_down(caps: IntArray, total: int) -> IntArray:
     >>> level_down(np.array([9, 1, 5]), 10).tolist()
     [5, 1, 4]
     """
-    low, high = 0, int(caps.max())
+    low = 0
+    high = int(caps.max())
     while low < high:
         middle = (low + high + 1) // 2
         if np.minimum(caps, middle).sum() <= total:

@@ -75,7 +75,8 @@ def _capped_counts(
 ) -> IntArray:
     """Divide one class after another among the clients below the mean size; return [C, K]."""
     counts = np.zeros((len(class_sizes), len(alphas)), dtype=np.int64)
-    held, mean_size = np.zeros(len(alphas), dtype=np.int64), class_sizes.sum() / len(alphas)
+    held = np.zeros(len(alphas), dtype=np.int64)
+    mean_size = class_sizes.sum() / len(alphas)
     for code, row in enumerate(counts):
         # A renormalized part of a Dirichlet vector is again a Dirichlet vector. Drawing that part
         # directly avoids 0 / 0 when a tiny alpha gives the whole class to a full client.

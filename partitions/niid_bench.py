@@ -41,8 +41,10 @@ def niid_bench(
     column, rng = check_arguments(labels, num_clients, seed)
     check_alpha(alpha)
     codes, class_sizes = encode_classes(column)
-    legacy, clients = np.random.RandomState(int(seed) % 2**32), client_numbers(num_clients)
-    owners, held = np.empty(len(column), clients.dtype), np.zeros(num_clients, np.int64)
+    legacy = np.random.RandomState(int(seed) % 2**32)
+    clients = client_numbers(num_clients)
+    owners = np.empty(len(column), clients.dtype)
+    held = np.zeros(num_clients, np.int64)
     for members in np.split(np.argsort(codes, kind="stable"), class_sizes.cumsum()[:-1]):
         legacy.shuffle(members)
         has_room = held < len(column) / num_clients

@@ -115,10 +115,12 @@ def _count_by_product(shared: list[NDArray[Any]], count: int) -> IntArray:
 
 def _count_by_pairs(shared: list[NDArray[Any]], holders: IntArray) -> IntArray:
     """Count the shared positions pair by pair, [K, K]; fast if few clients share a position."""
-    num_clients, holders = len(shared), holders.astype(np.int64)
+    num_clients = len(shared)
+    holders = holders.astype(np.int64)
     ends = np.cumsum(holders)
     # The holders of each position, in order of positions.
-    owner, free = np.empty(holders.sum(), dtype=np.int64), ends - holders
+    owner = np.empty(holders.sum(), dtype=np.int64)
+    free = ends - holders
     for client, places in enumerate(shared):
         owner[free[places]] = client
         free[places] += 1

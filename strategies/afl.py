@@ -79,7 +79,8 @@ class WorstMixture(Mixing, ReadsSums):
     def mix(
         self, state: MixtureState, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, MixtureState]:
-        own, gain = state.weights[clients], self.gamma * info.losses
+        own = state.weights[clients]
+        gain = self.gamma * info.losses
         if self.ascent == "projected":
             raised = onto_simplex(own + gain)
         else:

@@ -105,7 +105,8 @@ class DelayedNesterov(OuterOptimiser):
         Raises:
             ValueError: The shares of the momentum would add up to more than 1.
         """
-        size, share = self.size or senders, self.activation
+        size = self.size or senders
+        share = self.activation
         if share > 1 / size:
             raise ValueError(
                 f"activation must be at most 1 / buffer_size = {1 / size:g}, got {share}; lower it"
@@ -113,7 +114,8 @@ class DelayedNesterov(OuterOptimiser):
         state = DelayedState(state.velocity, state.total + pseudo_grad, state.summed + 1)
         if state.summed == size:
             velocity = self.momentum * state.velocity + state.total / size
-            state, share = self.init(velocity)._replace(velocity=velocity), 1 - share * (size - 1)
+            state = self.init(velocity)._replace(velocity=velocity)
+            share = 1 - share * (size - 1)
         return -self.lr * (pseudo_grad / size + share * self.momentum * state.velocity), state
 
 

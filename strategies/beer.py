@@ -106,7 +106,8 @@ class CompressedTracking(EncodedOnGraph):
     def move(
         self, state: Tracked, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Tracked]:
-        t, size = info.round_index, self.compressor.noise_size(models.shape[1])
+        t = info.round_index
+        size = self.compressor.noise_size(models.shape[1])
         noise = draw_shared_uniforms((2, len(models), size), info, models)
         trackers = recover_direction(changes, info.lr) + state.correction
         move = pull(self.graph, t, state.models.values, self.step) - info.lr * trackers

@@ -67,7 +67,8 @@ class ExactDiffusion(OnGraph):
     def move(
         self, state: Diffused, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Diffused]:
-        sent, share = models + changes + state.correction, 0.5 if self.is_lazy(len(models)) else 1
+        sent = models + changes + state.correction
+        share = 0.5 if self.is_lazy(len(models)) else 1
         correction = state.correction + pull(self.graph, info.round_index, sent, share)
         # Rounding errors in the sum would stay, and act as a constant gradient.
         correction = correction - correction.mean(0)

@@ -119,7 +119,8 @@ def demo(
         nesterov=nesterov,
     )
     check_mean_over(mean_over)
-    link, mixing = decayed_feedback(uplink, error_decay), SignOfMean(weight_decay)
+    link = decayed_feedback(uplink, error_decay)
+    mixing = SignOfMean(weight_decay)
     if mean_over == "senders":
         if not isinstance(link.compressor, DCT):
             raise ValueError(

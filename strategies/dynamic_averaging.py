@@ -83,7 +83,8 @@ class AverageOnAlarm(OwnModels):
 
     def message_counts(self, before: DynamicState, after: DynamicState) -> MessageCounts:
         near = 1 - after.alarms.long().cpu().numpy()
-        averaged, just_averaged = int(after.averaged), int(before.averaged)
+        averaged = int(after.averaged)
+        just_averaged = int(before.averaged)
         return MessageCounts(
             flags_up=near,
             models_up=np.full_like(near, averaged),
@@ -96,7 +97,8 @@ class AverageOnAlarm(OwnModels):
     ) -> tuple[Tensor, DynamicState]:
         models = anchor.index_add(0, clients, received)
         alarms = ((models - state.reference) ** 2).sum(1) > self.threshold
-        averaged, mean = alarms.any(), models.mean(0)
+        averaged = alarms.any()
+        mean = models.mean(0)
         move = torch.where(averaged, mean, models) - anchor
         reference = torch.where(averaged, mean, state.reference)
         return move, DynamicState(reference, alarms.to(anchor), averaged.to(anchor))

@@ -138,9 +138,12 @@ class MiniBatchStart(LearnedStart, LearnsOnReceipt, ReplacesDefault):
     def learn(self, state: BlendState, received: Tensor, draw_batches: DrawBatches) -> BlendState:
         if (rounds := int(state.rounds)) == 0:
             return state
-        batches, losses = draw_batches(_SAMPLE_SHARE), list[float]()
-        copied, blended = received[: self.first], received[self.first :]
-        gap, weights = blended - state.last[self.first :], state.weights[self.first :]
+        batches = draw_batches(_SAMPLE_SHARE)
+        losses = list[float]()
+        copied = received[: self.first]
+        blended = received[self.first :]
+        gap = blended - state.last[self.first :]
+        weights = state.weights[self.first :]
         for _ in range(_MAX_PASSES if rounds == 1 else 1):
             loss = 0.0
             for compute_gradient in batches:

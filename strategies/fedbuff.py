@@ -71,7 +71,8 @@ class BufferedMean(Mixing):
         self, state: UpdateBuffer, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor | None, Tree]:
         weights = (1 + info.staleness) ** -0.5
-        total, count = state.total + weights @ received, state.changes + len(received)
+        total = state.total + weights @ received
+        count = state.changes + len(received)
         if count < self.size:
             return None, UpdateBuffer(total, count)
         return (total / count).unsqueeze(0), self.init(total, 0)

@@ -85,7 +85,8 @@ class JointlySharpnessAware(SharpnessAware, ReadsSums):
     def correct(  # type: ignore[override]
         self, grad: Tensor, x: Tensor, state: Disagreement, view: View
     ) -> tuple[Tensor, Disagreement]:
-        grad, shared = add_weight_decay(grad, x, view.weight_decay), view.control.shared
+        grad = add_weight_decay(grad, x, view.weight_decay)
+        shared = view.control.shared
         way = self.rho * unit(grad - state.dual - shared)
         return compute_perturbed_gradient(view, x, way), Disagreement(state.dual + way - shared)
 
@@ -128,7 +129,8 @@ def fedsmoo(
         decay_in_sam: Whether both gradients of a SAM step include the weight decay. With False, the
             decay of the unperturbed model is added afterwards, as in the authors' code.
     """
-    sam, regularizer = JointlySharpnessAware(rho), DynamicRegulariser(alpha)
+    sam = JointlySharpnessAware(rho)
+    regularizer = DynamicRegulariser(alpha)
     if decay_in_sam:
         correction = with_decay(weight_decay, sam, regularizer)
     else:

@@ -64,7 +64,8 @@ class RememberedMean(Mixing):
     def mix(
         self, state: LastUpdates, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, LastUpdates]:
-        ids, count = clients.cpu().numpy(), len(state.last)
+        ids = clients.cpu().numpy()
+        count = len(state.last)
         if ids.max() >= count:
             raise ValueError(
                 f"{self} remembers the {count} clients of the first round, and another has joined;"

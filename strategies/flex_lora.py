@@ -39,7 +39,8 @@ class BestFactors(MeanOfProducts):
         self, state: Tree, anchor: Tensor, received: Tensor, clients: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
         assert self.spec is not None
-        move, models = weighted_mean(received, info.weights), info.read + received
+        move = weighted_mean(received, info.weights)
+        models = info.read + received
         weights = info.scale * info.weights
         if info.scale != 1:
             # `info.scale` must scale the update of the product B A, not of its factors.
@@ -66,11 +67,13 @@ def _fit_low_rank_factors(a: Tensor, b: Tensor) -> tuple[Tensor, Tensor]:
         # Propagate NaN, so that the run's divergence check reports it.
         return a[0] * torch.nan, b[0] * torch.nan
     u, values, v = torch.linalg.svd(core, full_matrices=False)
-    down, up = v[:rank] @ right.T, left @ u[:, :rank] * values[:rank]
+    down = v[:rank] @ right.T
+    up = left @ u[:, :rank] * values[:rank]
     # Each pair of singular vectors may have either sign.
     signs = down.gather(1, down.abs().argmax(1, keepdim=True)).sign()
     # A layer may be narrower than the rank.
-    lacking, pad = rank - len(down), torch.nn.functional.pad
+    lacking = rank - len(down)
+    pad = torch.nn.functional.pad
     return pad(signs * down, (0, 0, 0, lacking)), pad(up * signs.T, (0, lacking))
 
 

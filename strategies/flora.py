@@ -64,7 +64,8 @@ class NewAdapters(Adapters):
         return frozenset({Guarantee.BARRIER, *links})
 
     def prepare(self, model: nn.Module) -> tuple[Adapter, ...]:
-        adapters, tied = super().prepare(model), find_tied_names(model)
+        adapters = super().prepare(model)
+        tied = find_tied_names(model)
         for adapter in adapters:
             if adapter.base in tied or (base := model.get_parameter(adapter.base)).requires_grad:
                 raise ValueError(
@@ -111,7 +112,8 @@ class NewAdapters(Adapters):
         assert self.spec is not None
         rows = rows.clone()
         for row, client in zip(rows, clients.tolist(), strict=True):
-            rng, named = generator(seed, Purpose.MODEL, client, round_index), self.spec.named(row)
+            rng = generator(seed, Purpose.MODEL, client, round_index)
+            named = self.spec.named(row)
             for a in (named[adapter.a] for adapter in self.spec.adapters):
                 # Use peft's initialization of A.
                 drawn = rng.uniform(-1, 1, a.shape) / a.shape[1] ** 0.5

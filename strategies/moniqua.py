@@ -90,7 +90,8 @@ class ModuloGossip(EncodedOnGraph):
     def move(
         self, state: Tree, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, Tree]:
-        levels, span = 2**self.bits, self.span
+        levels = 2**self.bits
+        span = self.span
         up = (
             0.5
             if self.rounding == "nearest"

@@ -59,7 +59,8 @@ class LookAhead(Tuned):
         check_number("delta", self.delta, "; it is the step of the finite difference", above=0)
 
     def shared_gradient(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
-        lr, decay = view.lr if self.lr is None else self.lr, self.weight_decay
+        lr = view.lr if self.lr is None else self.lr
+        decay = self.weight_decay
 
         u = x - lr * (grad + decay * x)
         direction = ahead = view.second_gradient(u) + decay * u

@@ -94,7 +94,8 @@ def _build_message_routes(graph: Graph, num_clients: int) -> tuple[Tensor, "csr_
 
     one, other = build_adjacency(graph, 0, num_clients).nonzero()
     pairs = one[one < other], other[one < other]
-    senders, receivers = np.concatenate(pairs), np.concatenate(pairs[::-1])
+    senders = np.concatenate(pairs)
+    receivers = np.concatenate(pairs[::-1])
     entries = np.ones(len(senders)), (receivers, np.arange(len(senders)))
     return torch.from_numpy(senders).long(), csr_array(entries, (num_clients, len(senders)))
 

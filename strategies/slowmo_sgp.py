@@ -81,7 +81,8 @@ class AveragedPushSum(OnGraph):
     def move(
         self, state: InPeriod, models: Tensor, changes: Tensor, info: Round
     ) -> tuple[Tensor, InPeriod]:
-        step_sum, count = state.step_sum + info.lr, len(models)
+        step_sum = state.step_sum + info.lr
+        count = len(models)
         if (info.round_index + 1) % self.period:
             everyone = torch.arange(count, device=models.device)
             move, gossip = PushSum(self.graph).mix(state.gossip, models, changes, everyone, info)

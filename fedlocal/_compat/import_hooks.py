@@ -112,7 +112,8 @@ class FormerMember:
     """A member of a class under its legacy name."""
 
     def __init__(self, former: str, present: str) -> None:
-        self._former, self._present = former, present
+        self._former = former
+        self._present = present
 
     def __get__(self, instance: Any, owner: type) -> Any:
         """Return the present member, or the present function with the object as an argument."""

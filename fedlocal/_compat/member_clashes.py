@@ -24,7 +24,8 @@ else:
         """A property that an instance attribute can hide, as a user's field of its name must."""
 
         def __init__(self, fget: Callable[[Any], Any]) -> None:
-            self.fget, self.__doc__ = fget, fget.__doc__
+            self.fget = fget
+            self.__doc__ = fget.__doc__
 
         def __get__(self, instance: Any, owner: type | None = None) -> Any:
             """Return the value for an object."""
@@ -87,7 +88,8 @@ def list_name_clash_warnings(component: Any) -> Iterator[str]:
     """Yield a warning for each clashing user member that may have been intended as an override."""
     kind = type(component)
     for name in () if _is_plain(kind) else sorted(later_members(kind)):
-        own, first = getattr_static(kind, name), _get_base_member(kind, name)
+        own = getattr_static(kind, name)
+        first = _get_base_member(kind, name)
         if isfunction(first):
             if is_override(own, first, by_name=False) and not is_override(own, first):
                 call = ", ".join([*signature(first).parameters][1:])

@@ -51,7 +51,8 @@ def check_loss_labels(task: Task, loss: Loss) -> None:
 
 def _list_pair_only_settings(method: Algorithm, data: RunData) -> dict[str, bool]:
     """Map each setting that needs plain pairs (x, y) to whether the run uses it."""
-    hooks, mixing = Hooks(method.complete), type(method.complete.mixing).__name__
+    hooks = Hooks(method.complete)
+    mixing = type(method.complete.mixing).__name__
     return {
         "augment (transform the examples in their Dataset)": (
             method.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
@@ -63,7 +64,8 @@ def _list_pair_only_settings(method: Algorithm, data: RunData) -> dict[str, bool
 
 
 def _check_unequal_sizes(method: Algorithm) -> None:
-    strategy, mixing = method.complete, type(method.complete.mixing).__name__
+    strategy = method.complete
+    mixing = type(method.complete.mixing).__name__
     needs = {
         "privacy": method.privacy is not None,
         "an asynchronous method": strategy.timing is Timing.ASYNCHRONOUS,

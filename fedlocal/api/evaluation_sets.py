@@ -41,7 +41,8 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
         built: The objective.
         seed: Seed of the run.
     """
-    pool, held_out = data.clients, data.client_test
+    pool = data.clients
+    held_out = data.client_test
     if built.objective.task is not None:
         sets = {
             name: Examples(one.x, one.y) for name, one in place_sources(data, built.shared).items()
@@ -95,7 +96,8 @@ def _place_client_test(held_out: HeldOut, pool: Clients, built: BuiltObjective) 
 def _place_set(test: Any, pool: Clients, built: BuiltObjective, name: str) -> Examples | None:
     if test is None:
         return None
-    x, y = built.objective.x, built.objective.y
+    x = built.objective.x
+    y = built.objective.y
     check_single_set(test, x, name)
     inputs, targets = place_examples(*examples(test, name, pool.pixels), x, y, name)
     check_test(built, inputs, targets, name)

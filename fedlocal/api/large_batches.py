@@ -23,7 +23,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # A micro-batch has at most this many tokens and this many logits.
-_TOKENS, _LOGITS = 1 << 16, 1 << 26
+_TOKENS = 1 << 16
+_LOGITS = 1 << 26
 # A step holds the logits and their gradient, in float32 or a wider type.
 _BYTES_PER_LOGIT = 8
 _TRIAL_WINDOWS = 4
@@ -60,7 +61,8 @@ def split_large_batches(sim: Simulation) -> Simulation:
     objective = sim.objective
     if not isinstance(objective.y, LazyWindows) or objective.private or objective.trimming:
         return sim
-    context, vocabulary = objective.y.shape[1], int(objective.y.max()) + 1
+    context = objective.y.shape[1]
+    vocabulary = int(objective.y.max()) + 1
     size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
     windows = int(sim.clients.sizes.max())
     if not needs_micro_batches(windows, size):
@@ -91,7 +93,8 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     """
     if sim.batch_size is None:
         return "batch_size=0"
-    strategy, diagnostics = sim.strategy, sim.find(Diagnostics)
+    strategy = sim.strategy
+    diagnostics = sim.find(Diagnostics)
     measured = diagnostics is not None and not OF_GRADIENTS.isdisjoint(diagnostics.names)
     if not (strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measured):
         return ""

@@ -117,8 +117,11 @@ def _list_given_settings(
     environment: Environment,
     observation: Observation,
 ) -> Iterator[str]:
-    options, steps, guard = problem.options, algorithm.steps, environment.guard
-    evaluate, attack = observation.evaluate, environment.attack
+    options = problem.options
+    steps = algorithm.steps
+    guard = environment.guard
+    evaluate = observation.evaluate
+    attack = environment.attack
     lacks_updates = not (has_model_replies(method) and isinstance(problem.model, nn.Module))
     given = dict.fromkeys(algorithm.protocol.refused, True) | {
         "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),

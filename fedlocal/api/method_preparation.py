@@ -76,7 +76,8 @@ def prepare_method(
     Raises:
         ValueError: The groups are incompatible; the message states the cause and the fix.
     """
-    method, seed = algorithm.strategy, algorithm.seed
+    method = algorithm.strategy
+    seed = algorithm.seed
     assert isinstance(method, Method)
     check_method(method)
     check_settings_apply(method, problem, algorithm, environment, observation)
@@ -89,7 +90,8 @@ def prepare_method(
     warn_of_ignored_hooks(first, problem.forward, method)
     data = open_data(problem, algorithm, observation, isinstance(environment.attack, DataAttack))
     check_batch_needs(problem, algorithm, environment, data)
-    clients, evaluate = data.clients, data.evaluate
+    clients = data.clients
+    evaluate = data.evaluate
     protocol = complete_protocol(algorithm, environment, clients)
     evaluated = select_evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
     sources = place_sources(data, like, has_columns=problem.loss is None and not problem.forward)

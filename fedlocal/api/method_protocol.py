@@ -40,7 +40,8 @@ def apply_components(
         ValueError: The method cannot take one of them.
     """
     check_types(uplink=(uplink, Compressor))
-    method, given = algorithm.strategy, cast(Any, inner)
+    method = algorithm.strategy
+    given = cast(Any, inner)
     if inner is not None and (type(inner) not in OPTIMIZERS or given.buffers == "average"):
         raise ValueError(
             f"inner must be SGD, Momentum, Adam or AdamW of fedlocal.slots.inner, without averaged"
@@ -55,13 +56,12 @@ def apply_components(
         )
     protocol = RunProtocol(uplink=uplink or Identity())
     if type(mean := algorithm.mixing) is WeightedMean and not overrides(method, "aggregate"):
-        protocol, algorithm = (
-            replace(protocol, weights=mean.weights),
-            replace(algorithm, mixing=None),
-        )
+        protocol = replace(protocol, weights=mean.weights)
+        algorithm = replace(algorithm, mixing=None)
     if inner is not None:
         _warn_of_lr_conflict(method.lr, given.lr)
-        rate, method = given.lr if isinstance(given.lr, Rate) else None, copy(method)
+        rate = given.lr if isinstance(given.lr, Rate) else None
+        method = copy(method)
         method.lr = _find_base_lr(given.lr) or method.lr
         protocol = replace(protocol, inner=replace(given, lr=1.0, buffers="reset"), rate=rate)
     return replace(algorithm, strategy=method, protocol=protocol)
@@ -71,7 +71,8 @@ def complete_protocol(
     algorithm: Algorithm, environment: Environment, clients: Clients
 ) -> RunProtocol:
     """Return the protocol of a `Method` with the conditions of its run, checked as for FedAvg."""
-    given, count = algorithm.protocol, len(clients)
+    given = algorithm.protocol
+    count = len(clients)
     protocol = replace(
         given,
         clip_norm=algorithm.steps.clip_norm,
@@ -98,7 +99,8 @@ def create_link(
 
 def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
     """Return the run with the training and test examples of its attack on data."""
-    attack, source = sim.protocol.attack, sim.data.source
+    attack = sim.protocol.attack
+    source = sim.data.source
     if not isinstance(attack, DataAttack):
         return sim
     (x, y), rows = poison_examples(attack, sim.clients, source.x, source.y, sim.seed)

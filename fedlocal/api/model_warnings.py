@@ -24,7 +24,8 @@ _MODEL_HOOKS = {
 
 def warn_of_lost_writes(sim: Simulation) -> None:
     """Warn if the model writes to a parameter, and the run has steps that cannot store that."""
-    names, strategy = get_writes(sim.objective.model).parameters, sim.strategy
+    names = get_writes(sim.objective.model).parameters
+    strategy = sim.strategy
     if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
         warn(
             f"forward writes to the parameter {names[0]}, but such writes are lost with"

@@ -117,7 +117,8 @@ def check_private_order(sim: Simulation) -> None:
 
 def _check_loss_context(sim: Simulation) -> None:
     """Raise ValueError if the loss reads client context during a gradient exchange."""
-    loss, correction = sim.objective.in_context, sim.strategy.correction
+    loss = sim.objective.in_context
+    correction = sim.strategy.correction
     if loss is not None and correction.needs_gradient_exchange:
         raise ValueError(
             f"loss={name_of(loss)} reads client context that exists only during local steps, and"

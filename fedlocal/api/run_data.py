@@ -69,7 +69,8 @@ def open_data(
     Raises:
         ValueError: A set is invalid, or the run lacks one that it needs.
     """
-    is_split, opened = isinstance(problem.clients, Clients), dict[str, JoinedSets]()
+    is_split = isinstance(problem.clients, Clients)
+    opened = dict[str, JoinedSets]()
     opener = _create_opener(problem, algorithm, needs_pairs)
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
@@ -141,7 +142,8 @@ def _open_client_tests(
 ) -> HeldOut | None:
     if given is None or isinstance(given, HeldOut):
         return given
-    listed, sizes = [*given], np.zeros(count, dtype=np.int64)
+    listed = [*given]
+    sizes = np.zeros(count, dtype=np.int64)
     tested = list_tested_clients(listed, count)
     named = {f"client_test of client {k}": listed[k] for k in tested}
     joined = opened["client_test"] = opener.open_sets(named, is_evaluated=True)

@@ -19,7 +19,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Number of evenly spaced sequences to check, and the fewest targets that rule out a chance match.
-_SAMPLE, _FEWEST_TARGETS = 256, 4
+_SAMPLE = 256
+_FEWEST_TARGETS = 4
 _ADVICE = "shift them to the next token: x = ids[:, :-1], y = labels[:, 1:]"
 
 

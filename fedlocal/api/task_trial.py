@@ -86,7 +86,8 @@ def try_task(
     Raises:
         ValueError: The model, the loss and the examples do not fit together.
     """
-    like, task = create_template_tensor(model, sets["clients"].y.device), Task(problem.forward)
+    like = create_template_tensor(model, sets["clients"].y.device)
+    task = Task(problem.forward)
     given = None if problem.loss is None else place_loss(problem.loss, like)
     if data.lacks_examples:
         # The sites make this trial, and only they compute the loss.
@@ -218,7 +219,8 @@ class _Trial:
         )
 
     def _choose_loss(self, given: Loss | None, train: SetSample) -> Loss:
-        output, targets = train.output, train.targets
+        output = train.output
+        targets = train.targets
         if given is not None:
             _check_balanced_weights(given, train.has_labels)
             return fit_class_axis(output, targets) if given is cross_entropy else given
@@ -240,11 +242,9 @@ class _Trial:
     def _check_set(self, name: str, sample: SetSample | None, loss: Loss) -> None:
         if sample is None or loss is take_scalar_loss:
             return
-        source, loss, output = (
-            self.sets[name],
-            without_context(loss),
-            widen_to_float32(sample.output),
-        )
+        source = self.sets[name]
+        loss = without_context(loss)
+        output = widen_to_float32(sample.output)
         try:
             check_known_targets(loss, output, sample.targets)
             DryRun(self.model, loss, source.x, source.y).compute_loss(sample.output, sample.first)

@@ -82,7 +82,8 @@ class _Matcher:
 
     def complete(self, job: Job, baseline: Job) -> list[str]:
         """Return the overrides of a baseline, which begin with its strategy, for a job."""
-        name, method = baseline[0].partition("=")[2], self._describe((*job,))
+        name = baseline[0].partition("=")[2]
+        method = self._describe((*job,))
         prefix = f"{PER_STRATEGY}.{name}."
         keys = [*self._of_recipe, *map(override_key, job)]
         own = {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}

@@ -58,7 +58,8 @@ def handle_job_failure(conf: Any, error: Exception) -> int:
     """
     if get_rank():
         return _handle_rank_failure(error)
-    code, reason = 1, str(error)
+    code = 1
+    reason = str(error)
     # A note of several lines is the traceback of another process.
     notes = [note for note in getattr(error, "__notes__", ()) if "\n" not in note]
     # Keep the sweep's folder: other jobs need it, and in a search it may be empty.
@@ -70,9 +71,11 @@ def handle_job_failure(conf: Any, error: Exception) -> int:
         reason = "; ".join([f"not enough memory: {format_error_line(error)}", *(notes or large)])
     elif isinstance(error, ConfigError):
         remove_unused_folder(Path(conf.runtime.output_dir), sweep)
-        code, reason = 2, format_error_line(error)
+        code = 2
+        reason = format_error_line(error)
     elif isinstance(error, HookError):
-        code, reason = 2, format_error_line(error)
+        code = 2
+        reason = format_error_line(error)
         _write_error_file(Path(conf.runtime.output_dir), reason)
     elif not isinstance(error, Diverged | RankError):
         print_traceback(error)

@@ -255,7 +255,8 @@ def _find_partition_override(cfg: DictConfig) -> list[str]:
 
     The overrides that other processes get have values in place of references.
     """
-    composed, task = _read_composition(cfg), HydraConfig.get().overrides.task
+    composed = _read_composition(cfg)
+    task = HydraConfig.get().overrides.task
     chosen = f"partition={composed.choices.get('partition')}"
     is_needed = has_partition_reference(OmegaConf.create(task)) and chosen not in composed.overrides
     return [chosen] if is_needed else []

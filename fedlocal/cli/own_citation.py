@@ -22,7 +22,8 @@ def build_fedlocal_citation(home: Path = HOME, installed: Distribution | None = 
     installed = installed or distribution("fedlocal")
     if is_fedlocal_project(home):
         options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"
-        commit, file = run_git(home, "describe", *options).strip(), home / "CITATION.cff"
+        commit = run_git(home, "describe", *options).strip()
+        file = home / "CITATION.cff"
         about = file.read_text(encoding="utf-8") if file.is_file() else None
     else:
         origin = json.loads(installed.read_text("direct_url.json") or "{}")

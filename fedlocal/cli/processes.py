@@ -55,7 +55,8 @@ def run_in_processes(
     Raises:
         Interrupted: A signal arrived, and the jobs that ran have ended because of it.
     """
-    waiting, results = deque(range(len(jobs))), dict[int, T]()
+    waiting = deque(range(len(jobs)))
+    results = dict[int, T]()
     running = dict[Connection, _Running]()
     with defer_signals() as held:
         gpus = _find_gpus(min(at_once, len(jobs))) if assigns_gpus else None

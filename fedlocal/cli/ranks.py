@@ -46,7 +46,8 @@ def resume_on_ranks(typed: list[str]) -> Iterator[list[str]]:
     if not given:
         yield typed
         return
-    folder, tasks = Path(given[-1].removeprefix(KEY)), find_tasks()
+    folder = Path(given[-1].removeprefix(KEY))
+    tasks = find_tasks()
     is_shared = _has_distributed_run(folder)
     has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
     asks_first = not has_run and (tasks.rank if tasks else get_rank()) > 0
@@ -84,7 +85,8 @@ def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
         if is_guess:
             expand_resume_argument(typed)
         raise
-    arguments, refusal = list[str](), ""
+    arguments = list[str]()
+    refusal = ""
     if get_rank() == 0:
         try:
             arguments = expand_resume_argument(typed)

@@ -124,7 +124,8 @@ def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
     ):
         record: Any = OmegaConf.to_container(OmegaConf.load(path))
         check_format(path, record["hydra"].get("callbacks", {}).get("table", {}).get("format", 0))
-        given, place = record["hydra"]["overrides"], Path(record["hydra"]["runtime"]["cwd"])
+        given = record["hydra"]["overrides"]
+        place = Path(record["hydra"]["runtime"]["cwd"])
         task, own = ([str(one) for one in given[key]] for key in ("task", "hydra"))
         if place.is_dir():
             os.chdir(place)

@@ -243,7 +243,8 @@ def _find_duplicate_jobs(
     unread_in: dict[tuple[str, ...], list[str]] = {}
     reads_all: dict[tuple[str, ...], bool] = {}
     first: dict[frozenset[str], Job] = {}
-    copies, lines = set[int](), dict[str, None]()
+    copies = set[int]()
+    lines = dict[str, None]()
 
     def unread_by(job: Job) -> list[str]:
         if (form := tuple(forms[one] for one in job)) not in unread_in:
@@ -263,7 +264,8 @@ def _find_duplicate_jobs(
         rest = frozenset(one for one in job if key_of[one] not in keys)
         if first.setdefault(rest, job) != job and at not in places:
             copies.add(at)
-            who, what = " ".join(method) or "the method", " and ".join(keys)
+            who = " ".join(method) or "the method"
+            what = " and ".join(keys)
             lines[f"{who} does not read {what}: one run is used for all values"] = None
     return copies, [*lines]
 

@@ -220,7 +220,8 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
     varied = {group for group, options in chosen.items() if len(options) > 1}
     if not varied:
         return [*jobs]
-    kept, seen = list[list[str]](), set[tuple[str, ...]]()
+    kept = list[list[str]]()
+    seen = set[tuple[str, ...]]()
     for job in jobs:
         others = {group for group in varied if not _has_own_option(_get_chosen_option(job, group))}
         left = [one for one in job if targets.get(one) not in others]

@@ -47,7 +47,8 @@ def describe_training(cfg: DictConfig) -> Training:
     """Build the strategy of a job, and return how its clients train."""
     with assume_client_count(cfg):
         if (built := build_user_method(cfg)) is not None:
-            method, inner = built[0], built[1].list_changes().get("inner")
+            method = built[0]
+            inner = built[1].list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
             return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
@@ -112,7 +113,8 @@ def match_optimizer(method: Training, baseline: Training) -> Settings:
 
 def match_rounds(method: Training, baseline: Training) -> Settings:
     """Return the settings that count rounds, converted to the rounds of a baseline."""
-    settings, rounds = Settings(), baseline.rounds
+    settings = Settings()
+    rounds = baseline.rounds
     if method.steps and baseline.steps and "steps" in unread(baseline.cfg):
         # A file has fixed the rounds, and those of a baseline may have fewer local steps.
         rounds = ceil(method.steps * baseline.rounds / baseline.steps)
@@ -127,7 +129,8 @@ def match_rounds(method: Training, baseline: Training) -> Settings:
 
 def _rescale_lr_schedule(method: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
     """Yield the keys and values of a schedule for a baseline with `ratio` times as many rounds."""
-    rate, target = method.get("rate"), OmegaConf.select(baseline, "rate._target_")
+    rate = method.get("rate")
+    target = OmegaConf.select(baseline, "rate._target_")
     if rate is None or rate._target_ != target or not target.startswith("fedlocal."):
         return
     if target.endswith(".ExponentialRate"):

@@ -103,7 +103,8 @@ def apply_client_optimizer(
 
 def _is_baseline(cfg: DictConfig) -> bool:
     """Return whether the strategy is `local_only` or `pooled`."""
-    target, weights = cfg.strategy._target_, cfg.strategy.get("weights")
+    target = cfg.strategy._target_
+    weights = cfg.strategy.get("weights")
     is_pooled = (target, weights) == ("strategies.minibatch_sgd", "examples")
     return is_pooled or target == "strategies.local_only"
 

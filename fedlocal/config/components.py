@@ -75,10 +75,8 @@ def strategy_of(cfg: DictConfig) -> Strategy:
 
 def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     """Return the strategy's gradient correction, chained with the separately chosen one."""
-    own, chosen = (
-        strategy.correction,
-        instantiate_group("correction", cfg.get("correction"), _convert_="all"),
-    )
+    own = strategy.correction
+    chosen = instantiate_group("correction", cfg.get("correction"), _convert_="all")
     if chosen is None:
         return own
     # Gradients over all data are those of the loss, so the part that reads them comes first.

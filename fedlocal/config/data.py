@@ -41,10 +41,12 @@ from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_war
 
 log = get_logger(__name__)
 
-VALIDATION, PUBLIC = "validation_fraction", "public_examples"
+VALIDATION = "validation_fraction"
+PUBLIC = "public_examples"
 # Loader arguments: the test fraction, and explicit test rows that replace it. Loaders that fit
 # their preprocessing are called a second time with these rows.
-FRACTION, ROWS = "test_fraction", "test_rows"
+FRACTION = "test_fraction"
+ROWS = "test_rows"
 # Datasets by key, each with the warnings of loading it.
 _Cache = dict[str, tuple[Dataset, dict[str, str]]]
 # The last dataset and its configuration, for the next job; None where every job loads its own.
@@ -154,12 +156,15 @@ def _loaded(
 ) -> Dataset:
     """Load the dataset, and apply its test part, size limits and validation split."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
-    group, chosen = deepcopy(cfg.dataset), _select_shared_options(cfg.dataset)
+    group = deepcopy(cfg.dataset)
+    chosen = _select_shared_options(cfg.dataset)
     fraction = group[VALIDATION]
     if stored is not None:
         with open_dict(group):
             group.stored = str(stored).replace("${", "\\${")
-    part, limit, train_limit = choose_test_part(cfg), chosen.get("limit"), chosen.get("train_limit")
+    part = choose_test_part(cfg)
+    limit = chosen.get("limit")
+    train_limit = chosen.get("train_limit")
     load = partial(_load, cfg, function)
     dataset = load(group) if part is None else _load_with_test_part(part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, chosen)
@@ -334,10 +339,8 @@ def split_public_inputs(
     Raises:
         ValueError: The validation set has too few examples.
     """
-    count, validation = (
-        _select_shared_options(cfg.dataset).get(PUBLIC),
-        pair(dataset.x_val, dataset.y_val),
-    )
+    count = _select_shared_options(cfg.dataset).get(PUBLIC)
+    validation = pair(dataset.x_val, dataset.y_val)
     if not count:
         return None, validation
     if dataset.here is not None:
@@ -362,18 +365,22 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
     Raises:
         ValueError: A client would hold examples that are on another machine.
     """
-    x, y, here = dataset.x_train, dataset.y_train, dataset.here
+    x = dataset.x_train
+    y = dataset.y_train
+    here = dataset.here
     if here is not None:
         _check_owners(dataset, partition)
         here = tuple(here)
     names = _names(dataset, partition)
-    chunks, counts = partition.chunks, credit(partition)
+    chunks = partition.chunks
+    counts = credit(partition)
     return Clients(x, y, chunks, counts, dataset.pixels, here, names, ties=dataset.ties)
 
 
 def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
     """Return each client's name, joined from its client ids; None if unnamed or ids are shared."""
-    names, ids = dataset.client_names, dataset.client_ids
+    names = dataset.client_names
+    ids = dataset.client_ids
     if names is None or ids is None:
         return None
     owners: list[list[int]] = [list_client_ids(ids, own).tolist() for own, *_ in partition.chunks]

@@ -125,7 +125,8 @@ def _suggest_option(option: str, options: list[str]) -> str:
     >>> _suggest_option("VRL-SGD", ["local_sgd", "vrl_sgd"]), _suggest_option("ldawa", ["diana"])
     (' (did you mean vrl_sgd?)', '')
     """
-    name, plain = _normalize_name(option), {_normalize_name(one): one for one in options}
+    name = _normalize_name(option)
+    plain = {_normalize_name(one): one for one in options}
     elsewhere = [
         f"{group}={path.stem}"
         for group in read_top_level_names()[1]

@@ -63,8 +63,10 @@ def borrow_hydra() -> Iterator[Any]:
         # What other plugins register when Hydra discovers them must stay.
         Plugins.instance()
         singletons: dict[type, Any] = Singleton._instances
-        resolvers, groups = BaseContainer._resolvers, ConfigStore.instance().repo["hydra"]
-        former_loader, former_resolvers = _HYDRA.ConfigLoaderImpl, dict(resolvers)
+        resolvers = BaseContainer._resolvers
+        groups = ConfigStore.instance().repo["hydra"]
+        former_loader = _HYDRA.ConfigLoaderImpl
+        former_resolvers = dict(resolvers)
         former_groups = {group: dict(groups[group]) for group in _OPTIONS}
         former_singletons = {one: singletons.pop(one) for one in _SINGLETONS if one in singletons}
         try:

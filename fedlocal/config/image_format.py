@@ -69,7 +69,8 @@ def infer_image_format(
     dataset: Dataset, model: nn.Module, group: DictConfig | None = None
 ) -> ImageFormat | None:
     """Return the format of the images that a model's layers get; None if no format is known."""
-    scaling, conversion = get_image_scaling(dataset), vars(model).get("image_input")
+    scaling = get_image_scaling(dataset)
+    conversion = vars(model).get("image_input")
     if not isinstance(conversion, ImageInput):
         if scaling is None:
             return None
@@ -85,7 +86,8 @@ def infer_image_format(
 
 
 def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | None:
-    scaling, shape = get_image_scaling(dataset), dataset.input_shape
+    scaling = get_image_scaling(dataset)
+    shape = dataset.input_shape
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
         return None
     loader = getattr(locate_target("dataset", group._target_), "__module__", "")
@@ -107,8 +109,10 @@ def read_image_format(path: Path) -> ImageFormat:
     with explain_parse_errors(path, "the image format of a run", "restore the file, or remove it"):
         check_format(path, content["format"])
         images = content["images"]
-        size, scaling = tuple(map(int, images["size"])), images["scaling"]
-        flags, reading = (images["pretrained"], images["transform_input"]), images.get("reading")
+        size = tuple(map(int, images["size"]))
+        scaling = images["scaling"]
+        flags = (images["pretrained"], images["transform_input"])
+        reading = images.get("reading")
         return ImageFormat(
             size, scaling and _parse_pixels(scaling), *flags, reading and _parse_reading(reading)
         )

@@ -21,7 +21,8 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
     Raises:
         ValueError: The stored file is damaged.
     """
-    stored, now = _read_stored_vocabulary(weights.parent), _present(dataset)
+    stored = _read_stored_vocabulary(weights.parent)
+    now = _present(dataset)
     if now is None:
         return
     if stored is None:

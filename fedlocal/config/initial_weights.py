@@ -44,7 +44,8 @@ def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None)
         ValueError: A file of that run is damaged.
     """
     summary = _read_summary(weights.parent)
-    stored, keys = summary.get("config", {}), [*_MODEL_KEYS]
+    stored = summary.get("config", {})
+    keys = [*_MODEL_KEYS]
     if images is not None and (path := weights.with_name(IMAGE_FORMAT)).exists():
         _check_images(weights, read_image_format(path), images, "image_size" in cfg.model)
     elif images is not None:
@@ -93,7 +94,8 @@ def _list_image_differences(
         before, after = ("x".join(map(str, each.size)) for each in (stored, now))
         yield f"their size was {before} and is {after}", f"{size_key}={stored.size[0]}"
     if stored.scaling and now.scaling and not _is_same_scaling(stored.scaling, now.scaling):
-        before, after = _format_scaling(stored.scaling), _format_scaling(now.scaling)
+        before = _format_scaling(stored.scaling)
+        after = _format_scaling(now.scaling)
         remedy = "the model.name of that run" if now.pretrained else f"'{_SCALING_KEY}={before}'"
         yield f"their scaling was {before} and is {after}", remedy
     if stored.transform_input != now.transform_input:

@@ -59,10 +59,8 @@ def compose_per_strategy(
         if setting.strategy != strategy:
             log_once(log, describe_unused_setting(setting))
     own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
-    given, typed = (
-        select_strategy_overrides(overrides, strategy),
-        [*map(parse_strategy_setting, overrides)],
-    )
+    given = select_strategy_overrides(overrides, strategy)
+    typed = [*map(parse_strategy_setting, overrides)]
     of_recipe = [one.applied for one in own if one not in typed]
     if own:
         replaced = {*map(override_key, plain)} - {"strategy"}

@@ -148,7 +148,8 @@ def has_client_id_parameter(cfg: DictConfig) -> bool:
 
 def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
     """Warn if the dataset's word vectors are not loaded, or the model's belong to other words."""
-    of_data, of_model = cfg.dataset.get("word_vectors"), cfg.model.get("word_vectors")
+    of_data = cfg.dataset.get("word_vectors")
+    of_model = cfg.model.get("word_vectors")
     if of_data == of_model:
         return
     if of_model is None:
@@ -178,7 +179,8 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
             " expect values from 0 to 1, minus the mean %s and divided by the std %s",
             *(dataset.name, cfg.model.name, conversion.expected.mean, conversion.expected.std),
         )
-    loaded, side = cfg.dataset.get("size"), conversion.size[0]
+    loaded = cfg.dataset.get("size")
+    side = conversion.size[0]
     if isinstance(loaded, int) and loaded < side:
         log.warning(
             "images are loaded at dataset.size=%d and enlarged to %d pixels for %s; if the files"
@@ -189,7 +191,8 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
 
 def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
     """Warn if the initial weights were trained with other tokens, classes or preprocessing."""
-    weights, preparation = cfg.model.initial_weights, dataset.preparation
+    weights = cfg.model.initial_weights
+    preparation = dataset.preparation
     if weights is None:
         return
     check_whole_model(Path(weights))

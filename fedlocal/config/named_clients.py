@@ -92,7 +92,8 @@ def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset
     Returns:
         A line that says how to get the default split of version 0.4; "" if the run has that split.
     """
-    count, earlier = _count_named_clients(cfg, dataset), _describe_split(cfg)
+    count = _count_named_clients(cfg, dataset)
+    earlier = _describe_split(cfg)
     if cfg.K is None:
         cfg.K = count or _choose_client_count(dataset)
         earlier = _describe_split(cfg)
@@ -143,7 +144,8 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
     count = _count_named_clients(cfg, dataset)
     if not count:
         return
-    client, path = cfg.dataset.get("client"), cfg.dataset.get("path")
+    client = cfg.dataset.get("client")
+    path = cfg.dataset.get("path")
     place = f"the files in {path}" if Path(str(path)).expanduser().is_dir() else path
     source = f"dataset.client={client}" if client else place or dataset.name
     if not by_client_id:
@@ -175,7 +177,8 @@ def _choose_client_count(dataset: "Dataset") -> int:
 def _count_ids(dataset: "Dataset") -> int:
     import numpy as np
 
-    ids, block = dataset.client_ids, 1 << 18
+    ids = dataset.client_ids
+    block = 1 << 18
     if ids is None:
         return 0
     # In blocks, since a copy of the ids of a large token file would double their memory.

@@ -36,7 +36,8 @@ def check_yaml_depth(stream: TextIO) -> None:
     opened: list[tuple[str | None, int, int]] = [(None, 0, 0)]
     aliased = 0
     for event in yaml.parse(stream, yaml.SafeLoader):
-        depth, size = 0, 1
+        depth = 0
+        size = 1
         if isinstance(event, yaml.CollectionStartEvent):
             _allow_depth(len(opened), stream.name)
             # An alias of a collection inside that collection has no end.

@@ -31,7 +31,8 @@ def compose_for_named_clients(
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
     if "partition" in typed or target not in NAMING:
         return cfg
-    client, path = _resolved(cfg, "client"), _resolved(cfg, "path")
+    client = _resolved(cfg, "client")
+    path = _resolved(cfg, "path")
     named = "dataset.client" in typed and client not in ("", None)
     folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
     # The command line takes precedence over files.

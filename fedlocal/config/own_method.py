@@ -89,7 +89,8 @@ def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method
     Only a call shows what a constructor does with its `**settings`.
     """
     # The copy keeps its parent: a setting may refer to the rest of the configuration.
-    group, left = deepcopy(group), dict[str, Any]()
+    group = deepcopy(group)
+    left = dict[str, Any]()
     while True:
         create = instantiate_group("strategy", group, _convert_="all", _partial_=True)
         try:

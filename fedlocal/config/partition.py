@@ -36,7 +36,8 @@ BY_LABEL = (
     "similarity",
 )
 # The method that wraps the run's partition in the scheme `REDUNDANT`.
-RI_SGD, REDUNDANT = "strategies._redundancy.ri_sgd", "partitions.redundant"
+RI_SGD = "strategies._redundancy.ri_sgd"
+REDUNDANT = "partitions.redundant"
 
 
 def labels_of(dataset: Dataset) -> NDArray[np.int64]:
@@ -183,7 +184,8 @@ def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
     given = scheme.get("seed")
     if given is not None and given < 0:
         raise ValueError(f"partition.seed must be a whole number >= 0 or null (None), got {given}")
-    group, place = scheme, "partition"
+    group = scheme
+    place = "partition"
     while isinstance(group, DictConfig):
         with open_dict(group):
             seed = group.pop("seed", None)
@@ -193,7 +195,8 @@ def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
                 f"{place}.seed={seed} would do nothing: a base partition uses the seed of the"
                 f" partition that wraps it; set partition.seed={seed}"
             )
-        group, place = group.get("base"), f"{place}.base"
+        group = group.get("base")
+        place = f"{place}.base"
     return instantiate_group("partition", scheme), cfg.seed if given is None else given
 
 

@@ -57,7 +57,8 @@ def _split_name(first: str, rest: str) -> tuple[str, str]:
     >>> _split_name("mine", "Mine.strategy.mu"), _split_name("fedavg", "variable.lr")
     (('mine.Mine', 'strategy.mu'), ('fedavg', 'variable.lr'))
     """
-    parts, known = rest.split("."), {name for names in read_top_level_names() for name in names}
+    parts = rest.split(".")
+    known = {name for names in read_top_level_names() for name in names}
     start = next((at for at, part in enumerate(parts) if part in known), 0)
     is_builtin = start and files("fedlocal.conf").joinpath(f"strategy/{first}.yaml").is_file()
     if is_builtin and not parts[start - 1][:1].isupper():
@@ -140,7 +141,8 @@ def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[st
 
     Jobs that differed only in the removed settings become one job.
     """
-    kept, seen = list[list[str]](), set[tuple[str, ...]]()
+    kept = list[list[str]]()
+    seen = set[tuple[str, ...]]()
     for job in jobs:
         chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         own = (

@@ -43,7 +43,8 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     if cfg.model.initial_weights is None or not is_private(cfg):
         return
     weights = Path(cfg.model.initial_weights)
-    folder, guarantee = weights.parent, read_guarantee(weights)
+    folder = weights.parent
+    guarantee = read_guarantee(weights)
     summary = read_json(folder / SUMMARY) if (folder / SUMMARY).is_file() else {}
     what = f"the initial weights, by the private run that wrote {weights}"
     if isinstance(before := (summary.get("config") or {}).get("dataset"), Mapping):

@@ -99,7 +99,8 @@ def complete_published_record(
         tests: Number of its test examples.
     """
     complete = dict(record)
-    expected, is_npz = complete.pop("examples", None), complete.pop("is_npz", False)
+    expected = complete.pop("examples", None)
+    is_npz = complete.pop("is_npz", False)
     if expected is None or any(one.startswith("dataset") for one in record["changed"]):
         return complete
     if [*shape] != expected:

@@ -111,7 +111,8 @@ def drop_shadowed_per_strategy(
         if overridden := {key for key in flat if is_overridden(strategy, key)}:
             cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
         for key in sorted(overridden) if strategy == cfg.hydra.runtime.choices.strategy else ():
-            file, own = files[places[key]], f"{PER_STRATEGY}.{strategy}.{key}"
+            file = files[places[key]]
+            own = f"{PER_STRATEGY}.{strategy}.{key}"
             is_given = is_set_by_override(key, overrides) or is_set_by_override(own, overrides)
             if not is_given and file.settings[key] != flat[key]:
                 log_once(

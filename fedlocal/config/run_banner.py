@@ -121,7 +121,8 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     is_streamed = job.engine is None and (find_group_runner(sim) or can_shard_clients(sim))
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
     if not has_cohorts(sim):
-        readers, runtime = ["timing=asynchronous"], []
+        readers = ["timing=asynchronous"]
+        runtime = []
     else:
         readers = single_update_readers(sim) + runtime
     if readers:
@@ -149,7 +150,8 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
         choices: The option of each group.
     """
     sim = job.simulation
-    split, method = choices["partition"], choices["strategy"]
+    split = choices["partition"]
+    method = choices["strategy"]
     method += f" with {inner}" if (inner := choices.get("inner")) else ""
     loss = f", loss {choices['loss']}" if choices.get("loss", "auto") != "auto" else ""
     held_out = [] if sim.client_test is None else sim.client_test.rows

@@ -20,7 +20,8 @@ def use_goal_direction() -> None:
     """
     # The search for plugins stores their defaults.
     Plugins.instance()
-    store, group = ConfigStore.instance(), "hydra/sweeper"
+    store = ConfigStore.instance()
+    group = "hydra/sweeper"
     if "optuna.yaml" in store.list(group):
         stored = store.load(f"{group}/optuna.yaml")
         stored.node.direction = "${search_direction:${goal.metric},${goal.mode}}"

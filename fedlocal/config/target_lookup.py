@@ -37,7 +37,8 @@ def locate_target(place: str, path: str, key: str = "_target_") -> Any:
     >>> locate_target("model", "fractions.Fraction")
     <class 'fractions.Fraction'>
     """
-    given, (first, *names) = f"{place}.{key}={path}", qualify_target(str(path)).split(".")
+    given = f"{place}.{key}={path}"
+    first, *names = qualify_target(str(path)).split(".")
     found: Any = _imported(given, first)
     for name in names:
         module = f"{found.__name__}.{name}" if hasattr(found, "__path__") else ""

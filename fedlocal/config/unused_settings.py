@@ -54,7 +54,8 @@ ONLY_WITH = {
     },
 }
 # The target of `inner=sgd`, which drops these settings of a method's AdamW.
-SGD, OF_ADAMW = "fedlocal.config.client_optimizer.sgd", ("strategy.betas", "strategy.eps")
+SGD = "fedlocal.config.client_optimizer.sgd"
+OF_ADAMW = ("strategy.betas", "strategy.eps")
 
 
 def unread(cfg: DictConfig) -> dict[str, str]:
@@ -176,7 +177,9 @@ def _has_builtin_workers(cfg: DictConfig) -> bool:
 
 def fill_step_counts(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
     """Fill in `steps` and `H` of `used`; `H` is None unless all rounds have equally many steps."""
-    steps_in, rounds = sim.period.steps_in, sim.rounds
-    steps, first = steps_in(rounds), steps_in(1)
+    steps_in = sim.period.steps_in
+    rounds = sim.rounds
+    steps = steps_in(rounds)
+    first = steps_in(1)
     found = {"steps": steps, "H": first if first and steps == rounds * first else None}
     return {key: found.get(key, value) for key, value in used.items()}

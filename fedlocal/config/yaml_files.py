@@ -69,7 +69,8 @@ def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
         yaml.YAMLError: It is no YAML.
     """
     check_yaml_depth(_stream(text, path))
-    config, header = OmegaConf.load(_stream(text, path)), source._get_header_dict(text[:512])
+    config = OmegaConf.load(_stream(text, path))
+    header = source._get_header_dict(text[:512])
     # Hydra does not expand these two names, and ignores them below another comment.
     if (
         (package := _parse_package_directive(text))

@@ -190,7 +190,8 @@ def array_to_tensor(values: Any, label: str) -> Tensor:
 
 def _explain_non_numeric(array: NDArray[Any]) -> str:
     """Describe the type of a non-numeric array, and how to convert it to numbers."""
-    kind, name = array.dtype.kind, array.dtype.name
+    kind = array.dtype.kind
+    name = array.dtype.name
     if kind in "SU" or (kind == "O" and all(isinstance(each, str) for each in array.flat)):
         return "text; for names pass their indices: numpy.unique(names, return_inverse=True)[1]"
     if array.dtype.names is not None:

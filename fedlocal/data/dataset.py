@@ -152,7 +152,8 @@ class Dataset:
             raise ValueError(f"dataset {self.name}: {self.num_classes} class; at least 2 needed")
         self._check("train", self.x_train, self.y_train)
         for part in ("test", "val"):
-            x, y = self._part("x", part), self._part("y", part)
+            x = self._part("x", part)
+            y = self._part("y", part)
             if x is None or y is None:
                 continue
             self._check(part, x, y)
@@ -165,7 +166,8 @@ class Dataset:
         self._check_owners(
             "test_client_ids", len(() if self.x_test is None else self.x_test), "test"
         )
-        ids, names = self.client_ids, self.client_names
+        ids = self.client_ids
+        names = self.client_names
         if names is not None and (ids is None or not 0 <= ids.min() <= ids.max() < len(names)):
             raise ValueError(
                 f"dataset {self.name}: client_names has {len(names)} names, and client_ids must be"
@@ -214,7 +216,8 @@ class Dataset:
         if self.num_tokens is None:
             return
         # Unlike min and max, amin and amax do not copy overlapping windows.
-        low, high = int(x.amin()), int(x.amax())
+        low = int(x.amin())
+        high = int(x.amax())
         if not 0 <= low <= high < self.num_tokens:
             raise ValueError(
                 f"dataset {self.name}: x_{part} has tokens {low}..{high}, outside "
@@ -257,7 +260,8 @@ class Dataset:
         self._check_positions(part, y, num_classes, "class")
 
     def _check_positions(self, part: str, y: Tensor, num_classes: int, kind: str) -> None:
-        low, high = int(y.amin()), int(y.amax())
+        low = int(y.amin())
+        high = int(y.amax())
         if low == NO_TOKEN:
             low = int(y.masked_fill(y == NO_TOKEN, 0).amin())
         if low < 0 or high >= num_classes:

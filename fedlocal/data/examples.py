@@ -145,7 +145,8 @@ def place_examples(
     """Move examples to the device and dtype of the clients' examples."""
     if targets.dim() == 1 and targets.is_floating_point() and y.shape[1:] == (1,):
         targets = targets[:, None]
-    inputs, targets = place_like(inputs, x, f"{name}: x"), place_like(targets, y, f"{name}: y")
+    inputs = place_like(inputs, x, f"{name}: x")
+    targets = place_like(targets, y, f"{name}: y")
     check_alike([(x, y), (inputs, targets)], ["clients", name])
     return inputs, targets
 

@@ -61,7 +61,8 @@ def flwr_partition(
             f"partition.name={name} splits columns, but clients must be given whole examples"
         )
     kind = getattr(partitioner, name)
-    column, known = np.asarray(labels), signature(kind).parameters
+    column = np.asarray(labels)
+    known = signature(kind).parameters
     rows = make_row_indices(len(column))
     if "seed" not in known and name not in BY_OWNER:
         np.random.default_rng(seed).shuffle(rows)

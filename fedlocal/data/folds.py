@@ -49,7 +49,8 @@ class Fold:
             ValueError: Random folds would leak test data into training (ordered rows, overlapping
                 text windows), or there are too few examples.
         """
-        ties, count = dataset.ties, len(dataset.y_train)
+        ties = dataset.ties
+        count = len(dataset.y_train)
         if ties is not None and ties.times is not None:
             raise ValueError(
                 "dataset.folds would train on the future (rows later than the test rows); leave"
@@ -66,7 +67,8 @@ class Fold:
         labels = dataset.y_train.cpu().numpy() if by_class else nothing
         owners = nothing if dataset.client_ids is None else dataset.client_ids
         if ties is not None:
-            labels, owners = ties.rarest(labels), ties.rarest(owners)
+            labels = ties.rarest(labels)
+            owners = ties.rarest(owners)
         if len(labels) < self.folds:
             raise ValueError(
                 f"dataset.folds={self.folds} needs one example or group per fold, but there are"
@@ -77,7 +79,8 @@ class Fold:
 
     def _dealt(self, labels: IntArray, owners: IntArray, by_place: bool) -> IntArray:
         """Return the fold of each example, assigned round-robin in order of client and class."""
-        order, folds = np.argsort(owners, kind="stable"), np.empty_like(labels)
+        order = np.argsort(owners, kind="stable")
+        folds = np.empty_like(labels)
         ids, starts = np.unique(owners[order], return_index=True)
         for owner, start, rows in zip(ids, starts, np.split(order, starts[1:]), strict=True):
             draws = np.random.default_rng([self.seed, abs(owner)]).random(len(rows))
@@ -127,7 +130,8 @@ def split_off_test_set(dataset: Dataset, rows: IntArray, by_clients: bool) -> Da
         rows: Indices of the examples to test on.
         by_clients: Whether the rows become local test examples of their clients, which still train.
     """
-    ids, ties = dataset.client_ids, dataset.ties
+    ids = dataset.client_ids
+    ties = dataset.ties
     is_trained = np.ones(len(dataset.y_train), dtype=bool)
     is_trained[rows] = False
     train = rows_where(is_trained)

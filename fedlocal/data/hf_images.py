@@ -16,7 +16,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Modes of Pillow with 8 bits a channel at most, and those of them without color.
-_MODES, _GREY = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}, {"1", "L", "LA"}
+_MODES = {"1", "L", "LA", "P", "PA", "RGB", "RGBA", "CMYK"}
+_GREY = {"1", "L", "LA"}
 # Notices for images that lose something in RGB.
 _CMYK = "are CMYK and became RGB without a color profile"
 _DEEP = "have 16 bits per channel, of which the high 8 are read (dataset=npz keeps all 16 bits)"

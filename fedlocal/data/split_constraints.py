@@ -68,8 +68,10 @@ class Ties:
         >>> [rows.tolist() for rows in Ties(np.array([1, 0, 1])).examples(np.array([1]))]
         [[0, 2]]
         """
-        order, sizes = np.argsort(self.groups, kind="stable"), np.bincount(self.groups)
-        ends, found = np.cumsum(sizes), []
+        order = np.argsort(self.groups, kind="stable")
+        sizes = np.bincount(self.groups)
+        ends = np.cumsum(sizes)
+        found = []
         for some in chosen:
             shifts = np.repeat(ends[some] - np.cumsum(sizes[some]), sizes[some])
             found.append(np.sort(order[shifts + np.arange(len(shifts))]))

@@ -88,7 +88,8 @@ def split_by_position(
     """
     check_test_fraction(test_fraction)
     ids = np.zeros(count, dtype=np.int64) if owners is None else owners
-    order, is_test = np.argsort(ids, kind="stable"), np.zeros(count, dtype=bool)
+    order = np.argsort(ids, kind="stable")
+    is_test = np.zeros(count, dtype=bool)
     found, starts = np.unique(ids[order], return_index=True)
     for owner, rows in zip(found.tolist(), np.split(order, starts[1:]), strict=True):
         rng = np.random.default_rng([seed, owner])
@@ -119,20 +120,25 @@ def split_validation(dataset: Dataset, fraction: float, by_place: bool = False) 
             "dataset.validation_fraction cannot be taken from training examples on other machines;"
             " evaluate.clients=true evaluates each machine on its own local examples"
         )
-    count, ids = len(dataset.y_train), dataset.client_ids
-    classes, ties = dataset.has_labels, dataset.ties
+    count = len(dataset.y_train)
+    ids = dataset.client_ids
+    classes = dataset.has_labels
+    ties = dataset.ties
     labels: NDArray[Any] = dataset.y_train.cpu().numpy() if classes else np.zeros(count, "i1")
     owners = np.zeros(count, np.int64) if ids is None else ids
     if ties is not None:
-        labels, owners = ties.rarest(labels), ties.rarest(owners)
+        labels = ties.rarest(labels)
+        owners = ties.rarest(owners)
     if ties is not None and ties.times is not None:
         late = ties.begins() >= ties.cut(fraction)
-        train, validation = np.flatnonzero(~late), np.flatnonzero(late)
+        train = np.flatnonzero(~late)
+        validation = np.flatnonzero(late)
     elif by_place:
         train, validation = split_by_position(owners, len(owners), fraction, seed=0)
     else:
         is_validation = _draw_test_mask(labels, fraction, seed=0)
-        train, validation = rows_where(~is_validation), rows_where(is_validation)
+        train = rows_where(~is_validation)
+        validation = rows_where(is_validation)
     if ties is not None:
         train, validation = ties.examples(train, validation)
         if len(validation) == 0:
@@ -269,7 +275,8 @@ def _mark_first_in_groups(
         group = ends.searchsorted(positions, "right")
         places[part] = (positions - ends[group] + sizes[group]) / sizes[group]
     last = np.partition(places, count - 1)[count - 1]
-    chosen, tied = places < last, np.flatnonzero(places == last)
+    chosen = places < last
+    tied = np.flatnonzero(places == last)
     order = np.argsort(rng.random(out=places)[tied], kind="stable")
     chosen[tied[order[: count - np.count_nonzero(chosen)]]] = True
     return chosen

@@ -32,7 +32,9 @@ def count_classes(labels: ArrayLike, where: str) -> int:
     found = np.unique(np.asarray(labels))
     if not len(found):
         return 0
-    low, high, count = int(found[0]), int(found[-1]), np.size(labels)
+    low = int(found[0])
+    high = int(found[-1])
+    count = np.size(labels)
     if high >= max(1000, count):
         raise ValueError(
             f"{where}: labels run up to {high} in {count} examples; number the classes from 0"
@@ -84,7 +86,8 @@ def check_targets(output_shape: Sequence[int], targets: Tensor, name: str = "y")
     >>> import torch
     >>> check_targets((32, 10), torch.tensor([0, 9]))
     """
-    outputs, classes = output_shape[-1], max(output_shape[-1], 2)
+    outputs = output_shape[-1]
+    classes = max(output_shape[-1], 2)
     wanted = list(output_shape[1:-1])
     if targets.dim() == len(wanted) + 2 and _is_one_hot(targets, classes):
         raise ValueError(
@@ -128,7 +131,8 @@ def check_indices(
     >>> import torch
     >>> check_indices((32, 10), torch.tensor([0, 9, -100]))
     """
-    each, outputs = list(targets.shape[1:]), list(output_shape[1:])
+    each = list(targets.shape[1:])
+    outputs = list(output_shape[1:])
     if not outputs or (targets.is_floating_point() and each == outputs):
         return
     if each == outputs and _is_one_hot(targets.movedim(1, -1), outputs[0]):
@@ -175,7 +179,8 @@ def iterate_target_blocks(targets: Tensor) -> Iterator[Tensor]:
 
 
 def _check_range(targets: Tensor, outputs: int, classes: int, name: str, skip: str) -> None:
-    low, high = int(targets.amin()), int(targets.amax())
+    low = int(targets.amin())
+    high = int(targets.amax())
     if 0 <= low and high < classes:
         return
     given = f"labels run from {low} to {high} and the model has {outputs} output"

@@ -40,7 +40,8 @@ def evaluate(message: Message, context: Context) -> Message:
 
 
 def _reply(kind: str, message: Message, context: Context) -> Message:
-    site, folder = read_site_settings(context), find_worker_folder(context)
+    site = read_site_settings(context)
+    folder = find_worker_folder(context)
     is_inline = restore_payloads(message.content)
     try:
         asked = node_request(kind, message, context)

@@ -35,7 +35,8 @@ def adopt_server_trace_status(node: Node, request: RecordDict, number: int) -> N
 def adopt_node_trace_status(status: TraceStatus, reply: RecordDict, site: str) -> None:
     """Stop tracing in the server's run, if this site's reply has the eager flag."""
     if (record := reply.config_records.get(_EAGER)) is not None:
-        first, number = record.get("affected"), status.number
+        first = record.get("affected")
+        number = status.number
         affected = range(first, number + 1) if isinstance(first, int) and first > 0 else range(0)
         reason = f"tracing failed in round {number} at site {site} (see its log)"
         status.stop(reason + describe_affected(affected), affected)

@@ -158,7 +158,9 @@ def _run_on_free_port(app: Path, engine: Engine, on_line: Callable[[str], None])
 
 
 def _run(app: Path, engine: Engine, on_line: Callable[[str], None]) -> None:
-    home, port, mark = new_home(), free_port(), secrets.token_hex(8)
+    home = new_home()
+    port = free_port()
+    mark = secrets.token_hex(8)
     env = build_isolated_env(home) | {MARK: mark}
     if isinstance(engine, PlacedEngine):
         env |= engine.environment

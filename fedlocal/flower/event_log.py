@@ -28,7 +28,8 @@ def append_event(folder: Path | str | None, text: str) -> None:
     """Add a line to the log of a folder, if one is given. An unwritable log stops no run."""
     if folder:
         # A line may hold a private run's seed, or quote a site's data.
-        path, opener = Path(folder, EVENTS), partial(os.open, mode=SECRET)
+        path = Path(folder, EVENTS)
+        opener = partial(os.open, mode=SECRET)
         with suppress(OSError), open(path, "a", encoding="utf-8", opener=opener) as file:
             file.write(f"{add_time(text)}\n")
 
@@ -82,7 +83,8 @@ class _WarningHandler(logging.Handler):
 @contextmanager
 def record_problems(folder: Path | None) -> Iterator[None]:
     """Copy the warnings of a block, and the error that ends it, to the log of a folder."""
-    logger, handler = logging.getLogger("fedlocal"), _WarningHandler(folder)
+    logger = logging.getLogger("fedlocal")
+    handler = _WarningHandler(folder)
     show = warnings.showwarning
 
     def show_and_record(message: Warning | str, *args: Any, **kwargs: Any) -> None:

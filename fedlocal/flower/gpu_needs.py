@@ -43,10 +43,13 @@ def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
     members = min(cohort, ceil(len(sim.clients) / nodes))
     if isinstance(sim, MethodSimulation):
         # The batches and states of the user's hooks are unknown before they run.
-        model, state, step = sim.trained_size * sim.like.element_size(), 0, 0
+        model = sim.trained_size * sim.like.element_size()
+        state = 0
+        step = 0
     else:
         state = sum(one.nbytes for one in leaves(sim.fresh_client()))
-        model, step = sim.start.nbytes, _measure_step(sim)
+        model = sim.start.nbytes
+        step = _measure_step(sim)
     # The pool of a CUDA graph holds the activations of a step a second time.
     worker = held + estimate_round_bytes(model, members, members * state) + 2 * step
     return GpuNeeds(worker, 2 * held + estimate_round_bytes(model, cohort, 0) + step)
@@ -54,7 +57,8 @@ def estimate_needs(sim: AnySimulation, nodes: int) -> GpuNeeds | None:
 
 def _measure_step(sim: Simulation) -> int:
     """Take one gradient on the largest batch; return the peak bytes that it adds."""
-    objective, device = sim.objective, sim.start.device
+    objective = sim.objective
+    device = sim.start.device
     module = torch.get_device_module(device)
     client = int(sim.widths.argmax())
     rows = np.array(sim.clients.examples(client)[: sim.widths[client]], np.int64)

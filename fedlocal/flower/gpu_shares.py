@@ -41,7 +41,9 @@ def assign_gpus(
     Raises:
         ConfigError: The nodes cannot run with the given `gpus`.
     """
-    actors, cards, gpus = count_actors(engine), count_gpus(device), engine.gpus
+    actors = count_actors(engine)
+    cards = count_gpus(device)
+    gpus = engine.gpus
     own = float(os.environ.get(MEMORY_SHARE, "1"))
     if not cards or gpus == 0:
         _check_without_gpus(gpus, setting, device)
@@ -57,7 +59,8 @@ def assign_gpus(
         gpus = _compute_share(_fit_actors(ceil(actors / len(usable)), total, needs))
     _check_available(gpus, cards)
     if is_pinned:
-        gpus, cards = _limit_to_one_gpu(gpus, str(device)), 1
+        gpus = _limit_to_one_gpu(gpus, str(device))
+        cards = 1
     # A share lies within one GPU. Flower would start more actors, and wait for them forever.
     per_card = int(1 / gpus)
     actors = min(actors, cards * per_card if per_card else cards // int(gpus))

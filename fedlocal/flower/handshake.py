@@ -110,7 +110,8 @@ def write_greeting(
 def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
     """Read a node's reply to the handshake."""
     sender = content.config_records.get("sender", {})
-    name, version = _line(sender, "site"), _line(sender, "version")
+    name = _line(sender, "site")
+    version = _line(sender, "version")
     if (refused := read_refusal(content)) is not None:
         cause, reason = refused
         if cause == DIFFERENT and version != __version__:
@@ -123,7 +124,8 @@ def read_greeting(node: int, content: RecordDict) -> Greeting | Objection:
     except (KeyError, TypeError, ValueError) as error:
         reason = f"its first reply (the handshake) cannot be read: {error}"
         return Objection(visible(reason), False, name, version)
-    device, keeps_models = _line(about, "device") or UNKNOWN_DEVICE, bool(about.get("keeps-models"))
+    device = _line(about, "device") or UNKNOWN_DEVICE
+    keeps_models = bool(about.get("keeps-models"))
     name = name or str(machine.partition)
     return Greeting(machine, name, version, device, data_version, keeps_models)
 

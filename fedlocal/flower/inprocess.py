@@ -169,7 +169,8 @@ class InProcessGrid(Grid):
 
         Nodes work one after another, but are timed as if they worked in parallel.
         """
-        sent, limit = self.push_messages(messages), inf if timeout is None else timeout
+        sent = self.push_messages(messages)
+        limit = inf if timeout is None else timeout
         slow = {one for one in sent if self._seconds.get(one, 0.0) > limit}
         if slow:
             log.warning("%d nodes took longer than the timeout of %g s", len(slow), limit)
@@ -182,7 +183,8 @@ class InProcessGrid(Grid):
             return ""
         if self._mailbox.send(message):
             for instruction in self._arriving(message):
-                node, began = self._nodes[instruction.metadata.dst_node_id], perf_counter()
+                node = self._nodes[instruction.metadata.dst_node_id]
+                began = perf_counter()
                 answer = node.answer(instruction)
                 self._seconds[message.metadata.message_id] = perf_counter() - began
                 for reply in self._arriving(answer):

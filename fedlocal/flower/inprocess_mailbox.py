@@ -22,7 +22,8 @@ class Mailbox:
 
     def check(self, message: Message) -> None:
         """Raise ValueError for an instruction that a SuperLink would refuse."""
-        metadata, wrong = message.metadata, ""
+        metadata = message.metadata
+        wrong = ""
         if metadata.run_id != self._run_id:
             wrong = f"its run is {metadata.run_id}, but the current run is {self._run_id}"
         elif metadata.reply_to_message_id or metadata.src_node_id != SUPERLINK_NODE_ID:
@@ -59,7 +60,8 @@ class Mailbox:
         return answer
 
     def _answer(self, message_id: str) -> Message | None:
-        sent, reply = self._sent.get(message_id), self._replies.get(message_id)
+        sent = self._sent.get(message_id)
+        reply = self._replies.get(message_id)
         if sent is None or _has_expired(sent):
             error = Error(ErrorCode.MESSAGE_UNAVAILABLE, "The message is unknown or has expired.")
             return _build_error_reply(error, message_id)

@@ -34,7 +34,10 @@ def keep_freeing_messages(reuse: bool = False) -> None:
 
 
 def _collect_garbage(reuse_seconds: float) -> None:
-    process, lowest, due, released = psutil.Process(), 0, 0.0, monotonic()
+    process = psutil.Process()
+    lowest = 0
+    due = 0.0
+    released = monotonic()
     while True:
         sleep(0.5)
         size = process.memory_info().rss
@@ -46,7 +49,8 @@ def _collect_garbage(reuse_seconds: float) -> None:
             if monotonic() - released >= reuse_seconds:
                 return_freed()
                 released = monotonic()
-            lowest, due = process.memory_info().rss, process_time() + pause
+            lowest = process.memory_info().rss
+            due = process_time() + pause
             sleep(pause)
         else:
             lowest = min(lowest, size)

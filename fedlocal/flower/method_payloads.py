@@ -51,7 +51,8 @@ def read_payload(data: bytes) -> tuple[Packed, dict[str, Any]]:
             raise ValueError("the message's checksum is wrong: it was damaged in transit")
         start = 2 * _WORD.size
         end = start + _WORD.unpack_from(data, _WORD.size)[0]
-        about, tensors = json.loads(data[start:end]), load(data[end:])
+        about = json.loads(data[start:end])
+        tensors = load(data[end:])
         ordered = tuple(_decode_tensor(at, tensors) for at in range(len(tensors)))
         return Packed(about.pop("structure"), ordered), about
     except _BROKEN as error:

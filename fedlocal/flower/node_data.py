@@ -49,7 +49,8 @@ class DataHistory:
             DamagedState: The node's file is damaged.
         """
         self._file = Path(state) / f"{run}-{DATA}.npz" if state else None
-        self._kept, self._used = kept, used
+        self._kept = kept
+        self._used = used
         records = load_records(self._file) if self._file else kept
         self._data: dict[str, Any] = {**records.config_records.get(DATA, {})}
         self._stamps = {k: one.numpy() for k, one in records.array_records.get(_STAMPS, {}).items()}
@@ -64,7 +65,8 @@ class DataHistory:
 
     def find_version(self, digest: str, rows: int, report: Callable[[str], None]) -> int:
         """Return the version of the present data, and report if they have changed."""
-        data, digests = self._data, self._data["digests"]
+        data = self._data
+        digests = self._data["digests"]
         if data["last"] != digest:
             if digests and digest not in digests and self._is_repair():
                 digests = [digest, *digests[1:]]
@@ -92,7 +94,8 @@ class DataHistory:
                 self._save()
 
     def _is_repair(self) -> bool:
-        used, stamps = self._used, self._stamps
+        used = self._used
+        stamps = self._stamps
         return used is not None and used.digest in stamps and used.have_stamps(stamps[used.digest])
 
     def _save(self) -> None:

@@ -13,7 +13,9 @@ from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 # Members of the archive besides arrays: the other records, and among them two entries of our own.
-CONFIGS, ARRAYS, NUMBER = "configs", "arrays", "format"
+CONFIGS = "configs"
+ARRAYS = "arrays"
+NUMBER = "format"
 KEPT_SECONDS = 30 * 24 * 3600
 
 

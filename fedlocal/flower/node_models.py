@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 MODELS = "models"
 # Records that make a request the closing message.
-CLOSING, GLOBAL_MODEL = "closing", "global-model"
+CLOSING = "closing"
+GLOBAL_MODEL = "global-model"
 # Characters that are kept of a run's name.
 LONGEST_NAME = 60
 
@@ -71,7 +72,8 @@ def keep_models(
         KeyError, ValueError: The message is broken.
         LostError: The node has lost its clients' states.
     """
-    sim, layout = node.sim, node.sim.objective.layout
+    sim = node.sim
+    layout = node.sim.objective.layout
     plan = request.delivery.plan
     is_personalized = GLOBAL_MODEL not in content
     if is_personalized:
@@ -110,7 +112,8 @@ def write_models(
         site: Name of the site.
         home: The node's folder.
     """
-    plan, closing = request.delivery.plan, content.config_records[CLOSING]
+    plan = request.delivery.plan
+    closing = content.config_records[CLOSING]
     folder = _folder(home / MODELS, str(closing["name"]), request.run)
     config = _select_prediction_config(describe_run(compose(request.run_spec.overrides))["config"])
     guarantee = None
@@ -165,7 +168,8 @@ def _compute_personal_models(
     node: Node, state: NodeState, request: TrainRequest
 ) -> list[tuple[Tensor, LocalParts]]:
     """Return the shared parameters [P] and the other parts of each member's model."""
-    sim, plan = node.sim, request.delivery.plan
+    sim = node.sim
+    plan = request.delivery.plan
     members = node.receivers(state, request.delivery)
     rows = members.models()
     parts = members.own

@@ -9,7 +9,8 @@ from flwr.app import ConfigRecord, RecordDict
 from fedlocal.flower.limits.budget import ORDERS, RemainingBudget
 from fedlocal.rounds.privacy.sites import SiteNoise
 
-NOISE, BUDGET = "noise", "budget_left"
+NOISE = "noise"
+BUDGET = "budget_left"
 # Largest factor by which a site's noise is raised, so that a run fits its budget.
 MOST_RAISE = 2
 

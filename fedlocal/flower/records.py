@@ -74,7 +74,8 @@ def write_train_request(
     train_request: TrainRequest, restart_seed: int | None = None, positions: IntArray | None = None
 ) -> RecordDict:
     """Return the content of a message to a node, with any restart seed and batch positions."""
-    plan, delivery = train_request.delivery.plan, train_request.delivery
+    plan = train_request.delivery.plan
+    delivery = train_request.delivery
     head = ConfigRecord(
         {
             **write_run_spec(train_request.run_spec),
@@ -198,7 +199,8 @@ def read_score(
         )
     try:
         read = json.loads(data)
-        values, states = read["values"], read["states"]
+        values = read["values"]
+        states = read["states"]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise ValueError(f"the scores cannot be read: {error}") from error
     numbers = isinstance(values, dict) and all(

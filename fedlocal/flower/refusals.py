@@ -7,10 +7,16 @@ from flwr.app import ConfigRecord, RecordDict
 from fedlocal.utils.version import __version__
 
 # Causes of refusals.
-STALE, LOST, DIFFERENT, BROKEN = "stale", "lost", "different", "broken"
-OTHER_DATA, OUT_OF_RANGE, HOOK_FAILED = "other data", "out of range", "hook failed"
+STALE = "stale"
+LOST = "lost"
+DIFFERENT = "different"
+BROKEN = "broken"
+OTHER_DATA = "other data"
+OUT_OF_RANGE = "out of range"
+HOOK_FAILED = "hook failed"
 # Causes that end a run, because asking again is useless.
-DECLINED, SPENT = "declined", "budget spent"
+DECLINED = "declined"
+SPENT = "budget spent"
 # Causes that a site gives before it computes anything from its data.
 NOT_COMPUTED = (STALE, LOST, DIFFERENT, OTHER_DATA, DECLINED, SPENT)
 # Causes after which a new handshake tells what has changed at the site.

@@ -18,7 +18,8 @@ from fedlocal.utils.reading import explain_parse_errors, read_json
 # With two sites, each could subtract its own update from a masked sum.
 FEWEST_SITES = 3
 # Files in a site's folder.
-ROSTER, NODE_KEY = "roster.json", "node.key"
+ROSTER = "roster.json"
+NODE_KEY = "node.key"
 
 
 @dataclass(frozen=True)

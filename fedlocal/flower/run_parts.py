@@ -76,7 +76,8 @@ def explain_mismatch(
 
 def find_differences(sim: AnySimulation, described: str) -> list[str]:
     """Return the parts in which a run differs from the `describe_parts` of another."""
-    own, other = _list_parts(sim), json.loads(described)
+    own = _list_parts(sim)
+    other = json.loads(described)
     shared = own.keys() & other.keys()
     return [x for x in own | other if x not in shared or not _is_close(own[x], *other[x])]
 

@@ -47,15 +47,18 @@ def main(grid: Grid, context: Context) -> None:
 def _serve_lines(grid: Grid, config: UserConfig) -> None:
     lines = str(config.get("overrides", "")).splitlines() or [""]
     folder = _folder(str(config.get("folder", "")))
-    sweep, sites = str(config.get("sweep", "")) or None, str(config.get("sites", "")).split()
+    sweep = str(config.get("sweep", "")) or None
+    sites = str(config.get("sites", "")).split()
     print(visible(f"run folder: {folder}"), flush=True)
     if len(lines) > 1:
         # Marks the folder of an earlier version as a sweep, whose new lines read their data alike.
         record_first_version(folder)
     for index, line in enumerate(lines):
-        own, name = folder, folder.name
+        own = folder
+        name = folder.name
         if len(lines) > 1:
-            own, name = folder / str(index), f"{name}-{index}"
+            own = folder / str(index)
+            name = f"{name}-{index}"
         own.mkdir(parents=True, exist_ok=True)
         # Composing the line reports unbalanced quotes.
         with collect_warnings() as collected, suppress(ValueError):

@@ -36,7 +36,8 @@ class UsedFiles:
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         streams = dict.fromkeys(x.stream for x in tensors if isinstance(x, StreamedInputs))
-        self.files, self._masks = list[str](), []
+        self.files = list[str]()
+        self._masks = []
         for stream in streams:
             self.files += [file for one in stream.examples.sets for file in _list_files(one)]
             if stream.prefetcher.was_taken is None:

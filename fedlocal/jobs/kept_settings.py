@@ -179,7 +179,8 @@ def _keep_data(
 
 def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the former value of each of the `CHANGED_SETTINGS` that the command does not give."""
-    settings, given = _flatten_unresolved(cfg), set(map(override_key, overrides))
+    settings = _flatten_unresolved(cfg)
+    given = set(map(override_key, overrides))
     return {
         key: former
         for target, (key, former, present) in CHANGED_SETTINGS.items()
@@ -191,8 +192,10 @@ def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, 
 
 def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     """Give a user's `_target_` the keys that it got in the first job; return them as overrides."""
-    stored, present = flatten(first.config), _flatten_unresolved(cfg)
-    given, lines = set(map(override_key, first.overrides)), list[str]()
+    stored = flatten(first.config)
+    present = _flatten_unresolved(cfg)
+    given = set(map(override_key, first.overrides))
+    lines = list[str]()
     for key in (key for key in stored if is_added_key(key) and key not in {*present, *given}):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
         if stored.get(target) == present.get(target) and not str(stored.get(target)).startswith(
@@ -210,7 +213,9 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
         cfg: Configuration of the run; changed in place.
         stored: Settings that the run began with; if empty, the defaults stay, as up to version 0.4.
     """
-    keys, scheme, lines = pop_open_settings(cfg), f"partition.{TARGET}", list[str]()
+    keys = pop_open_settings(cfg)
+    scheme = f"partition.{TARGET}"
+    lines = list[str]()
     if "K" in (stored if cfg.K is None else keys):
         cfg.K = stored.get("K", cfg.K)
         lines.append(f"K={cfg.K}")
@@ -264,7 +269,8 @@ def _load_first_origin(sweep: Path) -> Origin | None:
 
 def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
     """Return the default `dataset.reading` of the `version` that began the run `first`."""
-    now, target = OmegaConf.select(cfg, READING), OmegaConf.select(cfg, f"dataset.{TARGET}")
+    now = OmegaConf.select(cfg, READING)
+    target = OmegaConf.select(cfg, f"dataset.{TARGET}")
     if now is None:
         return None
     dataset = first.config.get("dataset", {})

@@ -83,11 +83,9 @@ def list_round_bounds(
 
     A command that passed a checkpoint would have replaced the present one.
     """
-    done, rows, restarts = (
-        len(progress.history),
-        count_rounds_in_metrics(folder),
-        list_restarts(progress),
-    )
+    done = len(progress.history)
+    rows = count_rounds_in_metrics(folder)
+    restarts = list_restarts(progress)
     last = stored = before.config["rounds"]
     if all(before.config[key] == now.config[key] for key in ("rounds", "goal")):
         # The privacy budget may have ended the run earlier.

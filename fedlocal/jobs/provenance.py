@@ -150,7 +150,8 @@ def check_same(
     """
     if is_upgrade(before, now):
         before, now = _select_comparable_parts(before, now)
-    settings, code = other_settings(before, now, unread), other_code(before, now)
+    settings = other_settings(before, now, unread)
+    code = other_code(before, now)
     if settings:
         raise ConfigError(
             f"{folder} holds another run: {join_differences(settings)}; give the same settings, or"

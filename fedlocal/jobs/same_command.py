@@ -24,7 +24,8 @@ def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
-    old, new = _index_overrides(before), _index_overrides(before._replace(overrides=[*overrides]))
+    old = _index_overrides(before)
+    new = _index_overrides(before._replace(overrides=[*overrides]))
     keys = {key for key in old | new if old.get(key) != new.get(key)}
     if not keys:
         return True

@@ -20,7 +20,8 @@ class _RunningMean:
 
     def __init__(self, target: Tensor) -> None:
         is_whole = not (target.is_floating_point() or target.is_complex())
-        self._target, self._is_whole = target, is_whole
+        self._target = target
+        self._is_whole = is_whole
         dtype = torch.float32 if is_whole or target.itemsize < 4 else target.dtype
         self._total = torch.zeros_like(target, dtype=dtype)
         self._weight = 0.0
@@ -47,7 +48,8 @@ def average_replies(server: Server, replies: Iterable[tuple[int, Any]]) -> int:
         The number of these entries.
     """
     entries = {} if server.model is None else server.model.state_dict(keep_vars=True)
-    weights, means = get_aggregation_weights(server), dict[str, _RunningMean]()
+    weights = get_aggregation_weights(server)
+    means = dict[str, _RunningMean]()
     server.log(**{AVERAGED: 1})
     total = float(weights[server.selected].sum())
     for client, reply in replies.items() if isinstance(replies, Mapping) else replies:

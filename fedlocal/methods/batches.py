@@ -254,7 +254,8 @@ class BatchDrawer:
             yield batch
 
     def _draw_augmentation(self, rows: IntArray, images: Tensor, skip: int) -> Tensor:
-        rng, (height, width) = self._create_rng(Purpose.AUGMENTATION, skip), images.shape[-2:]
+        rng = self._create_rng(Purpose.AUGMENTATION, skip)
+        height, width = images.shape[-2:]
         draws = self._data.augment.draw(rng, len(rows), rows.shape[1], (height, width))
         return torch.tensor(draws, device=images.device)
 
@@ -274,7 +275,9 @@ class RoundBatches(Iterator[Any]):
     """An iterator over batches that has a length, and refuses to start a second pass."""
 
     def __init__(self, drawer: BatchDrawer, batches: Iterator[Any], count: int) -> None:
-        self._drawer, self._batches, self._count = drawer, batches, count
+        self._drawer = drawer
+        self._batches = batches
+        self._count = count
         self._is_exhausted = False
 
     def __len__(self) -> int:

@@ -66,7 +66,8 @@ class ClientRunner:
 
     def __init__(self, sim: MethodSimulation, is_local: bool = False) -> None:
         self._is_local = is_local
-        self._sim, self._resets = sim, ResetWatch(sim)
+        self._sim = sim
+        self._resets = ResetWatch(sim)
         self._training = TrainingWatch(sim)
         self._setups: dict[int, _Setup] = {}
         self._sequences = BatchSequences(
@@ -83,14 +84,16 @@ class ClientRunner:
         position: int,
     ) -> Update:
         """Run a client's round, from a position in its sequence of batches if it has one."""
-        sim, call = self._sim, HookCall("train", steps.round_index + 1, client_id)
+        sim = self._sim
+        call = HookCall("train", steps.round_index + 1, client_id)
         with sim.hooks.locate(call):
             setup = self._find_setup(client_id, stored)
             # The default hooks overwrite all parameters, and use the message for nothing else.
             is_default = not overrides(sim.method, "broadcast", "train")
             only_loads = is_default and setup.working is not None and setup.working.is_plain
             model, state = setup.load(stored, copies_parameters=not only_loads)
-            watch, read = ClientWatch(sim, model), borrow if only_loads else unpack
+            watch = ClientWatch(sim, model)
+            read = borrow if only_loads else unpack
             if stored is not None:
                 setup.store.check(stored)
                 self._resets.recall(client_id, stored)
@@ -125,7 +128,8 @@ class ClientRunner:
         self, client_id: int, number: int, model: Packed | None, stored: Packed | None
     ) -> SetScores:
         """Evaluate the global model on a client, or the client's own model if `model` is None."""
-        sim, call = self._sim, HookCall("evaluate", number, client_id)
+        sim = self._sim
+        call = HookCall("evaluate", number, client_id)
         with sim.hooks.locate(call):
             if model is None:
                 return score_client(sim, call, lambda: self.load(client_id, stored)[0])
@@ -145,14 +149,16 @@ class ClientRunner:
         self, client_id: int, reply: Any, sent: Packed, stored: Packed | None, taken: StepSchedule
     ) -> tuple[Any, Any]:
         """Return the reply as it is sent, and the next state of the uplink compressor."""
-        sim, link = self._sim, self._sim.link
+        sim = self._sim
+        link = self._sim.link
         if link is None:
             return reply, None
         # This also checks the replies that an attack reads.
         update = link.subtract(reply, view(sent, sim.constants))
         if not link.compresses:
             return reply, None
-        state, count = read_protocol_state(stored, sim.device), taken.count
+        state = read_protocol_state(stored, sim.device)
+        count = taken.count
         state = link.uplink.init(link.start) if state is None else state
         state = link.uplink.observe(
             state, *update.new_tensor([count, count * taken.compute_mean_rate()])
@@ -166,11 +172,13 @@ class ClientRunner:
         return setup
 
     def _set_up(self, client_id: int) -> _Setup:
-        sim, call = self._sim, HookCall("setup_client", 0, client_id)
+        sim = self._sim
+        call = HookCall("setup_client", 0, client_id)
         if not sim.keeps_models and not overrides(sim.method, "setup_client"):
             # Without a hook, there is no change to look for.
             self._working.reset()
-            store, model = StateStore(sim, "client", {}, self._working), self._working.module
+            store = StateStore(sim, "client", {}, self._working)
+            model = self._working.module
             return _Setup(model, self._working, [], store, store.save({}))
         with sim.hooks.locate(call):
             model = sim.create_model(client_id) if sim.keeps_models else self._working.reset()
@@ -181,7 +189,8 @@ class ClientRunner:
                 sim.hooks.run(call, self._create_view(call, model.train(), state, schedule))
             working = None if sim.keeps_models else self._working.record_setup()
             store = StateStore(sim, "client", state, working or model)
-            layers, optimizers = list_eval_layers(model), [*schedule.records]
+            layers = list_eval_layers(model)
+            optimizers = [*schedule.records]
             kept = drawer if drawer.has_given_data else None
             return _Setup(model, working, layers, store, store.save(state), optimizers, kept)
 
@@ -198,7 +207,8 @@ class ClientRunner:
         self, call: HookCall, model: nn.Module, state: dict[Any, Any], schedule: StepSchedule
     ) -> Client:
         """Return the `Client` object that a hook receives."""
-        sim, client_id = self._sim, call.client or 0
+        sim = self._sim
+        client_id = call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(
             *(client_id, call.round, model, sim.client_loss, size, state, sim.device, sim.public),
@@ -250,7 +260,8 @@ class LocalClients(MethodPopulation):
         messages: Mapping[int, Packed],
         steps: RoundSteps,
     ) -> tuple[list[int], Iterable[Update]]:
-        runner, ids = self.get_runner(sim), sorted(messages)
+        runner = self.get_runner(sim)
+        ids = sorted(messages)
         positions = read_positions(sim, state)
 
         def train_client(client: int) -> Update:

@@ -33,8 +33,10 @@ class OuterContext:
     """The settings of torch and the context variables that hold when this object is created."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._settings = device, _list_setting_accessors(device.type)
-        self._values, self._variables = self._read(), copy_context()
+        self._device = device
+        self._settings = _list_setting_accessors(device.type)
+        self._values = self._read()
+        self._variables = copy_context()
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Call a function outside all contexts entered since this object was created."""
@@ -55,7 +57,9 @@ class OuterContext:
 
 def _list_setting_accessors(device: str) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
     """Return the getter and the setter of each setting that a context of torch changes."""
-    cuda, cudnn, mkldnn = torch.backends.cuda, torch.backends.cudnn, torch.backends.mkldnn
+    cuda = torch.backends.cuda
+    cudnn = torch.backends.cudnn
+    mkldnn = torch.backends.mkldnn
     flags = [(cudnn, name) for name in ("enabled", "benchmark", "deterministic")]
     flags += [(mkldnn, "enabled"), (mkldnn, "deterministic")]
     return [

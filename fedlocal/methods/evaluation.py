@@ -39,7 +39,8 @@ def score_global(sim: MethodSimulation, number: int, load: LoadModel) -> Columns
 
 def score_client(sim: MethodSimulation, call: HookCall, load: LoadModel) -> SetScores:
     """Score a model on a client's test set, and a personalized model on all other sets too."""
-    client, sets = call.client or 0, dict[str, ExampleSet | None]()
+    client = call.client or 0
+    sets = dict[str, ExampleSet | None]()
     if sim.keeps_models:
         sets = {"train": _select_train_examples(sim, client), **_list_shared_sets(sim)}
     if sim.client_test is not None and client in sim.client_ids:
@@ -158,6 +159,7 @@ def _select_train_examples(sim: MethodSimulation, client: int) -> ExampleSet | N
     """Return a client's part of the examples on which the training loss is measured."""
     if sim.train is None:
         return None
-    own, measured = np.sort(sim.clients.examples(client)), sim.train.rows
+    own = np.sort(sim.clients.examples(client))
+    measured = sim.train.rows
     rows = own[measured[np.searchsorted(measured, own) % len(measured)] == own]
     return ExampleSet(sim.train.source, rows if len(rows) else own[:1])

@@ -40,10 +40,13 @@ class HookRunner:
     def __init__(
         self, method: Method, seed: int, device: torch.device, public: Any, model: nn.Module | None
     ) -> None:
-        self._method, self._seed, self._device = method, seed, device
+        self._method = method
+        self._seed = seed
+        self._device = device
         classes = [kind for kind in type(method).__mro__ if kind not in (Method, object)]
         self._settings = Snapshot(method, _COMPARED, classes)
-        self._public, self._warned = public, set[str]()
+        self._public = public
+        self._warned = set[str]()
         self._base = QuantizedBase(nn.Module() if model is None else model)
         self.has_read_rate = False
 

@@ -54,7 +54,8 @@ class Inbox:
 
     def receive(self, ids: list[int], updates: Iterable[Update]) -> Iterator[tuple[int, Any]]:
         """Yield the id and the reply of each client that the guard lets through."""
-        sim, link = self.sim, self.sim.link
+        sim = self.sim
+        link = self.sim.link
         # The default hook has read a reply before the next client overwrites its tensors.
         read = unpack if overrides(sim.method, "aggregate") or sim.guard.mode == "skip" else borrow
         for client, reply, steps, logs, stored in self._forge(ids, updates):
@@ -82,7 +83,10 @@ class Inbox:
 
     def _forge(self, ids: list[int], updates: Iterable[Update]) -> Iterable[Update]:
         """Return the updates after an attack, which needs all of them at once."""
-        sim, link, index, members = self.sim, self.sim.link, self.round_index, np.array(ids)
+        sim = self.sim
+        link = self.sim.link
+        index = self.round_index
+        members = np.array(ids)
         attack = cast(UpdateAttack, sim.protocol.attack)
         if link is None or not is_update_attack(attack):
             return updates
@@ -98,7 +102,8 @@ class Inbox:
                 for k, one in zip(ids, sent, strict=True)
             ]
         )
-        weights, is_bad = sim.weights[members], torch.from_numpy(bad).to(rows.device)
+        weights = sim.weights[members]
+        is_bad = torch.from_numpy(bad).to(rows.device)
         known = Overheard(
             *(rows[~is_bad], rows[is_bad], members[~bad], members[bad]),
             *(float(weights[bad].sum() / weights.sum()), index, sim.seed),

@@ -17,9 +17,13 @@ _TAKEN = {
     "device", "executor", "divergence", "diverged", "privacy", "published", "versions", "sites",
 } - {LOCAL_LOSS}  # fmt: skip
 # Entries of the logs that report what a hook did, and never become columns.
-UPDATED, UNFROZE, AVERAGED = "_updated_statistics", "_unfroze_parameters", "_averaged_replies"
-STEPPED, READ_RATE = "_stepped_optimizer", "_read_rate"
-SCHEDULED, MEAN_RATE = "_scheduled_steps", "_mean_rate"
+UPDATED = "_updated_statistics"
+UNFROZE = "_unfroze_parameters"
+AVERAGED = "_averaged_replies"
+STEPPED = "_stepped_optimizer"
+READ_RATE = "_read_rate"
+SCHEDULED = "_scheduled_steps"
+MEAN_RATE = "_mean_rate"
 UNCOUNTED = "_trained_without_steps"
 OWN_DATA = "_trained_without_data"
 OWN_RATE = "_trained_without_rate"

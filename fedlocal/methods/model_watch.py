@@ -15,7 +15,8 @@ class ClientWatch:
     """Observes a client's model during one call of `train`."""
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
-        self._model, self._statistics = model, _read_statistics(model)
+        self._model = model
+        self._statistics = _read_statistics(model)
         named = model.named_parameters()
         self._frozen = [
             one for name, one in named if name in sim.constants or not one.requires_grad
@@ -35,7 +36,8 @@ class ServerWatch:
     """Compares the global model with its values after setup, and checks the first messages."""
 
     def __init__(self, sim: MethodSimulation, model: nn.Module) -> None:
-        self._sim, self._model = sim, model
+        self._sim = sim
+        self._model = model
         self._statistics = _read_statistics(model)
         self._sums = _sum_parameters(model) if len(self._statistics) else []
         self._frozen = {
@@ -44,9 +46,11 @@ class ServerWatch:
             if not one.requires_grad and (sim.model is None or name in sim.constants)
         }
         self._of_loss = {name: one.clone() for name, one in _list_buffers(sim.loss)}
-        self._is_first, self._sent = True, dict[str, str]()
+        self._is_first = True
+        self._sent = dict[str, str]()
         if sim.model is not None and sim.client_test is not None and not sim.keeps_models:
-            own, initial = outline_module(model), outline_module(sim.model)
+            own = outline_module(model)
+            initial = outline_module(sim.model)
             if change := next((k for k in own if "layer" in k and own[k] != initial.get(k)), ""):
                 sim.hooks.warn_once(
                     "client tests",

@@ -19,7 +19,8 @@ class Structure:
     """The class, attributes and hooks of a layer or parameter, with the items of its containers."""
 
     def __init__(self, owner: nn.Module | Tensor) -> None:
-        self.owner, self.attributes = owner, dict(vars(owner))
+        self.owner = owner
+        self.attributes = dict(vars(owner))
         # A parametrization gives its layer another class.
         self._class = type(owner)
         self._containers = [one for one in self.attributes.values() if isinstance(one, MUTABLE)]

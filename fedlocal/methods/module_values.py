@@ -31,7 +31,8 @@ class ModuleValues:
         self._parts: dict[str, Structure] = {
             name: same.get(id(one)) or Structure(one) for name, one in named
         }
-        self._module, self._outline = module, outline_module(module)
+        self._module = module
+        self._outline = outline_module(module)
         self._memory = {
             name: (tensor, tensor.data) for name, tensor in _list_writable_tensors(module)
         }
@@ -120,7 +121,8 @@ class ModuleValues:
                 is_setting = is_setting and not isinstance(value, torch.device)
                 if is_setting and not (isinstance(value, Tensor | list) or _is_plain_value(value)):
                     return "the attribute " + f"{name}.{key}".lstrip(".")
-        now, before = outline_module(self._module), self._outline
+        now = outline_module(self._module)
+        before = self._outline
         return next((key for key in (*now, *before) if now.get(key) != before.get(key)), "")
 
     def _write_other(self, name: str, value: Tensor, values: Values) -> None:

@@ -110,7 +110,8 @@ def create_optimizer(params: Any, method_lr: Any = None) -> ClientOptimizer:
     `method_lr` is the rate of a copy of the method, with which a hook may call the default `train`.
     """
     schedule = get_schedule()
-    inner, first = schedule.protocol.inner, schedule.get_rate(0)
+    inner = schedule.protocol.inner
+    first = schedule.get_rate(0)
     lr = first if method_lr is None or method_lr == schedule.method_lr else method_lr
     if isinstance(inner, AdamW):
         kind = ClientAdam if isinstance(inner, Adam) else ClientAdamW
@@ -135,7 +136,8 @@ def follow_schedule(optimizer: ClientOptimizer) -> None:
     if not isinstance(schedule.lr, Rate):
         return
     for group in optimizer.param_groups:
-        before, factor = group.get("run_lr", rate), group.get("lr_factor", 1.0)
+        before = group.get("run_lr", rate)
+        factor = group.get("lr_factor", 1.0)
         if before and group["lr"] != before * factor:
             if "initial_lr" in group or not schedule.read:
                 raise MethodError(
@@ -164,7 +166,8 @@ def fill_gradients(optimizer: torch.optim.Optimizer) -> None:
 
 def _advance_velocity(group: dict[str, Any], has_state: bool) -> float:
     """Advance a group's momentum for a constant gradient of 1, and return the step's length."""
-    momentum, velocity = group["momentum"], 1.0
+    momentum = group["momentum"]
+    velocity = 1.0
     if has_state and momentum:
         velocity += momentum * group.get("unit_velocity", 0.0) - group["dampening"]
     group["unit_velocity"] = velocity

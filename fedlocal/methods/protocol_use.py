@@ -92,7 +92,8 @@ class ProtocolWatch:
 
 def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list[str]:
     """Describe the settings that a round with these `FACTS` has ignored."""
-    protocol, faults = sim.protocol, list[str]()
+    protocol = sim.protocol
+    faults = list[str]()
     unused = [] if STEPPED in facts else [*protocol.list_step_settings()]
     if protocol.rate is not None and STEPPED not in facts and READ_RATE not in facts:
         unused.append(f"rate={protocol.rate}")
@@ -113,7 +114,8 @@ def _list_unused_settings(sim: MethodSimulation, facts: Collection[str]) -> list
 
 def _warn_of_shadowed_settings(sim: MethodSimulation, facts: Collection[str]) -> None:
     """Warn of method fields that do not reach the run's optimizer or default aggregation."""
-    method, protocol = sim.method, sim.protocol
+    method = sim.method
+    protocol = sim.protocol
     arguments = signature(type(method)).parameters
     for name, remedy in _REMEDIES.items() if STEPPED in facts else ():
         # A constructor may keep its argument under another name.

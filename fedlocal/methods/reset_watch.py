@@ -32,7 +32,8 @@ class ResetWatch:
         # A parameter whose gradient is reused for several batches; "" once it has been probed.
         self._accumulated: str | None = None
         self._gradient: Callable[[], Any] = lambda: None
-        self._writes, self._has_leftover = 0, False
+        self._writes = 0
+        self._has_leftover = False
 
     @contextmanager
     def observe(
@@ -42,7 +43,8 @@ class ResetWatch:
 
         `stored` names the attributes and tensors that last between rounds.
         """
-        is_working, samples = not self._sim.keeps_models, list[dict[str, Any]]()
+        is_working = not self._sim.keeps_models
+        samples = list[dict[str, Any]]()
         is_sampled = is_working and len(self._samples) < 2 and call.round not in self._samples
         named = [*model.named_parameters()]
         trained = {name: one.requires_grad for name, one in named}
@@ -143,12 +145,15 @@ class ResetWatch:
 
 def _read_attributes(model: nn.Module, stored: Container[str]) -> dict[str, Any]:
     """Return the numbers of a model, and the shape and norm of each tensor that may be a state."""
-    sent, buffers, found = model.state_dict(), dict(model.named_buffers()), dict[str, Any]()
+    sent = model.state_dict()
+    buffers = dict(model.named_buffers())
+    found = dict[str, Any]()
     layers = dict(model.named_modules())
     for name, table, key in list_entries(model):
         if name in stored or name in sent:
             continue
-        value, layer = table[key], layers.get(name.rpartition(".")[0])
+        value = table[key]
+        layer = layers.get(name.rpartition(".")[0])
         # An LSTM's hidden state is a pair.
         value = value[0] if type(value) is tuple and value else value
         if type(value) in (int, float):

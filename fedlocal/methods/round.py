@@ -120,8 +120,11 @@ def _train(
     sim: MethodSimulation, server: ServerRunner, state: MethodState
 ) -> tuple[MethodState, Columns, RoundRecord]:
     """Return the state after the server's step, the columns of training, and the ledger record."""
-    index, number, count = state.round_index, state.round_index + 1, len(sim.clients)
-    carried, availability = _load_protocol_state(sim, state), sim.protocol.availability
+    index = state.round_index
+    number = state.round_index + 1
+    count = len(sim.clients)
+    carried = _load_protocol_state(sim, state)
+    availability = sim.protocol.availability
     now = sim.seed, index, state.sim_seconds
     available = availability.available(carried.availability, np.arange(count), *now)
     server.load(state.server)
@@ -197,7 +200,8 @@ def _exchange(
     pairs = inbox.receive(ids, updates)
     if sim.guard.mode == "skip":
         # `server.selected` must not name a client whose reply turns out to be left out.
-        pairs, ids = iter([*pairs]), [*inbox.stored]
+        pairs = iter([*pairs])
+        ids = [*inbox.stored]
         if ids and inbox.not_finite:
             log.warning("replies of clients %s are left out: not finite", inbox.not_finite)
     if ids:

@@ -35,11 +35,14 @@ class ServerRunner:
     """
 
     def __init__(self, sim: MethodSimulation) -> None:
-        self._sim, self._sizes = sim, tuple(sim.clients.sizes.tolist())
-        self._state, self._logs = dict[Any, Any](), Logs()
+        self._sim = sim
+        self._sizes = tuple(sim.clients.sizes.tolist())
+        self._state = dict[Any, Any]()
+        self._logs = Logs()
         self.model = given = None if sim.model is None else sim.create_model(0)
         self._eval_layers: list[nn.Module] = []
-        call, server = HookCall("setup_server"), self._create_view(0, [])
+        call = HookCall("setup_server")
+        server = self._create_view(0, [])
         with sim.hooks.locate(call):
             sim.hooks.run(call, server)
             self.model = _check_model(server.model, sim)
@@ -90,7 +93,10 @@ class ServerRunner:
 
     def broadcast(self, number: int, selected: list[int]) -> dict[int, Packed]:
         """Return the message to each selected client in the round with this number."""
-        sim, server, outbox, messages = self._sim, self._create_view(number, selected), Outbox(), {}
+        sim = self._sim
+        server = self._create_view(number, selected)
+        outbox = Outbox()
+        messages = {}
         is_plain = self.model is None or has_plain_state(self.model)
         is_shared = is_plain and not overrides(sim.method, "broadcast")
         for client in selected[:1] if is_shared else selected:
@@ -102,7 +108,8 @@ class ServerRunner:
 
     def aggregate(self, number: int, ids: list[int], pairs: Iterator[tuple[int, Any]]) -> None:
         """Run `aggregate` on the pairs (id, reply) of these clients, and use up all pairs."""
-        sim, call = self._sim, HookCall("aggregate", number)
+        sim = self._sim
+        call = HookCall("aggregate", number)
         replies = Replies(pairs, len(ids), sim.device, partial(sim.hooks.check_settings, call))
         with sim.hooks.locate(call):
             result = sim.hooks.run(call, self._create_view(number, ids), replies)
@@ -115,7 +122,8 @@ class ServerRunner:
 
     def _create_view(self, number: int, selected: Sequence[int]) -> Server:
         """Return the `Server` object that a hook receives."""
-        sim, model = self._sim, self.model
+        sim = self._sim
+        model = self.model
         if model is not None:
             enter_train_mode(model, self._eval_layers)
         return Server(
@@ -134,7 +142,9 @@ class Replies:
         device: torch.device,
         check: Callable[[], None],
     ) -> None:
-        self._pairs, self._count, self._check = pairs, count, check
+        self._pairs = pairs
+        self._count = count
+        self._check = check
         self._outer = OuterContext(device)
         self._has_begun = False
         self._error: BaseException | None = None

@@ -39,8 +39,11 @@ class SetupObjects:
     """
 
     def __init__(self, roots: Named, fixed: Iterable[int] = ()) -> None:
-        self.by_path, self.paths, self.fixed = dict[str, Any](), dict[int, str](), {*fixed}
-        self.memory, self.names = dict[str, Tensor](), dict[str, set[str]]()
+        self.by_path = dict[str, Any]()
+        self.paths = dict[int, str]()
+        self.fixed = {*fixed}
+        self.memory = dict[str, Tensor]()
+        self.names = dict[str, set[str]]()
         self._watched: dict[int, tuple[SimpleNamespace, Snapshot]] = {}
         queue = deque(roots)
         while queue:

@@ -50,7 +50,8 @@ class StateStore:
             state: The state after the setup hook.
             model: A module that lasts between rounds, a `WorkingModel`, or None.
         """
-        self._sim, self._role = sim, role
+        self._sim = sim
+        self._role = role
         entries = [*list_values(state, f"{role}.state", set())]
         self._objects = {f"{role}.model": model} if isinstance(model, nn.Module) else {}
         self._objects |= select_objects(entries)
@@ -58,7 +59,8 @@ class StateStore:
             path: one for path, one in self._objects.items() if isinstance(one, nn.Module)
         }
         self._access = {path: ModuleValues(one) for path, one in self._kept.items()}
-        self._modules, self._added = dict(self._kept), {}
+        self._modules = dict(self._kept)
+        self._added = {}
         if isinstance(model, WorkingModel):
             self._modules["client.model"], self._added = model.module, model.added
         roots = [*self._objects.items(), *(pair for pair in entries if needs_setup(pair[1]))]
@@ -68,7 +70,8 @@ class StateStore:
         else:
             self._known, self._roots = self._find_known(roots)
         # Objects that cannot be stored stay alive. `_is_lost` says whether a resume needs them.
-        self._unstored, self._is_lost = dict[str, Any](), dict[str, bool]()
+        self._unstored = dict[str, Any]()
+        self._is_lost = dict[str, bool]()
         self._latest: Packed | None = None
         # The stored form of a state without any content, which most clients have.
         self._empty: Packed | None = None
@@ -116,7 +119,8 @@ class StateStore:
             ) from None
 
     def _load(self, stored: Packed) -> dict[Any, Any]:
-        graph, unpack = json.loads(stored.structure), self._create_unpacker(stored)
+        graph = json.loads(stored.structure)
+        unpack = self._create_unpacker(stored)
         is_format_5 = isinstance(graph, list)
         contents = graph[1][1:] if is_format_5 else graph["objects"]
         if len(contents) != len(self._objects):
@@ -151,7 +155,8 @@ class StateStore:
 
     def _describe(self, state: dict[Any, Any]) -> tuple[Any, tuple[Tensor, ...], dict[str, Any]]:
         """Return the graph of the live objects, its tensors, and what it leaves out."""
-        role, sim = self._role, self._sim
+        role = self._role
+        sim = self._sim
         advice = f"create it in setup_{role} and change it in place, or keep its state_dict()"
         packer = Packer(sim.constants, [*self._objects.values()], sim.device, advice)
         writer = StateWriter(self._known, packer)
@@ -219,7 +224,8 @@ class StateStore:
                 self._is_lost[path] = not is_closure and id(one) in after
 
     def _create_unpacker(self, stored: Packed) -> Any:
-        sim, objects = self._sim, [*self._objects.values()]
+        sim = self._sim
+        objects = [*self._objects.values()]
         return partial(rebuild, leaves=create_readers(stored, sim.constants, sim.device, objects))
 
     def _find_known(self, roots: list[tuple[str, Any]]) -> tuple[SetupObjects, list[Any]]:

@@ -37,8 +37,10 @@ class StateWriter:
     """
 
     def __init__(self, known: SetupObjects, packer: Packer) -> None:
-        self._known, self._packer = known, packer
-        self.nodes, self.unstored = list[Node](), dict[str, Any]()
+        self._known = known
+        self._packer = packer
+        self.nodes = list[Node]()
+        self.unstored = dict[str, Any]()
         # The values are kept so that their ids stay unique.
         self._seen: dict[int, tuple[int, Any]] = {}
         self._tensors: list[tuple[Tensor, int, str, bool]] = []
@@ -65,7 +67,8 @@ class StateWriter:
         if is_entry and isinstance(value, Tensor) and self._is_of_others(value):
             value = value.detach()
         if id(value) not in self._seen:
-            at, node = len(self.nodes), Node()
+            at = len(self.nodes)
+            node = Node()
             self._seen[id(value)] = at, value
             self.nodes.append(node)
             if id(value) in self._known.paths:
@@ -90,17 +93,23 @@ class StateWriter:
         found = [(one, -1, "", False) for one in of_models] + self._tensors
         spans = [(*_find_address_range(one[0]), one) for one in found if one[0].numel()]
         spans.sort(key=lambda span: (span[0], -span[1], id(span[2][0]) not in self._known.paths))
-        base, base_end, is_model, copied = None, 0, False, []
+        base = None
+        base_end = 0
+        is_model = False
+        copied = []
         for start, end, (tensor, at, path, is_entry) in spans:
             if base is None or end > base_end or tensor.dtype != base.dtype:
                 if end - start == tensor.nbytes:
-                    base, base_end, is_model = tensor, end, at < 0
+                    base = tensor
+                    base_end = end
+                    is_model = at < 0
             elif is_model and is_entry:
                 # Quantized weights never change, so a copy and a view are the same.
                 if not is_quantized(base):
                     copied.append((path, base))
             elif at >= 0:
-                offset, reference = (start - base.data_ptr()) // base.itemsize, self.add(base, "")
+                offset = (start - base.data_ptr()) // base.itemsize
+                reference = self.add(base, "")
                 self.nodes[at]["view"] = [reference, tensor.shape, tensor.stride(), offset]
                 self.nodes[reference[0]]["stride"] = base.stride()
         return copied
@@ -123,7 +132,8 @@ class StateWriter:
         return node
 
     def _describe(self, value: Any, path: str, is_entry: bool) -> Node:
-        is_known, form = id(value) in self._known.paths, describe_container(value)
+        is_known = id(value) in self._known.paths
+        form = describe_container(value)
         if (
             not form
             and type(value) is defaultdict

@@ -135,7 +135,8 @@ class StepSchedule:
 
     def read_rate(self) -> Any:
         """Return the rate of the batch that the hook took last, also after that batch's step."""
-        at, taken = self.drawer.drawn - 1, self._latest.position
+        at = self.drawer.drawn - 1
+        taken = self._latest.position
         # A hook may take its batches in advance, or use one for several steps.
         if self.stepped or (self.records and at - 1 not in self.read):
             at = min(max(at, taken - 1), taken)

@@ -50,8 +50,10 @@ class UpdateLink:
     @classmethod
     def of(cls, uplink: Compressor, model: nn.Module, like: Tensor, seed: int) -> Self:
         """Return the link for the initial model of a run."""
-        spec, named = ParamSpec.of(model), dict(model.named_parameters())
-        names, entries = {id(named[n]): n for n in spec.names}, model.state_dict(keep_vars=True)
+        spec = ParamSpec.of(model)
+        named = dict(model.named_parameters())
+        names = {id(named[n]): n for n in spec.names}
+        entries = model.state_dict(keep_vars=True)
         keys = {key: names[id(one)] for key, one in entries.items() if id(one) in names}
         keys |= {name: name for name in {*spec.names} - {*keys.values()}}
         frozen = [
@@ -90,7 +92,8 @@ class UpdateLink:
     def subtract(self, reply: Any, broadcast: Mapping[str, Any]) -> Tensor:
         """Return the update [P]; raise MethodError if it would not hold all that was trained."""
         update = self.flatten(reply).sub_(self.flatten(broadcast))
-        keys, device = [key for key in self.frozen if key in reply], self.start.device
+        keys = [key for key in self.frozen if key in reply]
+        device = self.start.device
         same = (compare_tensors(reply[key].to(device), broadcast[key].to(device)) for key in keys)
         for key, is_same in zip(keys, read_flags(same), strict=True):
             if not is_same:
@@ -125,7 +128,9 @@ class UpdateLink:
 
     def add(self, reply: Any, broadcast: Mapping[str, Any], update: Tensor) -> Any:
         """Return a reply whose trained parameters are the broadcast's plus an update."""
-        result, changes, sums = copy(reply), self.spec.named(update), dict[str, Tensor]()
+        result = copy(reply)
+        changes = self.spec.named(update)
+        sums = dict[str, Tensor]()
         for key in (key for key in self.keys if key in reply):
             if (name := self.keys[key]) not in sums:
                 sums[name] = (broadcast[key] + changes[name]).to(broadcast[key].dtype)
@@ -140,6 +145,7 @@ class UpdateLink:
 
     @cached_property
     def _format(self) -> Format:
-        uplink, x = self.uplink, self.start
+        uplink = self.uplink
+        x = self.start
         sample, _ = uplink.encode(torch.zeros_like(x), uplink.init(x), self._draw_noise(0, 0))
         return Format(sample, uplink.layout(len(x)), 0, 0)

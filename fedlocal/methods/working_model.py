@@ -23,7 +23,8 @@ class WorkingModel:
 
     def __init__(self, module: nn.Module, initial: dict[str, Tensor], base: Any = None) -> None:
         """Record the module; it shares memory with `initial` and `base` where they are equal."""
-        self.module, self.access = module, ModuleValues(module, base and base.access)
+        self.module = module
+        self.access = ModuleValues(module, base and base.access)
         self._values = self.access.read("client.model")
         self._tensors = self._values["tensors"]
         # An expanded view of a parameter can be reset only through that parameter.

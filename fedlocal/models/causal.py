@@ -37,7 +37,8 @@ class CausalLM(nn.Module):
 
     def __init__(self, model: nn.Module, has_stored_base: bool = False) -> None:
         super().__init__()
-        self.model, self.has_stored_base = model, has_stored_base
+        self.model = model
+        self.has_stored_base = has_stored_base
 
     def forward(self, x: Tensor) -> Tensor:
         """Return the logits."""
@@ -205,7 +206,8 @@ def _add_lora_adapters(model: Any, settings: dict[str, Any]) -> nn.Module:
 
     kinds = ("Linear", "Conv1D")
     layers = {n.rpartition(".")[2] for n, m in model.named_modules() if type(m).__name__ in kinds}
-    targets, names = settings["target_modules"], [f".{n}" for n, _ in model.named_modules()]
+    targets = settings["target_modules"]
+    names = [f".{n}" for n, _ in model.named_modules()]
     advice = f"give model.lora.targets=all-linear, or some of [{','.join(sorted(layers))}]"
     # peft silently skips an unknown target if another target matches.
     for target in () if targets in (None, "all-linear") else targets:

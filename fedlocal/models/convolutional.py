@@ -50,7 +50,8 @@ def lenet5(
         )
     check_choice("lenet5", "activation", activation, _ACTIVATIONS)
     check_sizes("lenet5", {} if projection is None else {"projection": projection})
-    act, side = _ACTIVATIONS[activation], 32 if padding else height
+    act = _ACTIVATIONS[activation]
+    side = 32 if padding else height
     return nn.Sequential(
         *build_channel_layers(input_shape),
         nn.Conv2d(channels, 6, 5, padding=(side - height) // 2),

@@ -97,7 +97,8 @@ class GPT(nn.Module):
         outputs: int | None,
     ) -> None:
         super().__init__()
-        self.tokens, self.places = nn.Embedding(num_tokens, width), nn.Embedding(context, width)
+        self.tokens = nn.Embedding(num_tokens, width)
+        self.places = nn.Embedding(context, width)
         self.blocks = nn.Sequential(*blocks)
         self.norm = nn.LayerNorm(width)
         self.head = None if outputs is None else nn.Linear(width, outputs, bias=False)
@@ -117,13 +118,16 @@ class DecoderBlock(nn.Module):
 
     def __init__(self, width: int, heads: int, layers: int, checkpointing: bool) -> None:
         super().__init__()
-        self.heads, self.checkpointing = heads, checkpointing
+        self.heads = heads
+        self.checkpointing = checkpointing
         # Two maps of each block add to the residual stream, whose variance shall not grow.
         residual = 0.02 / sqrt(2 * layers)
         self.norm1 = nn.LayerNorm(width)
-        self.project, self.out = _linear(width, 3 * width, 0.02), _linear(width, width, residual)
+        self.project = _linear(width, 3 * width, 0.02)
+        self.out = _linear(width, width, residual)
         self.norm2 = nn.LayerNorm(width)
-        self.up, self.down = _linear(width, 4 * width, 0.02), _linear(4 * width, width, residual)
+        self.up = _linear(width, 4 * width, 0.02)
+        self.down = _linear(4 * width, width, residual)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, length, width] to the same shape."""

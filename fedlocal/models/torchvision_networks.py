@@ -64,7 +64,8 @@ def torchvision(
             warn_of_unloaded_weights(name, architecture)
         network, size = _build_untrained(architecture, num_outputs, image_size or _FIXED_SIZE)
         return adaptation.apply(network, size, None)
-    network, inputs = _load_pretrained(architecture, weights), weights.transforms()
+    network = _load_pretrained(architecture, weights)
+    inputs = weights.transforms()
     _replace_head(network, num_outputs)
     (side,) = inputs.crop_size
     return adaptation.apply(network, (side, side), Pixels(tuple(inputs.mean), tuple(inputs.std)))

@@ -192,7 +192,8 @@ class CropFlip(Augment, MovesTargets):
         self, rng: np.random.Generator, steps: int, batch: int, size: tuple[int, int]
     ) -> IntArray:
         """Draw top, left and whether to mirror, [steps, batch, 3]; a rotation adds two numbers."""
-        rotation, probability = _LATER.read(self, "rotation"), _LATER.read(self, "crop_probability")
+        rotation = _LATER.read(self, "rotation")
+        probability = _LATER.read(self, "crop_probability")
         is_plain = rotation == 0 and probability == 1
         uniforms = rng.random((steps, batch, 3 if is_plain else 5))
         choices = np.array([2 * self.padding + 1, 2 * self.padding + 1, 1 + self.flip])

@@ -80,7 +80,8 @@ class Classes(Criterion, ABC):
 
     def dim(self, output: Tensor, target: Tensor) -> int:
         """Return the dimension of the classes in the output."""
-        shape, wanted = output.shape, target.shape
+        shape = output.shape
+        wanted = target.shape
         fits = {-1: shape[:-1] == wanted, 1: (*shape[:1], *shape[2:]) == tuple(wanted)}
         found = [dim for dim in fits if fits[dim] and self.class_dim in (None, dim)]
         if target.is_floating_point() or output.dim() < 2 or not found:
@@ -109,7 +110,8 @@ class Classes(Criterion, ABC):
             return
         counted = targets[targets != self.ignore_index]
         if len(counted) and not 0 <= int(counted.min()) <= int(counted.max()) < classes:
-            low, high = int(counted.min()), int(counted.max())
+            low = int(counted.min())
+            high = int(counted.max())
             from_one = (low, high) == (1, classes)
             fix = "subtract 1" if from_one else "give the model more outputs, or set ignore_index"
             if low < 0:
@@ -220,7 +222,8 @@ class NLL(Classes):
 
 def _suggest_target_fix(output: Tensor, target: Tensor) -> str:
     """Return a hint for targets that look like classes; "" if the shapes are inconclusive."""
-    shape, wanted = output.shape, target.shape
+    shape = output.shape
+    wanted = target.shape
     if wanted == shape:
         return "for one-hot rows pass the class index: y.argmax(-1); "
     indices = wanted in (shape[:-1], (*shape[:1], *shape[2:]))
@@ -243,5 +246,7 @@ def _weights(given: Sequence[float] | str | None) -> Tensor | None:
 
 def _compute_balanced_weights(counts: Tensor) -> Tensor:
     """Return weights [C] that give every class that occurs the same sum; 1 for other classes."""
-    total, present, counts = int(counts.sum()), int((counts > 0).sum()), to_float64(counts)
+    total = int(counts.sum())
+    present = int((counts > 0).sum())
+    counts = to_float64(counts)
     return torch.where(counts > 0, total / (max(present, 1) * counts), 1.0)

@@ -39,7 +39,8 @@ class NearClassMeans:
 
     def __init__(self, loss: Callable[..., Tensor], options: ClassMeans) -> None:
         """Wrap a loss, which may take a context itself; `options` configure the distance term."""
-        self.loss, self.options = loss, options
+        self.loss = loss
+        self.options = options
         self._in_context = takes_context(loss)
         self.reads_previous = self._in_context and getattr(loss, "reads_previous", True)
 

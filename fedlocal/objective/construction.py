@@ -141,7 +141,8 @@ def objective_of(
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
-    given, (model, adapted) = model, _prepare_model(model, options, device, dtype, adapters)
+    given = model
+    model, adapted = _prepare_model(model, options, device, dtype, adapters)
     if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
         unshare_frozen(model, given)
     batch = int(clients.widths(batch_size).max())
@@ -156,7 +157,8 @@ def objective_of(
     if like.is_cpu and (total := sum(map(Tensor.numel, named.values()))) >= _SLOW_TO_CHECK:
         log.warning("checking a model of %s parameters, which may take minutes", f"{total:,}")
     with explain_full_device(clients.x.nbytes + clients.y.nbytes):
-        x, y = place_like(clients.x, like, "x"), place_like(clients.y, like, "y")
+        x = place_like(clients.x, like, "x")
+        y = place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
     placed: Any = None if loss is None else place_loss(loss, like)
     if task is not None and task.output is None:

@@ -73,7 +73,9 @@ class MOON(InContext):
         super().__init__(ignore_index, class_dim)
         check_number("mu", mu, "; the paper uses values from 0.1 to 10", least=0)
         check_number("temperature", temperature, above=0)
-        self.mu, self.temperature, self.layer = mu, temperature, layer
+        self.mu = mu
+        self.temperature = temperature
+        self.layer = layer
 
     def settings(self) -> dict[str, Any]:
         own = {"mu": self.mu, "temperature": self.temperature, "layer": self.layer}
@@ -114,7 +116,8 @@ class FedNTD(InContext):
         super().__init__(ignore_index, class_dim)
         check_number("beta", beta, least=0)
         check_number("temperature", temperature, above=0)
-        self.beta, self.temperature = beta, temperature
+        self.beta = beta
+        self.temperature = temperature
 
     def settings(self) -> dict[str, Any]:
         return {"beta": self.beta, "temperature": self.temperature} | super().settings()
@@ -128,8 +131,10 @@ class FedNTD(InContext):
         def log_shares(logits: Tensor) -> Tensor:
             return F.log_softmax((logits / self.temperature).masked_fill(own_class, LEFT_OUT), 1)
 
-        received, local = log_shares(received_scores), log_shares(scores)
-        each, counted = (received.exp() * (received - local)).sum(1), self.weight_of(classes)
+        received = log_shares(received_scores)
+        local = log_shares(scores)
+        each = (received.exp() * (received - local)).sum(1)
+        counted = self.weight_of(classes)
         if counted is not None:
             each = torch.where(counted, each, 0.0)
         term = self.temperature**2 * self.mean(each, classes)
@@ -165,13 +170,15 @@ class FedDecorr(InContext):
     ) -> None:
         super().__init__(ignore_index, class_dim)
         check_number("beta", beta, least=0)
-        self.beta, self.layer = beta, layer
+        self.beta = beta
+        self.layer = layer
 
     def settings(self) -> dict[str, Any]:
         return {"beta": self.beta, "layer": self.layer} | super().settings()
 
     def in_context(self, output: Tensor, target: Tensor, context: LossContext) -> Tensor:
-        loss, features = super().forward(output, target), context.features(self.layer).flatten(1)
+        loss = super().forward(output, target)
+        features = context.features(self.layer).flatten(1)
         count, width = features.shape
         if count == 1 or width == 1:
             return loss
@@ -222,7 +229,8 @@ class FedLC(Calibrated):
     ) -> None:
         super().__init__(ignore_index, class_dim)
         check_number("tau", tau, least=0)
-        self.tau, self.logit_adjustment = tau, logit_adjustment
+        self.tau = tau
+        self.logit_adjustment = logit_adjustment
 
     def settings(self) -> dict[str, Any]:
         own = {"tau": self.tau, "logit_adjustment": self.logit_adjustment}

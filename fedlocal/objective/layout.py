@@ -150,7 +150,8 @@ def match_names(
     Raises:
         ValueError: A pattern is not a string, or matches nothing.
     """
-    names, found = list(names), set()
+    names = list(names)
+    found = set()
     if not isinstance(patterns, Sequence) or not all(isinstance(each, str) for each in patterns):
         given = patterns if isinstance(patterns, Iterable) else ["head"]
         raise ValueError(

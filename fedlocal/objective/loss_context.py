@@ -107,7 +107,8 @@ class OtherModel:
 
     def __init__(self, parameters: dict[str, Tensor], run: Callable[[], ForwardPass]) -> None:
         """Store the trained parameters by name, and a function that runs the forward pass."""
-        self.parameters, self._run = parameters, run
+        self.parameters = parameters
+        self._run = run
 
     @cached_property
     def _done(self) -> ForwardPass:
@@ -156,7 +157,10 @@ class LossContext:
         # `own` is the forward pass of the model in training, and `other` returns another model from
         # its shared parameters [P].
         self.parameters = parameters
-        self._own, self._target, self._known, self._other = own, target, known, other
+        self._own = own
+        self._target = target
+        self._known = known
+        self._other = other
 
     def features(self, layer: str | None = None) -> Tensor:
         """Return the output of a layer of the model in training, [B, ...].

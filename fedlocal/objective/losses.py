@@ -105,8 +105,10 @@ def accuracy(output: Tensor, target: Tensor) -> Tensor:
         `fedlocal.objective.accuracy.has_predictions`.
     """
     if output.shape[-1] > 1:
-        predicted, missing = output.argmax(-1), ~output.amax(-1).isfinite()
+        predicted = output.argmax(-1)
+        missing = ~output.amax(-1).isfinite()
     else:
-        predicted, missing = output.squeeze(-1) > 0, output.isnan()
+        predicted = output.squeeze(-1) > 0
+        missing = output.isnan()
     share = (predicted == target).to(output.dtype).mean()
     return torch.where(missing.any(), torch.nan, share)

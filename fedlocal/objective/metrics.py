@@ -97,7 +97,8 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: Their shapes differ.
         """
-        outputs, targets = to_float64(self.outputs), to_float64(self.targets)
+        outputs = to_float64(self.outputs)
+        targets = to_float64(self.targets)
         if is_elementwise(outputs.shape, targets.shape):
             return outputs.reshape(targets.shape), targets
         raise ValueError(

@@ -20,10 +20,8 @@ def crop_images(x: Tensor, rows: Tensor, columns: Tensor, padding: int, fill: Fi
     """Gather rows [B, H] and columns [B, W] of images [B, C, H, W] after padding each side."""
     if fill is None:
         height, width = x.shape[-2:]
-        rows, columns = (
-            _reflect_indices(rows - padding, height),
-            _reflect_indices(columns - padding, width),
-        )
+        rows = _reflect_indices(rows - padding, height)
+        columns = _reflect_indices(columns - padding, width)
     else:
         x = _pad_images(x, padding, fill)
     return take_pixels(x, rows[:, :, None], columns[:, None, :])
@@ -46,7 +44,8 @@ def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
     columns = (cos * across - sin * down + width * _ONE) // (2 * _ONE)
     if fill is None:
         return take_pixels(x, _reflect_indices(rows, height), _reflect_indices(columns, width))
-    rows, columns = (rows + 1).clamp(0, height + 1), (columns + 1).clamp(0, width + 1)
+    rows = (rows + 1).clamp(0, height + 1)
+    columns = (columns + 1).clamp(0, width + 1)
     return take_pixels(_pad_images(x, 1, fill), rows, columns)
 
 

@@ -31,7 +31,8 @@ RESULTS = {
     "local_loss": "local loss {:.4g}",
 }
 # Width of a piped table, and minimum width of the settings column, in characters.
-WIDE, LEAST = 200, 20
+WIDE = 200
+LEAST = 20
 
 
 class Listed(NamedTuple):

@@ -7,7 +7,9 @@ from typing import NamedTuple
 from fedlocal.report.overrides import NAME, get_resolved_value
 from fedlocal.report.runs import FinishedRun
 
-STRATEGY, TARGET, OWN = "strategy", "strategy._target_", "own"
+STRATEGY = "strategy"
+TARGET = "strategy._target_"
+OWN = "own"
 
 
 class OwnMethods(NamedTuple):
@@ -51,7 +53,8 @@ def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str])
     targets: dict[str, set[str]] = {}
     given: dict[str, set[str]] = {}
     for run in runs:
-        choice, target = get_resolved_value(run, STRATEGY), get_resolved_value(run, TARGET)
+        choice = get_resolved_value(run, STRATEGY)
+        target = get_resolved_value(run, TARGET)
         targets.setdefault(choice, set()).add(target)
         path = target or choice if choice == OWN else choice
         given.setdefault(path, set()).add(get_resolved_value(run, NAME))

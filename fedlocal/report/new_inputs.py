@@ -26,7 +26,8 @@ from fedlocal.utils.checksums import check_unchanged
 from fedlocal.utils.run_layout import IMAGE_FORMAT, MODEL, PREPARATION
 
 # Rows and images in one batch.
-_ROWS, _IMAGES = 10_000, 32
+_ROWS = 10_000
+_IMAGES = 32
 
 
 class NewInputs(NamedTuple):

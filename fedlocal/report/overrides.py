@@ -19,10 +19,12 @@ WORD = re.compile("(?!(true|false|null|nan|inf)$)[a-z_/][a-z0-9_./-]*", re.IGNOR
 NAME = "name"
 # Settings that a report adds: the last round of an unfinished run, and the length that the schedule
 # of an extended run was made for. No name stands for them.
-UNFINISHED, SCHEDULED_FOR = "unfinished", "scheduled_for"
+UNFINISHED = "unfinished"
+SCHEDULED_FOR = "scheduled_for"
 ADDED = (UNFINISHED, SCHEDULED_FOR)
 # With more than `FEW` rows, labels omit a value that at least the fraction `USUAL` of rows have.
-USUAL, FEW = 0.75, 4
+USUAL = 0.75
+FEW = 4
 
 
 def overrides(run: FinishedRun) -> dict[str, str]:

@@ -46,7 +46,8 @@ VARIANTS = {
 # Significant digits of the smallest mean of a column, at most.
 DIGITS = 4
 # Limits on decimals and on the ratio of means, beyond which a column uses scientific notation.
-LONGEST, WIDEST = 6, 1e5
+LONGEST = 6
+WIDEST = 1e5
 # A standard deviation below this fraction of the mean is a rounding error.
 NOISE = 1e-9
 
@@ -74,7 +75,8 @@ class Names:
         Raises:
             ValueError: One has another form, or names none of the `allowed` keys and values.
         """
-        chosen, allowed = dict[str, str](), sorted({*allowed})
+        chosen = dict[str, str]()
+        allowed = sorted({*allowed})
         for argument in arguments:
             old, equals, new = argument.partition("=")
             if not equals or not new:

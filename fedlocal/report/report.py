@@ -138,7 +138,8 @@ class Report:
     @cached_property
     def unequal(self) -> list[str]:
         """Notes under every table, on idle keys, and unequal code, conditions and protocols."""
-        rows, names = [group.settings for group in self.shown], self.design.names
+        rows = [group.settings for group in self.shown]
+        names = self.design.names
         contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
         finished = select_finished(self.shown)
         return [
@@ -182,7 +183,8 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     names = replace(names, percent=percent, time_kind=describe_time(runs))
     tuned = select_best_values(groups, options.best, options.by) if options.best else None
     if tuned is not None:
-        groups, notes = tuned.groups, notes + tuned.notes
+        groups = tuned.groups
+        notes = notes + tuned.notes
     rows = [group.settings for group in repeat_shared_groups(groups)]
     notes += note_unequal_schedules(
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
@@ -196,7 +198,8 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     ):
         if options.heat is not None:
             raise ValueError(reason)
-        heat, notes = None, [*notes, reason]
+        heat = None
+        notes = [*notes, reason]
     target, reason = _target(select_finished(groups) or groups, options.target)
     priced = options.clock is not None and "seconds_per_example" in options.clock
     remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes

@@ -105,10 +105,8 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
 
 def note_outdated_comparison(report: Report, into: Path) -> list[str]:
     """Warn if the folder has the files of an earlier `--compare` that predate one of the runs."""
-    comparison, summaries = (
-        into / "comparison.csv",
-        (x.folder / SUMMARY for x in report.runs),
-    )
+    comparison = into / "comparison.csv"
+    summaries = (x.folder / SUMMARY for x in report.runs)
     newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)
     if not comparison.exists() or comparison.stat().st_mtime_ns >= newest:
         return []

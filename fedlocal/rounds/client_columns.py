@@ -156,7 +156,8 @@ def average_extreme_decile(values: Sequence[float], best: bool = False) -> float
     >>> average_extreme_decile([0.5, 0.1, 0.9]), average_extreme_decile([0.5, 0.1, 0.9], best=True)
     (0.1, 0.9)
     """
-    ordered, count = np.sort(values), max(1, len(values) // 10)
+    ordered = np.sort(values)
+    count = max(1, len(values) // 10)
     part = ordered[-count:] if best else ordered[:count]
     # Sorting puts NaN last.
     return nan if np.isnan(ordered[-1]) else float(np.mean(part))

@@ -93,7 +93,8 @@ class ClientTable:
         """
         if self.is_empty:
             return self.fresh
-        block, row = self.block[ids], self.row[ids]
+        block = self.block[ids]
+        row = self.row[ids]
         used, which = np.unique(block, return_inverse=True)
         sources = [self._source(number) for number in used]
         if _is_whole(sources, row):
@@ -123,7 +124,8 @@ class ClientTable:
         if len(ids) == 0 or self.is_empty:
             return self
         new = len(self.blocks)
-        block, row = self.block.copy(), self.row.copy()
+        block = self.block.copy()
+        row = self.row.copy()
         block[ids], row[ids] = new, np.arange(len(ids))
         sizes = np.array([*(old.size for old in self.blocks), len(ids)])
         # The last bin counts clients without a block.
@@ -150,7 +152,8 @@ class ClientTable:
         if not blocks or self.is_empty:
             return self
         *first, last = blocks
-        block, row = self.block.copy(), self.row.copy()
+        block = self.block.copy()
+        row = self.row.copy()
         for number, (ids, _) in enumerate(first, len(self.blocks)):
             block[ids], row[ids] = number, np.arange(len(ids))
         stored = (_create_block([states], len(ids), spill) for ids, states in first)

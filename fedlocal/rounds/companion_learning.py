@@ -38,7 +38,8 @@ def train_companions(
 
     def train_member(row: int) -> Tree:
         state, model, own = take((states, received, parts), row)
-        alone, context = select_members(plan, np.array([row])), ()
+        alone = select_members(plan, np.array([row]))
+        context = ()
         if sim.objective.in_context is not None:
             context = ClientContext(model, state.previous, own, take(count_labels(sim, alone), 0))
         draw = partial(_draw_batches, sim, alone, own, context)
@@ -53,7 +54,8 @@ def _draw_batches(
     sim: Simulation, plan: RoundPlan, parts: LocalParts, context: Tree, share: float
 ) -> list[BatchGradient]:
     """Return the full mini-batches, at least one, of a random share of one member's examples."""
-    client, (examples,) = int(plan.members[0]), list_training_examples(sim, plan)
+    client = int(plan.members[0])
+    (examples,) = list_training_examples(sim, plan)
     rng = generator(sim.seed, Purpose.COMPANION, client, plan.round_index)
     width = min(int(sim.widths[client]), len(examples))
     count = max(int(share * len(examples)) // width, 1)

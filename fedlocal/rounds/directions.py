@@ -86,7 +86,8 @@ def infer_direction(column: str, declared: Mapping[str, bool | None] = {}) -> bo
         words = head
     for part in (head, words):
         # A tie is one word, such as `f1loss`.
-        larger, smaller = _find_last_match(_LARGER, part), _find_last_match(_SMALLER, part)
+        larger = _find_last_match(_LARGER, part)
+        smaller = _find_last_match(_SMALLER, part)
         if larger or smaller:
             return larger > smaller
         if (of_metric := declared.get(max(within, key=len, default=""))) is not None:

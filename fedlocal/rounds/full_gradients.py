@@ -49,10 +49,8 @@ def _average_over_examples(
         # One part, or parts of equal length: their mean.
         return (sum(map(at, range(1, len(indices))), at(0)) / len(indices)).to(dtype)
     # The sum converts the whole mask to its own type.
-    counts, total = (
-        real.sum(1, dtype=torch.int32).to(torch.promote_types(dtype, torch.float32)),
-        0.0,
-    )
+    counts = real.sum(1, dtype=torch.int32).to(torch.promote_types(dtype, torch.float32))
+    total = 0.0
     for part in range(len(counts)):
         # A part that consists of padding has no mean.
         total = total + torch.where(counts[part] > 0, counts[part] * at(part), 0.0)

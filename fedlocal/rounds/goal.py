@@ -133,7 +133,8 @@ class Goal:
         """Return whether the last `patience` evaluations brought no improvement."""
         if self.patience is None:
             return False
-        best, waited = float("-inf"), 0
+        best = float("-inf")
+        waited = 0
         for row in rows:
             if (value := row[self.column]) is None:
                 continue

@@ -47,12 +47,14 @@ def exchange_gradients(
     elif bad.any():
         assert isinstance(gradients, Tensor), "a guard that leaves updates out reads the stack"
         good = torch.as_tensor(~bad, device=gradients.device)
-        members, gradients = members[~bad], gradients[good]
+        members = members[~bad]
+        gradients = gradients[good]
     if len(members) == 0:
         return state, plan
     info = build_round_info(sim, state, plan, members)
     if isinstance(gradients, Tensor) and _can_sum_gradients(sim, len(members)):
-        stack, blocks = gradients, split_row_indices(len(members), len(sim.start))
+        stack = gradients
+        blocks = split_row_indices(len(members), len(sim.start))
         gradients = summed(((rows, stack[rows]) for rows in blocks), info.weights)
     gradients = sim.hooks.screen_reports(gradients, info)
     control = correction.combine_gradients(state.server.correction, gradients, info.weights)

@@ -43,7 +43,9 @@ class LocalStep:
         if isinstance(grad, RewrittenGradient):
             local = local._replace(x=grad.point[0], own=local.own._replace(personal=grad.point[1]))
 
-        direction, correction, companion = grad.shared, local.correction, local.companion
+        direction = grad.shared
+        correction = local.correction
+        companion = local.companion
         if not self._is_plain:
             view = self._view(local, at_start, drawn, control, lr)
             companion, direction = self._step_companion(direction, local, view, batch)
@@ -57,7 +59,8 @@ class LocalStep:
         if self.hooks.delay:
             sent = _advance_sent_model(local.sent, x)
         personal = self._step_own(local.own, grad, lr)
-        loss_sum, step_sum = local.loss_sum + loss, local.step_sum + lr
+        loss_sum = local.loss_sum + loss
+        step_sum = local.step_sum + lr
         after = LocalState(x, buffers, loss_sum, step_sum, personal, correction, companion, sent)
         if batch.shared != ():
             after = _select_shared_or_personal(batch.shared, local, after)
@@ -68,14 +71,15 @@ class LocalStep:
         self, local: LocalState, grad: StepGradient, direction: Tensor, batch: Batch, lr: Tensor
     ) -> tuple[Tensor, Tree, Tree, Tensor]:
         """Return the shared parameters, the optimizer's state, `LocalState.sent` and the loss."""
-        x, buffers, sent, loss = local.x, local.inner, local.sent, grad.loss
+        x = local.x
+        buffers = local.inner
+        sent = local.sent
+        loss = grad.loss
         if self._sends_gradients:
             targets = self.gradients.targets(batch).to(sent.targets.dtype)
             # The mean over no targets is NaN in torch's losses.
-            sent, loss = (
-                _accumulate_gradient(sent, direction, targets),
-                torch.where(targets > 0, loss, 0.0),
-            )
+            sent = _accumulate_gradient(sent, direction, targets)
+            loss = torch.where(targets > 0, loss, 0.0)
         else:
             x, buffers = self.strategy.inner.step(x, direction, buffers, lr)
         if self._adds_up:
@@ -127,7 +131,8 @@ class LocalStep:
         self, grad: Tensor, local: LocalState, view: View, batch: Batch
     ) -> tuple[Tree, Tensor]:
         """Return the personalized model's next state, and the shared model's gradient, [P]."""
-        companion, before = self.strategy.companion, local.companion
+        companion = self.strategy.companion
+        before = local.companion
         if companion is None:
             return (), grad
         seen = [before.buffers]

@@ -84,7 +84,8 @@ def map_tables(progress: Progress, function: Callable[[ClientTable], ClientTable
     The function is called once if the last round is the best, and so equally often on all ranks.
     Whether two rounds have the same table differs between ranks: an idle rank keeps its table.
     """
-    state, best = progress.state, progress.best
+    state = progress.state
+    best = progress.best
     clients = function(state.clients)
     if best is not None:
         is_last = best.state.round_index == state.round_index

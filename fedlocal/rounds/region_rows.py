@@ -35,7 +35,8 @@ def init_compact_server(
     if not can_share_rows(strategy, num_clients, len(x)):
         return init_server(strategy, x, num_clients, buffers)
     anchor, outer = expand((x, take(strategy.outer.init(x[None]), 0)), num_clients)
-    inner, correction = strategy.inner.control(x), strategy.correction.control(x)
+    inner = strategy.inner.control(x)
+    correction = strategy.correction.control(x)
     mixing = strategy.mixing.init(x, num_clients)
     return ServerState(anchor, inner, correction, mixing, outer, (), buffers)
 

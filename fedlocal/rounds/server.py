@@ -80,15 +80,18 @@ def build_round_info(
     # Only steps of the shared parameters count.
     first = sim.personal_steps
     answered = plan.steps_of(members) - first
-    steps, rates = torch.from_numpy(answered.astype(np.float64)), sim.step_sizes(plan)[first:]
+    steps = torch.from_numpy(answered.astype(np.float64))
+    rates = sim.step_sizes(plan)[first:]
     effective = compute_step_lengths(
         sim.strategy.inner, sim.strategy.correction, torch.tensor(rates)
     )
     counts = torch.as_tensor(sim.weight_counts[members])
-    weights, scale = sim.strategy.mixing.weigh(counts, steps), 1.0
+    weights = sim.strategy.mixing.weigh(counts, steps)
+    scale = 1.0
     if len(plan.factors):
         factors = torch.as_tensor(plan.factors[np.isin(plan.invited, members)])
-        weights, scale = factors / factors.sum(), float(plan.factors.sum())
+        weights = factors / factors.sum()
+        scale = float(plan.factors.sum())
 
     def placed(value: Any) -> Tensor:
         # With a dtype: a Python number would be rounded to float32 first.
@@ -124,7 +127,8 @@ def build_received_updates(
     """Return the clients' uploads together with their `Round`; None if there are no uploads."""
     if answers.uploads is None:
         return None
-    members, is_summed = answers.members, isinstance(answers.uploads.message, SummedMessages)
+    members = answers.members
+    is_summed = isinstance(answers.uploads.message, SummedMessages)
     info = build_round_info(sim, state, plan, members, answers.uploads.choice, lazy=is_summed)
     info = weigh_by_targets(sim, info, answers.uploads)
     return ReceivedUpdates(members, answers.uploads, answers.noise, info, np.zeros_like(members))
@@ -207,7 +211,8 @@ def apply_updates(
     """
     if not isinstance(anchor := cast(Tree, state.anchor), SharedRows):
         return _step(strategy, strategy.mixing.mix, state, updates, clients, downlink_noise, info)
-    mix, noise = cast(MixesRegions, strategy.mixing).mix_regions, downlink_noise
+    mix = cast(MixesRegions, strategy.mixing).mix_regions
+    noise = downlink_noise
     after = _step(
         strategy,
         mix,

@@ -38,7 +38,8 @@ def advance_progress(
 
 def _allow_state_release(progress: Progress) -> AbstractContextManager[None]:
     """Allow a round to free the previous client states, unless they are the best round's."""
-    table, best = progress.state.clients, progress.best
+    table = progress.state.clients
+    best = progress.best
     is_best = best is not None and best.state.clients is table
     return table.expendable() if isinstance(table, ClientTable) and not is_best else nullcontext()
 
@@ -73,7 +74,8 @@ def describe_memory_use(sim: Simulation) -> str:
     from rich.filesize import decimal
 
     clients = len(sim.clients)
-    members, batch = ceil(sim.participation * clients), sim.clients.widths(sim.batch_size).max()
+    members = ceil(sim.participation * clients)
+    batch = sim.clients.widths(sim.batch_size).max()
     state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
     states = f", and a state of {decimal(state)} for each of {clients:,} (spill=FOLDER: on disk)"
     model = f"a model of {decimal(sim.start.nbytes)}"

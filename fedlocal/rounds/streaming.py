@@ -45,7 +45,8 @@ def train_streamed(
     sim: Simulation, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
     """See `Population.train`."""
-    members, cohort = plan.members, prepare_broadcast(sim, state, plan)
+    members = plan.members
+    cohort = prepare_broadcast(sim, state, plan)
     is_summed = not sim.once(single_update_readers)
     sums = UploadSums(sim, state, plan, members, cohort.choice) if is_summed else None
     stack = Stack(len(members))
@@ -71,7 +72,8 @@ def train_groups(
         put_uploads: Receives the indices of a group's members, and their uploads and noise.
         early: The `EarlyMessage` of each member, by its index; None if no message is encoded yet.
     """
-    sim, members = cohort.sim, cohort.plan.members
+    sim = cohort.sim
+    members = cohort.plan.members
     runner = find_group_runner(sim)
     pool = sim.once(create_pool)
     assert runner is not None and isinstance(sim.population, InProcess)
@@ -112,7 +114,8 @@ def sum_stacked_updates(
     Returns:
         The updates, and the norm to which the server still has to clip them.
     """
-    members, uploads = received.members, received.uploads
+    members = received.members
+    uploads = received.uploads
     if isinstance(uploads.message, SummedMessages) or not is_large(len(members), len(sim.start)):
         return received, now.longest
     # The weights of late updates do not follow from the plan.

@@ -17,7 +17,9 @@ class TableWriter:
     """
 
     def __init__(self, table: ClientTable, spill: str | None, pool: BufferPool) -> None:
-        self._table, self._spill, self._pool = table, spill, pool
+        self._table = table
+        self._spill = spill
+        self._pool = pool
         self._waiting: list[tuple[IntArray, Tree]] = []
         self._count = 0
         self.uses_pool = table.has_large_states and spill is None

@@ -46,7 +46,8 @@ class TraceStatus:
         parts = objective and (*objective.model.modules(), objective.in_context or objective.loss)
         self.foreign = select_third_party(parts or ())
         self.is_perceptron = objective is not None and not self.foreign and _is_dense(objective)
-        self.reason, self.affected = "", range(0)
+        self.reason = ""
+        self.affected = range(0)
         self.begin_round(1, is_last=False)
 
     def begin_round(self, number: int, is_last: bool, reason: str = "") -> None:

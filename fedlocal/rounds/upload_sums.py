@@ -51,7 +51,9 @@ class UploadSums:
             places: Indices of the members whose uploads this process adds, [n]; None for all.
             separates_messages: Whether `put` leaves the messages to calls of `add_messages`.
         """
-        self._sim, self._server, self._max_norm = sim, state.server, max_norm
+        self._sim = sim
+        self._server = state.server
+        self._max_norm = max_norm
         self._info = build_round_info(sim, state, plan, members, choice, lazy=True)._replace(
             choices=choice
         )
@@ -120,7 +122,8 @@ class UploadSums:
         return self._changes, self._reports
 
     def _add(self, places: IntArray, uploads: Upload, noise: Tensor) -> None:
-        ids, count = torch.from_numpy(places).to(self._clients.device), len(self._clients)
+        ids = torch.from_numpy(places).to(self._clients.device)
+        count = len(self._clients)
         self._nbytes[places] = self._sim.messages.upload_nbytes(uploads)
         reports = uploads.inner, uploads.correction, uploads.buffers
         numbers = uploads._replace(message=(), inner=(), correction=(), buffers=())

@@ -101,7 +101,8 @@ def bound_first_rounds(sim: Simulation, folder: Path, every: int) -> int:
 
 def _count_calibrated_rounds(sim: Simulation, most: int) -> int:
     """Return the run's rounds, or up to `most` if its noise was calibrated for more rounds."""
-    account, last = sim.account, sim.rounds
+    account = sim.account
+    last = sim.rounds
     if account is None or account.budget is None:
         return last
     while last < most and (account.of_rounds(last + 1) or 0.0) <= account.budget:

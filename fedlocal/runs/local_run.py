@@ -251,7 +251,8 @@ class _CallRules(ResumeRules):
 @contextmanager
 def _lock_run(folder: Path, sim: AnySimulation) -> Iterator[bool]:
     """Lock the folder of a run, and yield whether the folder already existed."""
-    existed, was_killed = folder.exists(), has_lock_of_other_version(folder)
+    existed = folder.exists()
+    was_killed = has_lock_of_other_version(folder)
     folder.mkdir(parents=True, exist_ok=True)
     with lock_folder(folder):
         if was_killed and sim.account is not None:

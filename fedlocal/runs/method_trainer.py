@@ -116,7 +116,8 @@ class MethodTrainer(Trainer):
 
     def _list_watched_columns(self) -> dict[str, str]:
         """Return the columns that decide the run's end or its best round, by their settings."""
-        goal, best = self.sim.goal, self.sim.keep_best
+        goal = self.sim.goal
+        best = self.sim.keep_best
         columns = {} if best is None else {"checkpoint.best": best.column}
         is_read = goal.is_set or goal.column != "test_accuracy"
         return ({"goal.metric": goal.column} if is_read else {}) | columns

@@ -48,7 +48,8 @@ class RankTrainer(SlotTrainer):
     ) -> None:
         super().__init__(sim)
         self.ranks = ranks
-        self.keeps_snapshots, self.returns_results = keeps_snapshots, returns_results
+        self.keeps_snapshots = keeps_snapshots
+        self.returns_results = returns_results
         self.spill = cast(InProcess, sim.population).spill
         self._shared_runner: Runner | None = None
 

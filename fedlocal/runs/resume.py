@@ -141,7 +141,8 @@ def _compare_identities(trainer: Trainer, saved: Checkpoint, rules: ResumeRules)
     ):
         log.warning("%s is resumed with changed inputs", rules.folder)
         now = now._replace(data=saved.identity.data)
-    sim, done = getattr(trainer, "sim", None), len(saved.progress.history)
+    sim = getattr(trainer, "sim", None)
+    done = len(saved.progress.history)
     faults = list_changed_draws(sim, saved.identity, now) if sim else []
     if faults and now.data != saved.identity.data:
         has_partition = rules.check_split(saved.identity)

@@ -62,7 +62,8 @@ class SlotTrainer(Trainer):
             else:
                 progress = expand_shared_rows(progress)
         state, row, record = self.run_round(self.running, progress, release)
-        about, reason = self.runner.about, get_eager_reason(state)
+        about = self.runner.about
+        reason = get_eager_reason(state)
         if reason not in about:
             # The steps ran in a batch of several runs, or on Flower's nodes.
             about = f"{about}; local steps run eagerly, as {reason}".removeprefix("; ")

@@ -44,7 +44,9 @@ class Changes:
             model: The user's model; the run works on a copy.
             loss: The user's loss.
         """
-        self._sim, self._model, self._loss = sim, model, loss
+        self._sim = sim
+        self._model = model
+        self._loss = loss
         self._settings = settings_of(model)
         self._followed = False
         generator = torch.Generator().manual_seed(KEY)
@@ -134,7 +136,8 @@ class Changes:
         if isinstance(loss, Criterion) and objective.task is not None:
             loss.fit(objective.task.output, objective.task.targets)
         elif isinstance(loss, Criterion):
-            x, y = objective.x[:PROBED], objective.y
+            x = objective.x[:PROBED]
+            y = objective.y
             if objective.trimming is not None:
                 # Such a loss has no class weights, which would need all targets.
                 x, y = objective.examples(self._batch)
@@ -160,7 +163,8 @@ class Changes:
         return sums
 
     def _probe_batch(self, objective: Objective, rows: Tensor) -> list[Tensor]:
-        sim, point = self._sim, self._sim.start + self._moved
+        sim = self._sim
+        point = self._sim.start + self._moved
         known = objective.known_in_trials(sim.start, sim.start - self._moved, sim.own)
         batch = self._batch._replace(indices=rows, known=known)
         found = objective.gradient(point, sim.own, batch)
@@ -172,8 +176,10 @@ class Changes:
 
     def _step(self, point: Tensor, grad: Tensor, gradient: Callable[[Tensor], Tensor]) -> Tree:
         """Return the first local step of a client's first round, taken at `point`."""
-        start, strategy = self._sim.start, self._sim.strategy
-        correction, inner = strategy.correction, strategy.inner
+        start = self._sim.start
+        strategy = self._sim.strategy
+        correction = strategy.correction
+        inner = strategy.inner
         control = correction.control(start)
         state = correction.begin(correction.init(start), start, control, grad)
         direction = correction.correct(grad, point, state, View(start, control, gradient))

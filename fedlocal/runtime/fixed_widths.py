@@ -46,7 +46,9 @@ def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
         batches, rates = each
         steps, clients = rates.shape
         counts = [steps] * clients if batches.active == () else batches.active.sum(0).tolist()
-        each, finished, first = (batches._replace(active=()), rates), [], 0
+        each = (batches._replace(active=()), rates)
+        finished = []
+        first = 0
         for last in sorted({*counts} - {0}):
             going = sum(count >= last for count in counts)
             if going < clients:
@@ -56,7 +58,8 @@ def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
             state = _concatenate_parts(
                 [_batch(taken, *given, *one) for one in split_into_fixed_widths(going, widest)]
             )
-            first, clients = last, going
+            first = last
+            clients = going
         return _concatenate_parts([state, *reversed(finished)])
 
     return scan
@@ -64,7 +67,8 @@ def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
 
 def _batch(taken: _Scan, state: Tree, each: Tree, shared: Tree, rows: slice, width: int) -> Tree:
     """Return the state of some clients after their steps in a batch of this width."""
-    picked, count = rows, rows.stop - rows.start
+    picked = rows
+    count = rows.stop - rows.start
     if count < width:
         places = torch.arange(rows.start, rows.start + width, device=each[1].device)
         picked = places.clamp(max=rows.stop - 1)

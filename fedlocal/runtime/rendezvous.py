@@ -76,7 +76,10 @@ def _identify_device(device: torch.device) -> str:
 
 def _create_slurm_store(timeout: timedelta) -> dict[str, Any]:
     """Return the rendezvous store of the tasks of srun or submitit, which rank 0 serves."""
-    host, port, rank, size = os.environ[ADDRESS], int(os.environ[PORT]), get_rank(), count_ranks()
+    host = os.environ[ADDRESS]
+    port = int(os.environ[PORT])
+    rank = get_rank()
+    size = count_ranks()
     waits = f"fedlocal: task {rank} of {size} waits for the other tasks at {host}:{port}"
     notice = Timer(NOTICE_SECONDS, print, [waits], {"file": sys.stderr, "flush": True})
     notice.start()

@@ -40,7 +40,8 @@ def record_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
 
 def warn_of_lost_weights(carriers: Sequence[Any], mixing: Mixing) -> None:
     """Warn if a user's rule with default weights has replaced the mean weighted by examples."""
-    kind, was_weighted = type(mixing), any(id(one) in _OF_WEIGHTED for one in carriers)
+    kind = type(mixing)
+    was_weighted = any(id(one) in _OF_WEIGHTED for one in carriers)
     # The guarantee of a private mean needs equal weights.
     if not was_weighted or is_builtin(kind) or isinstance(mixing, PrivateMean):
         return

@@ -27,8 +27,10 @@ class Hooks:
 
     def __init__(self, strategy: Strategy) -> None:
         self._strategy = strategy
-        mixing, sampling = ours(strategy.mixing), ours(strategy.sampling)
-        correction, inner = ours(strategy.correction), ours(strategy.inner)
+        mixing = ours(strategy.mixing)
+        sampling = ours(strategy.sampling)
+        correction = ours(strategy.correction)
+        inner = ours(strategy.inner)
 
         self.check_cohort = mixing.check_cohort
         self.clients_choose = mixing.clients_choose

@@ -262,7 +262,9 @@ def check_uplink_density(strategy: Strategy, x: Tensor) -> None:
         strategy: Strategy, bound to the model's layers.
         x: Model, [P].
     """
-    uplink, mixing, size = strategy.uplink, strategy.mixing, len(x)
+    uplink = strategy.uplink
+    mixing = strategy.mixing
+    size = len(x)
     if not ours(mixing).coordinatewise or uplink.lossless:
         return
     rng = generator(0, Purpose.MIXING)

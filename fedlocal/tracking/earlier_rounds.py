@@ -12,7 +12,9 @@ from fedlocal.tracking.wandb_history import LOGGED_ROUND
 from fedlocal.utils.run_layout import METRICS_CSV
 
 # Sizes in W&B's log, which has the LevelDB format: file header, block, fragment header.
-HEADER, BLOCK, HEAD = 7, 1 << 15, 7
+HEADER = 7
+BLOCK = 1 << 15
+HEAD = 7
 # Fragment types that end a record: FULL and LAST.
 ENDS = (1, 4)
 
@@ -27,13 +29,17 @@ def read_last_step(folder: Path) -> int:
     from tensorboard.compat.proto.event_pb2 import Event  # pyright: ignore[reportAttributeAccessIssue]
 
     files = sorted(folder.glob("events.out.tfevents.*"))
-    log, at, last = files[-1].read_bytes() if files else b"", 0, b""
+    log = files[-1].read_bytes() if files else b""
+    at = 0
+    last = b""
     while at + 8 <= len(log):
         # Length, its checksum, the event and its checksum.
-        first, end = at + 12, at + 12 + int.from_bytes(log[at : at + 8], "little")
+        first = at + 12
+        end = at + 12 + int.from_bytes(log[at : at + 8], "little")
         if end + 4 > len(log):
             break
-        last, at = log[first:end], end + 4
+        last = log[first:end]
+        at = end + 4
     return Event.FromString(last).step
 
 
@@ -54,7 +60,8 @@ def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
 
 def _records(log: bytes) -> Iterator[bytes]:
     """Yield the complete records of a W&B log, which may be truncated."""
-    at, parts = HEADER, b""
+    at = HEADER
+    parts = b""
     while at + HEAD <= len(log):
         if (left := BLOCK - at % BLOCK) < HEAD:
             at += left

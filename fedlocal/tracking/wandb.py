@@ -130,9 +130,11 @@ class WandbTracker:
         for kind, name in FILES.items():
             artifact = wandb.Artifact(f"{kind}-{self._run.id}", type=kind)
             # W&B reads the file in place, without a copy in the user's home.
-            path, add = self._folder.absolute() / name, artifact.add_file
+            path = self._folder.absolute() / name
+            add = artifact.add_file
             if kind == "model" and not path.exists():
-                path, add = path.with_name(ADAPTER), artifact.add_dir
+                path = path.with_name(ADAPTER)
+                add = artifact.add_dir
             add(str(path), policy="immutable", skip_cache=True)
             self._run.log_artifact(artifact)
 

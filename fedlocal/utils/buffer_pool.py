@@ -39,9 +39,12 @@ class BufferPool:
     """Buffers that are reused once no tensor refers to them, so no tensor is ever overwritten."""
 
     def __init__(self) -> None:
-        self._mapped, self._trained, self._process = 0, 0, psutil.Process()
+        self._mapped = 0
+        self._trained = 0
+        self._process = psutil.Process()
         # The first check returns what the trials and the tracing before it have left.
-        self._settling, self._limit = 0, 0
+        self._settling = 0
+        self._limit = 0
         self._free: dict[int, list[mmap.mmap]] = defaultdict(list)
         # The buffers in use, by address and size.
         self._used = weakref.WeakValueDictionary[tuple[int, int], np.ndarray]()

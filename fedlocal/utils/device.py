@@ -76,7 +76,8 @@ def _explain_unused_gpu() -> str:
 
 def _select_assigned_gpu(device: torch.device) -> torch.device:
     """Resolve an unindexed device to this process's GPU, and export its job's memory share."""
-    rank, assigned = os.environ.get("LOCAL_RANK"), read_assigned_gpu()
+    rank = os.environ.get("LOCAL_RANK")
+    assigned = read_assigned_gpu()
     if (rank, assigned) == (None, None) or device.index is not None or not count_gpus(device):
         return device
     if assigned is None:

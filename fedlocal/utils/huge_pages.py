@@ -3,7 +3,8 @@
 import os
 
 # glibc reads this variable when a process starts; versions before 2.35 ignore the setting.
-_VARIABLE, _SETTING = "GLIBC_TUNABLES", "glibc.malloc.hugetlb"
+_VARIABLE = "GLIBC_TUNABLES"
+_SETTING = "glibc.malloc.hugetlb"
 
 
 def build_huge_pages_env() -> dict[str, str]:

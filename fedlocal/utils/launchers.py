@@ -9,7 +9,10 @@ import re
 from typing import NamedTuple
 from zlib import crc32
 
-RANK, SIZE, ADDRESS, PORT = "RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
+RANK = "RANK"
+SIZE = "WORLD_SIZE"
+ADDRESS = "MASTER_ADDR"
+PORT = "MASTER_PORT"
 # Name of the group of tasks, whose rank 0 serves the rendezvous in place of torchrun's agent.
 TASKS = "FEDLOCAL_TASKS"
 LOOPBACK = "127.0.0.1"
@@ -48,7 +51,8 @@ def find_tasks() -> Tasks | None:
     if RANK in env:
         return None
     if env.get("SUBMITIT_EXECUTOR") == "local" and "SUBMITIT_LOCAL_GLOBALID" in env:
-        rank, size = int(env["SUBMITIT_LOCAL_GLOBALID"]), int(env["SUBMITIT_LOCAL_NTASKS"])
+        rank = int(env["SUBMITIT_LOCAL_GLOBALID"])
+        size = int(env["SUBMITIT_LOCAL_NTASKS"])
         return Tasks(f"submitit {env['SUBMITIT_LOCAL_JOB_ID']}", rank, size, rank, LOOPBACK)
     # A batch script also has SLURM_PROCID and SLURM_NTASKS, although it is a single process.
     step = env.get("SLURM_STEP_ID", env.get("SLURM_STEPID", ""))

@@ -10,7 +10,9 @@ from fedlocal.utils.arrays import FloatArray
 
 # Iteration stops once the predicted likelihood gain is below `GAIN`. A coefficient without a finite
 # estimate then still grows by about 1 per step, while the others have converged.
-STEPS, GAIN, GROWING = 100, 1e-8, 1e-2
+STEPS = 100
+GAIN = 1e-8
+GROWING = 1e-2
 
 
 class Sums(NamedTuple):
@@ -71,7 +73,8 @@ def fit_by_newton(sums: Callable[[FloatArray], Sums], size: int) -> Fit:
         for share in 0.5 ** np.arange(30):
             then = sums(at + share * step)
             if then.likelihood >= now.likelihood - 1e-12 * abs(now.likelihood):
-                at, now = at + share * step, then
+                at = at + share * step
+                now = then
                 break
         if gain < GAIN:
             break

@@ -12,7 +12,10 @@ import psutil
 # longer mapped separately, and up to twice that size of free memory is kept.
 LARGEST_BLOCK = 31 << 20
 # Parameters of glibc's mallopt.
-_TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX, _ARENA_MAX = -1, -3, -4, -8
+_TRIM_THRESHOLD = -1
+_MMAP_THRESHOLD = -3
+_MMAP_MAX = -4
+_ARENA_MAX = -8
 # Threads share one heap, and up to 2 GiB stay at its end.
 _ONE_HEAP = {_TRIM_THRESHOLD: 2**31 - 1, _ARENA_MAX: 1}
 # Containers and schedulers limit memory with cgroups. These are the process's cgroup list, the

@@ -33,7 +33,8 @@ SMALL_ARRAY = 1 << 30
 
 _SAVEZ = "write it with numpy.savez"
 # A Git LFS pointer file begins with this line, and has fewer bytes than this.
-_LFS_START, _LFS_BYTES = b"version https://git-lfs.github.com/spec/", 1024
+_LFS_START = b"version https://git-lfs.github.com/spec/"
+_LFS_BYTES = 1024
 # Number of a folder's entries that are searched for such a pointer.
 _LFS_ENTRIES = 2000
 
@@ -195,7 +196,8 @@ def read_bytes(path: Path) -> bytes:
         data = path.read_bytes()
     if data[:2] != b"\x1f\x8b":
         return data
-    packed, unpacked = gzip.GzipFile(fileobj=io.BytesIO(data)), io.BytesIO()
+    packed = gzip.GzipFile(fileobj=io.BytesIO(data))
+    unpacked = io.BytesIO()
     with explain_parse_errors(path, "a gzip file", "download it again"):
         while chunk := packed.read(1 << 20):
             unpacked.write(chunk)

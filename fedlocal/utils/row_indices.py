@@ -32,7 +32,8 @@ def make_row_indices(count: int) -> Rows:
 
 def rows_where(mask: NDArray[np.bool_]) -> Rows:
     """Return the indices at which a mask [n] is true, in increasing order."""
-    rows, filled = np.empty(np.count_nonzero(mask), _choose_index_dtype(len(mask))), 0
+    rows = np.empty(np.count_nonzero(mask), _choose_index_dtype(len(mask)))
+    filled = 0
     for part in blocks(len(mask)):
         found = part.start + np.flatnonzero(mask[part])
         rows[filled : filled + len(found)] = found

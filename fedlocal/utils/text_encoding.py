@@ -32,7 +32,8 @@ def find_encoding(start: bytes, given: str | None = None, zeros_are_text: bool =
             return Encoding(len(mark), name)
     # Every second byte of Latin text in UTF-16 is zero. A crash may leave zeros at the end.
     sample = start[:SAMPLE_BYTES].rstrip(b"\0")
-    even, odd = sample[::2].count(0), sample[1::2].count(0)
+    even = sample[::2].count(0)
+    odd = sample[1::2].count(0)
     if given or zeros_are_text or max(even, odd) <= len(sample) / 8:
         return Encoding(0, given or "utf-8")
     return Encoding(0, "utf-16-le" if odd > even else "utf-16-be")

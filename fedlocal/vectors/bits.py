@@ -99,7 +99,8 @@ def _join(words: Words, lane: int, bits: int) -> Words:
             _make_lane_mask(bits, 2 * lane) << np.uint64(bits)
         )
         words = (words & _make_lane_mask(bits, 2 * lane)) | upper
-        lane, bits = 2 * lane, 2 * bits
+        lane = 2 * lane
+        bits = 2 * bits
     return words
 
 

@@ -28,7 +28,9 @@ def seed_globals(seed: int) -> Iterator[None]:
 @contextmanager
 def follow_torch_seed() -> Iterator[None]:
     """Give Python and NumPy the seed that PyTorch has, and restore their generators afterwards."""
-    of_python, of_numpy, seed = random.getstate(), np.random.get_state(), torch.initial_seed()
+    of_python = random.getstate()
+    of_numpy = np.random.get_state()
+    seed = torch.initial_seed()
     try:
         random.seed(seed)
         np.random.seed(divmod(seed, 1 << 32))

@@ -31,7 +31,8 @@ def split_row_indices(count: int, size: int) -> list[NDArray[np.int64]]:
     >>> [block.tolist() for block in split_row_indices(3, LARGEST_STACK // 2)]
     [[0], [1], [2]]
     """
-    places, width = np.arange(count), count_rows_per_block(size)
+    places = np.arange(count)
+    width = count_rows_per_block(size)
     return np.split(places, places[width::width]) if is_large(count, size) else [places]
 
 
@@ -128,7 +129,8 @@ class RunningSums:
         """
         before, self._shares = self._shares, [_normalize_by_max(one) for one in weights]
         for total, old, new in zip(self._totals, before, self._shares, strict=True):
-            old, new = old[self._added], new[self._added]
+            old = old[self._added]
+            new = new[self._added]
             if torch.equal(old, new):
                 continue
             factor = (new / old)[old.abs().argmax()]

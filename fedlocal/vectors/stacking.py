@@ -79,7 +79,9 @@ class Blocks:
 
     def __init__(self, order: Places, width: int) -> None:
         """Expect the rows with these places, [S], in blocks of `width`; the last may have fewer."""
-        self._order, self._width, self._rank = order, width, np.argsort(order)
+        self._order = order
+        self._width = width
+        self._rank = np.argsort(order)
         self._waiting: dict[int, list[tuple[Places, Tree]]] = defaultdict(list)
         self._next = 0
 

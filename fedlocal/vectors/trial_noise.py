@@ -15,7 +15,8 @@ def draw_noise(like: Tensor, generator: torch.Generator, is_uniform: bool = Fals
         block.uniform_(-1, 1, generator=generator)
     else:
         block.normal_(generator=generator)
-    noise, block = like.new_empty(like.shape), block.to(like)
+    noise = like.new_empty(like.shape)
+    block = block.to(like)
     for part in noise.view(-1).split(_PERIOD):
         part.copy_(block[: len(part)])
     return noise

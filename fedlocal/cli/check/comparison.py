@@ -132,10 +132,12 @@ def _run_here(overrides: str) -> _Final:
 def _run_on_flower(overrides: str) -> _Final:
     """Run a job on Flower's engine; raise RuntimeError if a node trains on another device."""
     composed = compose(f"{overrides} runtime.inner.program=recorded")
-    job, folder = build(composed.cfg), Path(mkdtemp(dir="."))
+    job = build(composed.cfg)
+    folder = Path(mkdtemp(dir="."))
     assert job.engine is not None
     history = job.engine.run_job(job, folder, describe_run(composed), None)
-    start, nodes = job.slots.start.cpu(), read_json(folder / SUMMARY)["node_devices"]
+    start = job.slots.start.cpu()
+    nodes = read_json(folder / SUMMARY)["node_devices"]
     if not all(name.startswith(job.slots.start.device.type) for name in nodes):
         raise RuntimeError(f"the nodes trained on {', '.join(nodes)}")
     params = job.slots.objective.spec.flat(load_file(folder / MODEL), start)
@@ -145,7 +147,8 @@ def _run_on_flower(overrides: str) -> _Final:
 @contextmanager
 def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
     """Collect the reasons why steps run uncompiled, also while the report has disabled logging."""
-    handler, before = BufferingHandler(capacity=100), logging.root.manager.disable
+    handler = BufferingHandler(capacity=100)
+    before = logging.root.manager.disable
     handler.setLevel(logging.WARNING)
     backends.log.logger.addHandler(handler)
     logging.disable(min(before, logging.INFO))

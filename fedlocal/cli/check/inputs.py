@@ -23,7 +23,8 @@ def write_inputs(folder: Path) -> None:
     """Write the images, masks, texts and traces that `cases.py` names."""
     rng = np.random.default_rng(0)
     for name, (shape, count) in _ARRAYS.items():
-        x, y = rng.standard_normal(shape, np.float32), np.arange(shape[0]) % count
+        x = rng.standard_normal(shape, np.float32)
+        y = np.arange(shape[0]) % count
         _write_arrays(folder / name, x, y)
     classes = np.arange(60) % 2
     lines = [" ".join(rng.choice(_WORDS, 6)) for _ in classes]
@@ -35,7 +36,8 @@ def write_inputs(folder: Path) -> None:
     }
     for name, rows in tables.items():
         (folder / name).write_text("\n".join(rows) + "\n", encoding="utf-8")
-    x, y = rng.standard_normal((200, 1, 8, 8), np.float32), rng.integers(3, size=(200, 8, 8))
+    x = rng.standard_normal((200, 1, 8, 8), np.float32)
+    y = rng.integers(3, size=(200, 8, 8))
     _write_arrays(folder / "masks.npz", x, y)
 
 

@@ -57,11 +57,14 @@ class _WithAdapter(nn.Module):
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
-        down, up = nn.Linear(inputs, 2, bias=False), nn.Linear(2, outputs, bias=False)
+        down = nn.Linear(inputs, 2, bias=False)
+        up = nn.Linear(2, outputs, bias=False)
         nn.init.zeros_(up.weight)
         self.base_layer = nn.Linear(inputs, outputs).requires_grad_(False)
-        self.lora_A, self.lora_B = nn.ModuleDict({"default": down}), nn.ModuleDict({"default": up})
-        self.scaling, self.fan_in_fan_out = {"default": 2.0}, False
+        self.lora_A = nn.ModuleDict({"default": down})
+        self.lora_B = nn.ModuleDict({"default": up})
+        self.scaling = {"default": 2.0}
+        self.fan_in_fan_out = False
 
     def forward(self, x: Tensor) -> Tensor:
         change = self.lora_B["default"](self.lora_A["default"](x))

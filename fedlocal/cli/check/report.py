@@ -32,7 +32,8 @@ from fedlocal.utils.version import __version__
 
 # The cases that are run twice: a perceptron, convolutions and attention.
 REPEATED = ("strategy=scaffold", "model=lenet5", "model=resnet18_gn", "model=gpt")
-ON_GPU, ON_CPU = Size(clients=10, steps=10, rounds=7), Size(clients=2, steps=3, rounds=3)
+ON_GPU = Size(clients=10, steps=10, rounds=7)
+ON_CPU = Size(clients=2, steps=3, rounds=3)
 # Cases between two lines of progress.
 _PROGRESS = 20
 
@@ -73,7 +74,8 @@ def _describe_environment(device: torch.device) -> str:
 
 def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[str]:
     """Print the results of the cases; return their number by status."""
-    outcomes, dtype = [*_compare_cases(cases, device)], choose_comparison_dtype(device)
+    outcomes = [*_compare_cases(cases, device)]
+    dtype = choose_comparison_dtype(device)
     count = Counter[str](outcome.status for outcome in outcomes)
     passed = [outcome for outcome in outcomes if outcome.status == "passed"]
     largest = max((outcome.difference for outcome in passed), default=0.0)
@@ -108,7 +110,8 @@ def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
 
     torch does not promise identical results.
     """
-    rows, passed = [], True
+    rows = []
+    passed = True
     for case in cases:
         try:
             with _quiet():
@@ -121,7 +124,9 @@ def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
 
 
 def _print_speed(device: torch.device, quick: bool) -> bool:
-    size, rows, passed = ON_CPU if device.type == "cpu" else ON_GPU, [], True
+    size = ON_CPU if device.type == "cpu" else ON_GPU
+    rows = []
+    passed = True
     for workload in WORKLOADS[: 1 if quick else None]:
         name = f"{workload.name}, batch {workload.batch}"
         _progress(f"timing {workload.name}")

@@ -21,7 +21,8 @@ from fedlocal.slots.inner import SGD
 from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.device import read_synchronized_time
 
-_LEARNING_RATE, _TOKENS = 0.01, 65
+_LEARNING_RATE = 0.01
+_TOKENS = 65
 # Rounds that a run is configured with, so that it is planned like a long one.
 _LONG = 1000
 
@@ -71,7 +72,8 @@ def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost,
 
 def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
     """Run the rounds, and measure the median time per client step and the peak memory."""
-    seconds, execution = [], ""
+    seconds = []
+    execution = ""
     with track_peak_memory(device) as peak:
         for number in range(1, size.rounds + 1):
             began = read_synchronized_time(device)
@@ -110,7 +112,8 @@ def _run_pytorch_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
     """Run FedAvg rounds in a plain PyTorch loop, with all examples on the device."""
-    model, clients = workload.model().to(device), [(x.to(device), y.to(device)) for x, y in clients]
+    model = workload.model().to(device)
+    clients = [(x.to(device), y.to(device)) for x, y in clients]
     optimizer = torch.optim.SGD(model.parameters(), _LEARNING_RATE)
     server = {name: tensor.clone() for name, tensor in model.state_dict().items()}
     while True:

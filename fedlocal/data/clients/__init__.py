@@ -40,7 +40,8 @@ class PreparedClients(list[Any]):
         self, clients: Iterable[Any], learnt: tuple[str, ...], ties: Ties | None = None
     ) -> None:
         super().__init__(clients)
-        self.learnt, self.ties = learnt, ties
+        self.learnt = learnt
+        self.ties = ties
 
 
 @accept_field_aliases

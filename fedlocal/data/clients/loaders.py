@@ -65,7 +65,8 @@ class LoaderClients(Clients):
         if options is None or options.weights is None:
             size = self.select_size(client, batch_size)
             return draw_batches(self.chunks[client], steps, size, rng)
-        rows, chances = self.examples(client), options.weights / options.weights.sum()
+        rows = self.examples(client)
+        chances = options.weights / options.weights.sum()
         (width,) = self.batch_quotas(client, batch_size)
         if options.replacement:
             return rng.choice(rows, (steps, width), p=chances)
@@ -81,7 +82,8 @@ class LoaderClients(Clients):
 
     def count_draws(self, client: int) -> int:
         """Return the number of examples that an epoch draws."""
-        options, size = self.options[client], int(self.sizes[client])
+        options = self.options[client]
+        size = int(self.sizes[client])
         if options is None:
             return size
         count = max(1, round(options.epoch_share * size))
@@ -136,7 +138,8 @@ def draw_client_batches(
 
 def _select_options(clients: Clients, client: int) -> LoaderOptions | None:
     inputs = cast(StreamedInputs, clients.x)
-    examples, rows = inputs.stream.examples, inputs.rows[clients.examples(client)]
+    examples = inputs.stream.examples
+    rows = inputs.rows[clients.examples(client)]
     owner = int(examples.find_sets(rows[:1])[0])
     options = examples.sets[owner].options
     if options is None or options.weights is None:

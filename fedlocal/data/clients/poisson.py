@@ -43,6 +43,7 @@ def _pad_batches(step: IntArray, joined: IntArray, sizes: IntArray, width: int) 
     joins = np.zeros((len(sizes), width), dtype=bool)
     joins[step[joined < width], joined[joined < width]] = True
     others = np.argsort(joins, axis=1, kind="stable")
-    order, is_real = np.empty_like(others), np.arange(width) < sizes[:, None]
+    order = np.empty_like(others)
+    is_real = np.arange(width) < sizes[:, None]
     order[is_real], order[~is_real] = joined, others[~is_real[:, ::-1]]
     return order

@@ -33,7 +33,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 # Number of batches of two examples that are hashed, and examples in a request for labels.
-_HASHED, _BLOCK = 8, 256
+_HASHED = 8
+_BLOCK = 256
 # The name of the first example in the batch that this thread has read last.
 LAST_READ = ContextVar("last_read", default="an unknown example")
 
@@ -67,11 +68,13 @@ class CollatedStream(Stream):
             ValueError: Some examples cannot be joined into a batch.
         """
         super().__init__(prefetcher)
-        self._is_single, self._has_warned = is_single, False
+        self._is_single = is_single
+        self._has_warned = False
         count = int(self.examples.starts[-1])
         self._check_shapes(select_sample(count), sample, {})
         requests = [*map(self._request_pair, select_sample(count, _HASHED).tolist())]
-        digests, shapes = [], set[tuple[int, ...]]()
+        digests = []
+        shapes = set[tuple[int, ...]]()
         for batch in prefetcher.iterate(
             requests * 2 + [Request(rows, rows) for rows, _ in requests]
         ):
@@ -80,7 +83,8 @@ class CollatedStream(Stream):
             digests.append(digest_values(batch))
         self.input_shape = shapes.pop() if len(shapes) == 1 else ()
         digest, again, reseeded = map("".join, np.reshape(digests, (3, -1)))
-        self.is_repeatable, self.is_random = digest == again, digest != reseeded
+        self.is_repeatable = digest == again
+        self.is_random = digest != reseeded
         self.is_accumulating = False
         if self.is_repeatable and self.is_random:
             last = "".join(map(digest_values, prefetcher.iterate(requests)))
@@ -89,7 +93,8 @@ class CollatedStream(Stream):
         self.has_labels = labels is not None
         self.targets = torch.zeros(count, dtype=torch.int64) if labels is None else labels
         hashed = digest, self.examples.starts, self.examples.digest_listings()
-        self.digest, self.sample_digest = digest_values((hashed, self.targets)), digest
+        self.digest = digest_values((hashed, self.targets))
+        self.sample_digest = digest
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Any]:
         """Yield the batch of each request."""
@@ -121,7 +126,8 @@ class CollatedStream(Stream):
             return listed.to(found.dtype)
         warn_of_full_pass(self.name, count)
         blocks = np.split(np.arange(count), range(_BLOCK, count, _BLOCK))
-        labels, firsts = list[float | None](), dict[int, Example]()
+        labels = list[float | None]()
+        firsts = dict[int, Example]()
         for rows, read in zip(blocks, self.prefetcher.iterate([*map(Survey, blocks)]), strict=True):
             self._check_shapes(rows, read, firsts)
             labels += [one.label for one in read]

@@ -99,6 +99,7 @@ def _collate(items: Sequence[_Item], allows_nan: bool) -> Pairs:
 
 def _convert(x: Tensor, y: Tensor, name: str, allows_nan: bool) -> Pairs:
     # A subclass, such as MONAI's, may lack operations of a tensor.
-    x, y = x.as_subclass(Tensor), y.as_subclass(Tensor)
+    x = x.as_subclass(Tensor)
+    y = y.as_subclass(Tensor)
     inputs = as_inputs(x, f"{name}: x", allows_nan)
     return Pairs(inputs.cpu(), as_targets(y, f"{name}: y").cpu(), name)

@@ -20,7 +20,8 @@ from fedlocal.vectors.global_rng import seed_globals, set_global_seeds
 from fedlocal.vectors.rng import Purpose, derive_client_keys, generator
 
 # Beginnings of the notes on errors of the user's code.
-_READING, _COLLATING = "while reading", "while collating"
+_READING = "while reading"
+_COLLATING = "while collating"
 
 
 class Request(NamedTuple):
@@ -185,10 +186,12 @@ def open_set(given: Any, name: str) -> LazySet:
     Raises:
         ValueError: The examples cannot be read by index, or there are none.
     """
-    collate, options = default_collate, None
+    collate = default_collate
+    options = None
     if isinstance(given, DataLoader):
         _check_indexed(given.dataset, name)
-        collate, (items, options) = given.collate_fn, read_loader(given, name)
+        collate = given.collate_fn
+        items, options = read_loader(given, name)
     else:
         items = _Rows(given, name) if is_arrays(given) else given
         _check_indexed(items, name)
@@ -228,7 +231,8 @@ class _Rows:
         map_arrays(lambda one: lengths.add(len(one) if np.ndim(one) else None), arrays)
         if len(lengths) != 1 or (length := lengths.pop()) is None:
             raise ValueError(f"{name} must hold arrays of one length, with a row for each example")
-        self._arrays, self._length = map_arrays(torch.as_tensor, arrays), length
+        self._arrays = map_arrays(torch.as_tensor, arrays)
+        self._length = length
 
     def __len__(self) -> int:
         return self._length

@@ -196,7 +196,8 @@ def _dispatch_lazily(func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     if not isinstance(first, StreamedInputs):
         return NotImplemented
     if func in (aten.detach.default, aten.alias.default, TO_COPY):
-        dtype, device = kwargs.get("dtype") or first.dtype, kwargs.get("device") or first.device
+        dtype = kwargs.get("dtype") or first.dtype
+        device = kwargs.get("device") or first.device
         if dtype == first.dtype or (dtype.is_floating_point and first.is_floating_point()):
             return first.create(first.stream, first.rows, first, dtype, device)
     if func is aten.split.Tensor and not any(others[1:]):
@@ -214,7 +215,8 @@ _INPUTS: WeakValueDictionary[int, StreamedInputs] = WeakValueDictionary()
 def _read_examples(
     handle: int, rows: Tensor, draws: Tensor | None, targets: bool, shape: list[int], dtype: Any
 ) -> Tensor:
-    inputs, ids = _INPUTS[handle], rows.numpy(force=True)
+    inputs = _INPUTS[handle]
+    ids = rows.numpy(force=True)
     if draws is None:
         return inputs.read(ids, rows.device)
     ids, seeds = (one.reshape(-1, ids.shape[-1]) for one in (ids, draws.numpy(force=True)))

@@ -74,7 +74,8 @@ class Inspection(Survey):
 
     def _read(self, source: LazySet, row: int, seed: int) -> Example:
         item = source.read_item(row, seed)
-        example, first = _describe(item, source.name_item(row)), digest_values(item)
+        example = _describe(item, source.name_item(row))
+        first = digest_values(item)
         if digest_values(source.read_item(row, seed)) != first:
             fault = UNREPEATABLE if digest_values(item) == first else OVERWRITTEN
             return example._replace(fault=fault)

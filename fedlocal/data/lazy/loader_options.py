@@ -62,7 +62,8 @@ def read_loader(loader: DataLoader[Any], name: str) -> tuple[Any, LoaderOptions]
     Raises:
         ValueError: A run cannot draw batches as this loader does.
     """
-    batches, items = loader.batch_sampler, loader.dataset
+    batches = loader.batch_sampler
+    items = loader.dataset
     if batches is None:
         raise ValueError(
             f"{name} is a DataLoader with no batch_size, but a run draws the batches itself; give"
@@ -160,7 +161,8 @@ def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[lis
         start: Returns the batches of indices of a new epoch.
         count: The number of examples in the loader's dataset.
     """
-    limit, sizes = _ENDLESS * count, list[int]()
+    limit = _ENDLESS * count
+    sizes = list[int]()
 
     def list_epoch() -> list[int]:
         rows = list[int]()
@@ -175,7 +177,8 @@ def _survey_sampler(start: Callable[[], Iterable[Any]], count: int) -> tuple[lis
     with seed_globals(0):
         length = len(rows := list_epoch())
         if length > limit or rows != list_epoch():
-            seen, drawn = {*rows}, len(rows)
+            seen = {*rows}
+            drawn = len(rows)
             while rows and len(seen) < count and drawn < _ENDLESS * len(seen):
                 seen.update(rows := list_epoch())
                 drawn += len(rows)

@@ -47,7 +47,9 @@ def load_pairs(
         if own.is_unseeded:
             note_draw()
             own.seed(torch.initial_seed() + crc32(next(iter(named)).encode()))
-        before, own_states, pairs = read_global_states(), own.read_states(), []
+        before = read_global_states()
+        own_states = own.read_states()
+        pairs = []
         unseen = {name: one for name, one in datasets.items() if not is_hugging_face(one)}
         for name, given in named.items():
             started = _Started(unseen.pop(name)) if name in unseen else None
@@ -87,7 +89,8 @@ class _Started(Dataset[Any]):
     """A dataset wrapper that caches the first example, since a second read might differ."""
 
     def __init__(self, items: Any) -> None:
-        self._items, self.first = items, items[0]
+        self._items = items
+        self.first = items[0]
 
     def __len__(self) -> int:
         return len(self._items)

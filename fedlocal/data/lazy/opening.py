@@ -164,7 +164,8 @@ class SetOpener:
         except ValueError as error:
             raise refusal or error from None
         workers = max([self.workers, *(one.num_workers for one in lazy.loaders)])
-        prefetcher, x = Prefetcher(lazy, workers), None
+        prefetcher = Prefetcher(lazy, workers)
+        x = None
         sample = next(prefetcher.iterate([Inspection(select_sample(lazy.starts[-1]))]))
         faulty = next((one for one in sample if one.fault in (OVERWRITTEN, UNREPEATABLE)), None)
         accumulating = [one.name for one in sample if one.fault == ACCUMULATING]

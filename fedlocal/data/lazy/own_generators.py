@@ -14,7 +14,8 @@ import torch
 _OF_NUMPY = (np.random.Generator, np.random.RandomState)
 _GENERATORS = (*_OF_NUMPY, random.Random, torch.Generator)
 # Levels of attributes that are searched, and the most entries of a container that is searched.
-_DEPTH, _ENTRIES = 8, 100
+_DEPTH = 8
+_ENTRIES = 100
 # A larger seed comes from the operating system.
 _LARGEST_SEED = 1 << 64
 

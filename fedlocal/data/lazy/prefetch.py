@@ -67,12 +67,14 @@ class Prefetcher:
     def __init__(self, examples: LazyExamples, workers: int) -> None:
         """Raise ValueError unless `workers` is a count; at most one for each core is started."""
         check_integer("workers", workers, 0, "; 0 reads in the main process")
-        self.examples, self.workers = examples, min(workers, _count_cores())
+        self.examples = examples
+        self.workers = min(workers, _count_cores())
         if self.workers and multiprocessing.current_process().daemon:
             self.workers = 0
             log.warning("a daemon process cannot start workers, nor call their worker_init_fn")
         self._queues: WeakValueDictionary[int, BatchQueue] = WeakValueDictionary()
-        self._numbers, self._has_warned = count(), False
+        self._numbers = count()
+        self._has_warned = False
         # The loader's iterator, if workers run. The finalizer keeps it out of garbage cycles, in
         # which its queues would close before it has stopped the workers.
         self._running: list[Iterator[Any]] = []

@@ -63,7 +63,8 @@ class Stream:
     row_digests: IntArray | None = None
 
     def __init__(self, prefetcher: Prefetcher) -> None:
-        self.prefetcher, self.examples = prefetcher, prefetcher.examples
+        self.prefetcher = prefetcher
+        self.examples = prefetcher.examples
         self.name = self.examples.name
         self._expected: dict[bytes, tuple[BatchQueue, int]] = {}
 
@@ -109,7 +110,8 @@ class ExampleStream(Stream):
         digest = hashlib.sha256(identity)
         for part in (inputs, self.targets):
             digest.update(part.contiguous().numpy().data)
-        self.digest, self.sample_digest = digest.hexdigest(), digest_values(inputs)
+        self.digest = digest.hexdigest()
+        self.sample_digest = digest_values(inputs)
 
     def iterate(self, requests: Sequence[Request]) -> Iterator[Pairs]:
         """Yield the checked batch of each request."""
@@ -125,8 +127,10 @@ class ExampleStream(Stream):
 
         They are copied only while steps read their batches more than once.
         """
-        step, key = self._step, _make_request_key(request)
-        is_repeat, was_repeat = key in step.batches, step.is_repeat
+        step = self._step
+        key = _make_request_key(request)
+        is_repeat = key in step.batches
+        was_repeat = step.is_repeat
         step.is_repeat, batch = is_repeat, self.read_step([request])[0]
         if is_repeat or was_repeat:
             return batch.x.clone()
@@ -138,7 +142,8 @@ class ExampleStream(Stream):
 
         They are kept until this thread's next step, since a step may compute several gradients.
         """
-        keys, kept = [*map(_make_request_key, requests)], self._step.batches
+        keys = [*map(_make_request_key, requests)]
+        kept = self._step.batches
         usable = (key for key in keys if key in kept and (len(kept[key].x) or not needs_inputs))
         self._step.batches = recent = {key: kept[key] for key in usable}
         due = {

@@ -13,7 +13,8 @@ from fedlocal.data.pixels import Pixels
 from fedlocal.data.stratified_split import stratified_split
 
 # Mean and std over all pixels of the 1,797 images, divided by 16. Not per pixel: some are always 0.
-_MEAN, _STD = 0.3053, 0.3760
+_MEAN = 0.3053
+_STD = 0.3760
 
 
 def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Dataset:
@@ -33,7 +34,8 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     Source: Alpaydin and Kaynak. 1998. https://doi.org/10.24432/C50P49
     """
     table = _table()
-    values, labels = table[:, :-1].astype(np.float32), table[:, -1].astype(np.int64)
+    values = table[:, :-1].astype(np.float32)
+    labels = table[:, -1].astype(np.int64)
     x = (torch.from_numpy(values) / 16.0 - _MEAN) / _STD
     x = x if flat else x.view(-1, 1, 8, 8)
     y = torch.from_numpy(labels)

@@ -21,7 +21,8 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 
 _PLAIN = ("age", "sex", "trestbps", "chol", "fbs", "thalach", "exang", "oldpeak")
 _ONE_HOT = ("cp", "restecg")
-_TRAIN_FRACTION, _SEED = 0.66, 43
+_TRAIN_FRACTION = 0.66
+_SEED = 43
 # Added to each standard deviation.
 _EPSILON = 1e-9
 # Taken from training examples; see `Dataset.learnt`.

@@ -53,7 +53,8 @@ def load_single_split(
         read = partial(_snapshot_splits, name, columns)
         table = _get_only_split(source, load_hub_splits(source, None, revision, download, read))
     elif revision is None:
-        source, table = str(path), _local(name, Path(path).expanduser(), columns)
+        source = str(path)
+        table = _local(name, Path(path).expanduser(), columns)
     else:
         raise ValueError("dataset.revision selects a version on the Hub; leave out dataset.path")
     if missing := [column for column in columns if column not in table.column_names]:

@@ -110,7 +110,9 @@ def huggingface(
         ValueError: No such dataset, columns or splits whose purpose is ambiguous, or
             values that cannot be used.
     """
-    unify, splits_scripts, finds_ids = reading > 3, reading > 4, reading > 5
+    unify = reading > 3
+    splits_scripts = reading > 4
+    finds_ids = reading > 5
     path, splits = _load(path, reading, repo, subset, revision, download, client)
     # Later readings choose splits and words as reading 3 does.
     reading = min(max(reading, 2), 3)
@@ -131,7 +133,8 @@ def huggingface(
     used = _used(path, splits, columns, given, reading)
     whole = _concat_splits(path, used, {*columns.inputs, columns.target, client} - {None})
     y, classes = _targets(whole, columns.target, str(path), unify)
-    num_classes, words = len(classes) or None, list[str]()
+    num_classes = len(classes) or None
+    words = list[str]()
     names, owners = (
         (None, None) if client is None else _read_client_ids(whole, client, str(path), unify)
     )
@@ -143,7 +146,8 @@ def huggingface(
         strata = y.numpy() if num_classes else np.zeros(len(y), np.int64)
         rows = [*stratified_split(strata if owners is None else owners, test_fraction, seed)]
     if columns.kind == "text":
-        contents, public = column_of(whole, columns.inputs[0], str(path)), None
+        contents = column_of(whole, columns.inputs[0], str(path))
+        public = None
         if preparation is not None:
             public = read_public_words(
                 preparation, "huggingface", max_words, reading, splits_scripts
@@ -269,7 +273,8 @@ def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, l
         return torch.from_numpy(values), classes
     if unify and (merged := _merge_label_spellings(whole, target, values, name)):
         return torch.from_numpy(merged[1]), merged[0]
-    y, names = as_targets(values, f"{name}: {target}"), getattr(whole.features[target], "names", [])
+    y = as_targets(values, f"{name}: {target}")
+    names = getattr(whole.features[target], "names", [])
     return y, names or [*map(str, range(count_classes(values, name)))]
 
 

@@ -76,7 +76,8 @@ def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> 
 
     if column not in part.features:
         return part
-    table, own = part.with_format("arrow")[:], _names(part.features, column)
+    table = part.with_format("arrow")[:]
+    own = _names(part.features, column)
     # A missing label and -1 both mark an example without a class.
     old = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
     if old.max(initial=-1) >= len(own):

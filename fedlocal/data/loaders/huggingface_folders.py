@@ -117,7 +117,8 @@ def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
         with explain_parse_errors(file, "a Parquet file", "download it again"):
             # Spark writes a folder with this ending.
             features += [] if file.is_dir() else [read_features(require_regular_file(file))]
-    conflicts, shards = find_class_conflicts(features), listed([file.name for file in files])
+    conflicts = find_class_conflicts(features)
+    shards = listed([file.name for file in files])
     if conflicts and not by_name:
         log.warning(
             "%s: %s have different class lists for %s, but are joined by class number; their"

@@ -84,7 +84,8 @@ def _inspect_columns(
         each.with_format("arrow")[:].to_pandas(ignore_metadata=True).reindex(columns=names)
         for each in tables
     ]
-    found, whole = record_names(frames, names), pd.concat(frames)
+    found = record_names(frames, names)
+    whole = pd.concat(frames)
     # The counter of a shuffled split or of a shard is consecutive only together with the others.
     for joined in (pd.concat(frames[: len(clients)]), whole):
         found |= record_names([joined], names) if len(joined) >= MANY else {}

@@ -138,7 +138,8 @@ def _list_split_files(
     path: Path, config: Mapping[str, Any], names: Sequence[Path]
 ) -> dict[str, list[Path]]:
     """Return the splits of a configuration, whose data_files are patterns or named splits."""
-    given, splits = config.get("data_files", []), defaultdict[str, list[Path]](list)
+    given = config.get("data_files", [])
+    splits = defaultdict[str, list[Path]](list)
     for each in [given] if isinstance(given, str) else given:
         split, patterns = (
             ("train", each) if isinstance(each, str) else (each["split"], each["path"])

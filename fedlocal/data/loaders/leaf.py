@@ -35,9 +35,11 @@ log = get_logger(__name__)
 # The 80 characters of LEAF's Shakespeare, by code point: a subset of users keeps all classes.
 CHARACTERS = "".join(sorted("\n !\"&'(),-.:;>?[]}" + string.digits + string.ascii_letters))
 # CelebA's image folder within the dataset's folder `data`, and the image size that LEAF trains on.
-_IMAGES, _SIZE = "raw/img_align_celeba", 84
+_IMAGES = "raw/img_align_celeba"
+_SIZE = 84
 # Place of the text among the fields of a tweet, and the number of words that LEAF takes.
-_TWEET, _WORDS = 4, 25
+_TWEET = 4
+_WORDS = 25
 _MOST_WORDS = 20_000
 # Windows of Shakespeare that share characters with the training examples. LEAF's split by sample
 # leaves them out of a user's test examples, and counts them in num_samples.
@@ -174,7 +176,8 @@ def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
         return np.array(x), np.array(y, dtype=np.int64)
     if isinstance(x[0][-1], str):
         return np.array([tweet[_TWEET] for tweet in x], object), np.array([*map(int, y)])
-    inputs, labels = np.asarray(x), np.asarray(y)
+    inputs = np.asarray(x)
+    labels = np.asarray(y)
     if inputs.dtype.kind not in "fi" or inputs.ndim < 2 or labels.dtype.kind != "i":
         raise ValueError(
             "x must be lists of numbers, names of images or tweets, with whole numbers as y, or"
@@ -239,7 +242,8 @@ def _encode_inputs(
         return [read_images("leaf", each, _SIZE, stretch) for each in files], []
     if kind != "O":
         return [torch.from_numpy(part) for part in parts], []
-    tweets, given = np.concatenate(parts).tolist(), None
+    tweets = np.concatenate(parts).tolist()
+    given = None
     if preparation is not None:
         given = read_public_words(preparation, "leaf", _MOST_WORDS, 2, splits)
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.

@@ -68,7 +68,8 @@ def libsvm(
     with explain_memory_errors(path):
         read = [_read(file, num_features, numbers) for file in files]
         x = _build_dense_matrix(files, read, num_features)
-    targets, count = np.concatenate([each.labels for each in read]), len(read[0].labels)
+    targets = np.concatenate([each.labels for each in read])
+    count = len(read[0].labels)
     classes, labels = np.unique(targets, return_inverse=True)
     if numbers:
         # One class: the split takes its share of all examples.
@@ -83,9 +84,11 @@ def libsvm(
     if test is None:
         train, tested = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
     else:
-        train, tested = slice(count), slice(count, None)
+        train = slice(count)
+        tested = slice(count, None)
     column = targets.astype(np.float32)[:, None] if numbers else labels.astype(np.int64)
-    inputs, y = torch.from_numpy(x), torch.from_numpy(column)
+    inputs = torch.from_numpy(x)
+    y = torch.from_numpy(column)
     return DatasetWithVocabulary(
         "libsvm",
         *(inputs[train], y[train], inputs[tested], y[tested]),
@@ -151,7 +154,8 @@ def _build_dense_matrix(
     """Return the examples of all files; an index is the same feature in each of them."""
     first = min(1, *(min(each.columns) for each in read))
     last, path = max((max(each.columns), file) for each, file in zip(read, files, strict=True))
-    width, count = num_features or last + 1 - first, sum(len(each.labels) for each in read)
+    width = num_features or last + 1 - first
+    count = sum(len(each.labels) for each in read)
     if last - first >= width:
         raise ValueError(
             f"{path}: the indices run from 0 to {last}, which requires"
@@ -161,7 +165,8 @@ def _build_dense_matrix(
         advice = f"if the largest index is right, set dataset.num_features={width}"
         for file, each in zip(files, read, strict=True):
             check_unpacked_size(file, 4 * len(each.labels) * width, advice, times=_MAX_TIMES)
-    x, start = _allocate_matrix(path, count, width), 0
+    x = _allocate_matrix(path, count, width)
+    start = 0
     for each in read:
         x[start:][each.rows, np.array(each.columns, dtype=np.int64) - first] = each.values
         start += len(each.labels)

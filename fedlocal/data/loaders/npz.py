@@ -25,7 +25,8 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 _OWNERS = ("client_ids", "test_client_ids")
-_INPUTS, _Y = ("x_train", "x_test", "x_val"), ("y_train", "y_test", "y_val")
+_INPUTS = ("x_train", "x_test", "x_val")
+_Y = ("y_train", "y_test", "y_val")
 _KNOWN = (
     "x_train", "y_train", "x_test", "y_test", "x_val", "y_val", "client_ids", "test_client_ids",
 )  # fmt: skip

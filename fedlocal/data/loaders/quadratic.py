@@ -63,7 +63,8 @@ def quadratic(
         )
     eigenvalues = np.geomspace(1.0 / condition, 1.0, dim)
     common = np.random.default_rng([seed, 0]).standard_normal(dim)
-    designs, targets = [], []
+    designs = []
+    targets = []
     for client in range(num_clients):
         # Stream 0 is the common point's; a client's problem does not depend on how many there are.
         rng = np.random.default_rng([seed, 1 + client])

@@ -61,7 +61,8 @@ def synthetic(
         )
     check_test_fraction(test_fraction)
     shared = _model(np.random.default_rng([seed, 0]), mean=0.0) if iid else None
-    train, test = [], []
+    train = []
+    test = []
     for client in range(num_clients):
         # Stream 0 is the shared model's.
         rng = np.random.default_rng([seed, 1 + client])

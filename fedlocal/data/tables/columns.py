@@ -27,7 +27,8 @@ class BadCell(ValueError):
 
     def __init__(self, cells: Column, why: str) -> None:
         super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {why}")
-        self.row, self.column = cells.index[0], cells.name
+        self.row = cells.index[0]
+        self.column = cells.name
 
 
 def listed(names: Collection[str], most: int = SHOWN) -> str:
@@ -84,7 +85,9 @@ def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> di
     >>> match_ignoring_case(["Age", "sex", "ID", "Id"], ["age", "sex", "id"])
     {'Age': 'age'}
     """
-    present, named, alike = {*columns}, {*wanted}, dict[str, list[str]]()
+    present = {*columns}
+    named = {*wanted}
+    alike = dict[str, list[str]]()
     lacking = {name.casefold(): name for name in wanted if name not in present}
     for name in columns if lacking else ():
         if name not in named and name.casefold() in lacking:
@@ -112,7 +115,8 @@ def blocks(frame: Frame, names: Sequence[str]) -> Iterator[tuple[Sequence[str], 
 
     An operation of pandas for each column would take minutes for a wide table.
     """
-    chosen, step = frame[names], max(1, 8 * BLOCK // max(len(frame), 1))
+    chosen = frame[names]
+    step = max(1, 8 * BLOCK // max(len(frame), 1))
     for start in range(0, len(names), step):
         values = chosen.iloc[:, start : start + step].to_numpy(np.float64, na_value=np.nan)
         yield names[start : start + step], np.ascontiguousarray(values.T)

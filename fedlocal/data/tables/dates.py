@@ -29,7 +29,8 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
         ValueError: A cell that is not a date, an ambiguous order of day and month, or dates mixed
             with other numbers.
     """
-    times, kinds = [], dict[bool, str]()
+    times = []
+    kinds = dict[bool, str]()
     for sheet in sheets:
         column = sheet.frame[name]
         values = np.full(len(column), np.nan)

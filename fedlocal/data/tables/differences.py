@@ -15,11 +15,14 @@ from fedlocal.data.tables.columns import Column, Frame, blocks, filter_by_dtype,
 from fedlocal.utils.arrays import FloatArray, IntArray
 
 # Minimum and sufficient sample sizes for estimating a range.
-FEW, ENOUGH = 5, 10_000
+FEW = 5
+ENOUGH = 10_000
 # Maximum numbers of clients (the largest) and of columns (the first) to compare.
-CLIENTS, COLUMNS = 20, 1000
+CLIENTS = 20
+COLUMNS = 1000
 # Maximum number of distinct values in a categorical column: for text, and for numbers.
-TEXTS, NUMBERS = 100, 5
+TEXTS = 100
+NUMBERS = 5
 # Probability below which a client's lack of a category is not attributed to chance.
 CHANCE = 1e-3
 # A category is rare below this share of its clients' rows, in a column with more than `FEW`.
@@ -73,7 +76,8 @@ def between(
     """Return warnings about the columns that differ between clients."""
     largest: list[int] = np.argsort(-np.bincount(owners), kind="stable")[:CLIENTS].tolist()
     rows = {names[k]: sample_evenly(np.flatnonzero(owners == k)) for k in sorted(largest)}
-    ranges, lone = dict[str, str](), dict[str, list[str]]()
+    ranges = dict[str, str]()
+    lone = dict[str, list[str]]()
     numbers = filter_by_dtype(frame, columns[:COLUMNS], "if")
     many = set[str]()
     for some, block in blocks(frame, numbers):
@@ -131,7 +135,8 @@ def _find_unshared_categories(
         return {}
     cells = (owners * len(values) + codes)[codes >= 0]
     counts = np.bincount(cells, minlength=len(names) * len(values)).reshape(len(names), -1)
-    sizes, has = counts.sum(axis=1, keepdims=True), counts > 0
+    sizes = counts.sum(axis=1, keepdims=True)
+    has = counts > 0
     share = counts.sum(axis=0) / (sizes * has).sum(axis=0)
     rare = (share < _RARE) & (len(values) > FEW)
     # Among many rare categories, some are absent from some client by chance.

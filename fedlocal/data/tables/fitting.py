@@ -48,7 +48,8 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
         named = [names[place] for place in np.flatnonzero(complete).tolist()]
         fitted |= _numbers(named, values if complete.all() else values[complete], 0, whole, kept)
         for place in np.flatnonzero(~complete).tolist():
-            name, known = names[place], values[place][~np.isnan(values[place])]
+            name = names[place]
+            known = values[place][~np.isnan(values[place])]
             if np.isinf(known).any():
                 numbers_of(frame[name])
             fitted |= _numbers([name], known[None], len(frame) - len(known), (), kept)
@@ -111,7 +112,8 @@ def _compute_medians(values: FloatArray, some: FloatArray) -> FloatArray:
     >>> _compute_medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
     array([2.5])
     """
-    count, size = values.shape[1], some.shape[1]
+    count = values.shape[1]
+    size = some.shape[1]
     middle = np.array([(count - 1) // 2, count // 2])
     if size == count:
         return some[:, middle].mean(axis=1)
@@ -120,16 +122,19 @@ def _compute_medians(values: FloatArray, some: FloatArray) -> FloatArray:
         values, some[:, [size * 48 // 100, size * 52 // 100]], strict=True
     ):
         below = line < low
-        near, places = line.compress(below != (line <= high)), middle - np.count_nonzero(below)
+        near = line.compress(below != (line <= high))
+        places = middle - np.count_nonzero(below)
         if places[0] < 0 or places[1] >= len(near):
-            near, places = line, middle
+            near = line
+            places = middle
         found.append(np.partition(near, places)[places].mean())
     return np.array(found)
 
 
 def _fit_text_column(column: Column, kept: bool) -> Fitted:
     """Fit the preprocessing rule of a text or Boolean column."""
-    name, missing = str(column.name), int(column.isna().sum())
+    name = str(column.name)
+    missing = int(column.isna().sum())
     values = sorted(texts_of(column.drop_duplicates().dropna()).unique())
     if not values:
         return "empty"

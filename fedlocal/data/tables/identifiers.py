@@ -103,7 +103,8 @@ def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
 
 def _records(column: Column) -> int:
     """Return the number of distinct identifiers; 0 for fractions, or for too few values."""
-    values, name = column.dropna().drop_duplicates(), str(column.name)
+    values = column.dropna().drop_duplicates()
+    name = str(column.name)
     if column.dtype.kind == "f" and (values % 1).any():
         return 0
     if len(values) > PLACES or len(values) <= 2:

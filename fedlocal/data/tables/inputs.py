@@ -175,7 +175,8 @@ def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, N
     texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
     fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T
-    first, step = min(numbers), max(BLOCK // len(numbers), 256)
+    first = min(numbers)
+    step = max(BLOCK // len(numbers), 256)
     together = max(numbers) - first < len(numbers)
     places = slice(first, first + len(numbers)) if together else [*numbers]
     for start in range(0, len(frame), step):

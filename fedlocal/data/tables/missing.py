@@ -58,7 +58,9 @@ def mask_missing_codes(
         columns: Columns in which the codes apply.
         texts: Columns that stay text; other columns become numeric if only numbers remain.
     """
-    coded_by, changed, units = dict[str, set[Any]](), {}, {**sheet.units}
+    coded_by = dict[str, set[Any]]()
+    changed = {}
+    units = {**sheet.units}
     for pattern, value in (code.split(":", 1) for code in codes):
         for name in meant(columns, pattern):
             coded_by.setdefault(name, set()).add(parse_cell(value))
@@ -107,9 +109,11 @@ def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
 
 def _screen_for_codes(block: FloatArray, ends: FloatArray) -> FloatArray:
     """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap."""
-    some, (low, high) = sample_evenly(block), ends.T[:, :, None]
+    some = sample_evenly(block)
+    low, high = ends.T[:, :, None]
     inner = np.where((some > low) & (some < high), some, np.nan)
-    first, last = np.fmin.reduce(inner, axis=1), np.fmax.reduce(inner, axis=1)
+    first = np.fmin.reduce(inner, axis=1)
+    last = np.fmax.reduce(inner, axis=1)
     gaps = np.maximum(first - ends[:, 0], ends[:, 1] - last)
     repeated = ((some == low).sum(axis=1) > 1) | ((some == high).sum(axis=1) > 1)
     return np.isin(ends, CODES).any(axis=1) | (repeated & (gaps > (last - first) / 20))
@@ -127,7 +131,8 @@ def _find_suspect_codes(values: FloatArray, ends: FloatArray) -> Iterator[tuple[
         different = len(np.unique(rest))
         if different < 2:
             continue
-        gap, width = max(rest[0] - end, end - rest[-1]), rest[-1] - rest[0]
+        gap = max(rest[0] - end, end - rest[-1])
+        width = rest[-1] - rest[0]
         half = rest[-1 - len(rest) // 4] - rest[len(rest) // 4]
         count = int(np.count_nonzero(values == end))
         if coded:

@@ -15,10 +15,15 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.escaping import csv_cell
 
 # Maximum numbers of individually printed clients, and of printed lines per kind.
-EACH, LINES = 10, 12
+EACH = 10
+LINES = 12
 # Kinds of lines: a number of rows or groups, those of a class, a sum, and cells without a value.
-COUNT, CLASS, SUM, MISSING = "count", "class", "sum", "missing"
-ROWS, GROUPS = (COUNT, "rows"), "groups by "
+COUNT = "count"
+CLASS = "class"
+SUM = "sum"
+MISSING = "missing"
+ROWS = (COUNT, "rows")
+GROUPS = "groups by "
 # A number for all rows and one for each client, by the kind and the name of its line.
 Counts = dict[tuple[str, str], NDArray[Any]]
 
@@ -45,13 +50,15 @@ class Overview(NamedTuple):
 
     def _values(self) -> dict[tuple[str, str], FloatArray]:
         """Return the lines in their order, with means for sums and shares for missing cells."""
-        rows, order = self._rows, (COUNT, CLASS, SUM, MISSING)
+        rows = self._rows
+        order = (COUNT, CLASS, SUM, MISSING)
         keys = sorted(self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS)))
         return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
 
     def to_csv(self) -> str:
         """Return a line for all rows and one for each client."""
-        values, text = self._values(), io.StringIO()
+        values = self._values()
+        text = io.StringIO()
         lines = zip(["all", *self.names], np.transpose([*values.values()]).tolist(), strict=True)
         writer = csv.writer(text, lineterminator="\n")
         writer.writerow(["client", *(csv_cell(name) for _, name in values)])
@@ -63,7 +70,8 @@ class Overview(NamedTuple):
 
     def lines(self, each: bool = True) -> list[str]:
         """Return the table to print, for all rows and for `each` client or their extremes."""
-        values, names = self._values(), self.names if each else ()
+        values = self._values()
+        names = self.names if each else ()
         heads = ["all", *names] if len(names) <= EACH else ["all", "least", "most"]
         table = [[f"{len(names)} clients" if len(names) > EACH else "", *heads]]
         for kind in (COUNT, CLASS, SUM, MISSING):
@@ -117,7 +125,8 @@ def counted(
     """Return the statistics of some parts of a frame, each given by its row positions."""
     import pandas as pd
 
-    rows, ids = np.concatenate(parts), np.repeat(np.arange(len(parts)), [*map(len, parts)])
+    rows = np.concatenate(parts)
+    ids = np.repeat(np.arange(len(parts)), [*map(len, parts)])
 
     def sums(values: Frame) -> NDArray[Any]:
         return np.bincount(ids, np.asarray(values, np.float64)[rows], len(parts))

@@ -160,7 +160,8 @@ class Preparation:
 
     def lines(self) -> list[str]:
         """Return log lines on the target, the inputs, and what was left out, filled or encoded."""
-        target, numbers = self.target, [c for c in self.columns if isinstance(c, Number)]
+        target = self.target
+        numbers = [c for c in self.columns if isinstance(c, Number)]
         if target.classes is not None:
             kind = f"one of {len(target.classes)} classes ({listed(target.classes)})"
         elif target.scale == 1:
@@ -170,7 +171,8 @@ class Preparation:
                 f"a number, standardized for the loss as (value - {target.mean:.6g}) /"
                 f" {target.scale:.6g}"
             )
-        size, count = len(self.feature_names), len(self.columns)
+        size = len(self.feature_names)
+        count = len(self.columns)
         inputs = f"{size} input{'s' if size > 1 else ''}"
         if size != count:
             inputs += f" from {count} column{'s' if count > 1 else ''}"

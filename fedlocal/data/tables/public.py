@@ -87,7 +87,8 @@ class Public:
             ValueError: The file names a column that the table lacks, or none that is an input.
         """
         found: dict[str, Kind] = {}
-        present, may_be_input = dict.fromkeys(names), {*free}
+        present = dict.fromkeys(names)
+        may_be_input = {*free}
         named = {column.name for column in self.columns}
         unstated = [name for name in present if name not in named]
         for column in self.columns:
@@ -122,7 +123,8 @@ class Public:
         Raises:
             ValueError: An unknown class, text where the file states numbers, or another unit.
         """
-        frame, units = rows.frame, {k: v for each in rows.sheets for k, v in each.units.items()}
+        frame = rows.frame
+        units = {k: v for each in rows.sheets for k, v in each.units.items()}
         whole = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
             with locate_cell_errors(rows.sheets):

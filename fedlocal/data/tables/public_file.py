@@ -41,13 +41,15 @@ def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") 
         FileNotFoundError: No such file.
         ValueError: Invalid content; the message names the key and the fix.
     """
-    name, content = "preparation", given
+    name = "preparation"
+    content = given
     if isinstance(given, str) and given.lstrip().startswith("{"):
         with explain_parse_errors(Path("dataset.preparation"), "JSON"):
             content = json.loads(given)
     elif not isinstance(given, Mapping):
         path = Path(given).expanduser()
-        name, written = str(path), read_text(path)
+        name = str(path)
+        written = read_text(path)
         with explain_parse_errors(path, "JSON"):
             content = json.loads(written, object_pairs_hook=_of_different_keys)
     if not isinstance(content, Mapping) or not content.get("columns"):
@@ -153,7 +155,8 @@ def _target(name: str, given: Any, task: str) -> Target:
 def _parse_numeric_rule(
     place: str, name: str, spec: Mapping[str, Any], advice: str
 ) -> Range | Number:
-    keys, stated = {*spec} - {"fill", "unit"}, [spec[key] for key in spec if key != "unit"]
+    keys = {*spec} - {"fill", "unit"}
+    stated = [spec[key] for key in spec if key != "unit"]
     if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(stated):
         raise ValueError(f"{place}: cannot read {json.dumps(dict(spec))}; {advice}")
     if keys == {"mean", "scale"}:
@@ -161,7 +164,8 @@ def _parse_numeric_rule(
             raise ValueError(f"{place}: scale must be above 0, got {spec['scale']}")
         fill = spec.get("fill", spec["mean"])
         return Number(name, float(fill), float(spec["mean"]), float(spec["scale"]))
-    low, high = float(spec["low"]), float(spec["high"])
+    low = float(spec["low"])
+    high = float(spec["high"])
     fill = float(spec.get("fill", (low + high) / 2))
     if not low < high or not low <= fill <= high:
         raise ValueError(

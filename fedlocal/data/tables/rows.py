@@ -119,7 +119,8 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
     Raises:
         ValueError: No such column, or files with different columns or units.
     """
-    sheets, columns = [], dict.fromkeys(name for name in roles.inputs or () if "*" not in name)
+    sheets = []
+    columns = dict.fromkeys(name for name in roles.inputs or () if "*" not in name)
     present = dict[str, None]()
     for sheet in read(roles):
         sheets.append(match_column_case(sheet, columns | present))
@@ -226,7 +227,8 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
     Raises:
         ValueError: Files have different units.
     """
-    used, roles = dict.fromkeys([*inputs, rows.target]), rows.roles
+    used = dict.fromkeys([*inputs, rows.target])
+    roles = rows.roles
     units = resolve_column_units(rows.sheets, used)
     for sheet in rows.sheets:
         warn_of_non_numeric(

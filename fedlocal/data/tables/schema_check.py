@@ -30,7 +30,9 @@ def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
         ValueError: Only one of the table and the training data states a column's unit, and their
             numbers are far apart.
     """
-    lines, ranges, frame = [], dict[str, str](), sheet.frame
+    lines = []
+    ranges = dict[str, str]()
+    frame = sheet.frame
     for place, column in enumerate(made.columns):
         name = column.name
         if isinstance(column, Category) and (cells := column.unknown(frame[name])):
@@ -52,7 +54,8 @@ def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
     """Return the ranges of a table's numbers and of the training examples if they are disjoint."""
-    values, here = numbers_of(sheet.frame[column.name]), str(sheet.path)
+    values = numbers_of(sheet.frame[column.name])
+    here = str(sheet.path)
     spans = {TRAINED: column.usual, here: compute_typical_range(values)}
     if spans[here] is not None:
         resolve_unit(

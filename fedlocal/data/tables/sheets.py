@@ -101,7 +101,8 @@ def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> d
     Raises:
         ValueError: Another file has another unit; or no unit, and numbers of a different magnitude.
     """
-    units, stated = dict[str, str](), {name for sheet in sheets for name in sheet.units}
+    units = dict[str, str]()
+    stated = {name for sheet in sheets for name in sheet.units}
     for name in [name for name in columns if name in stated]:
         cells = {str(sheet.path): (sheet, sheet.frame[name]) for sheet in sheets}
         cells = {
@@ -120,7 +121,8 @@ def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> d
 
 def describe_duplicate_files(sheets: Sequence[Sheet]) -> list[str]:
     """Return a warning for each file that has the same table as an earlier file."""
-    seen, lines = dict[str, Sheet](), []
+    seen = dict[str, Sheet]()
+    lines = []
     for sheet in sheets if len(sheets) > 1 else ():
         first = seen.setdefault(repr([len(sheet.frame), sheet.frame.iloc[:1, :20].values]), sheet)
         if first is not sheet and first.frame.equals(sheet.frame):
@@ -162,7 +164,8 @@ def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
 
 def frame_to_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
     """Wrap a user's data frame as a `Sheet`; its `numbers` columns may be text with a unit."""
-    frame, wanted = frame.rename(columns=str), {name.casefold() for name in numbers}
+    frame = frame.rename(columns=str)
+    wanted = {name.casefold() for name in numbers}
     texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
     read = {
         name: parse_text_column(frame[name], ".") for name in texts if name.casefold() in wanted

@@ -58,7 +58,8 @@ class Source:
 
     def rows(self) -> Rows:
         """Read the examples."""
-        roles, known = self.roles, self.public or self.stored
+        roles = self.roles
+        known = self.public or self.stored
         if known is not None:
             goal = known.target if self.public is None else self.public.target_for(roles.target)
             assert goal is not None
@@ -78,7 +79,8 @@ class Source:
 
     def _owned_sheets(self, roles: Roles) -> list[Sheet]:
         """Read the training files; a run that resumes keeps the clients that it began with."""
-        sheets, has_column = self._sheets(self.path, roles), roles.client is not None
+        sheets = self._sheets(self.path, roles)
+        has_column = roles.client is not None
         if self.stored is None:
             return group_files_by_client(sheets) if self.joins_files and not has_column else sheets
         layouts = self.stored.layouts
@@ -133,8 +135,10 @@ class Source:
 
     def tests(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
         """Read test examples with the same columns; the draft records how they were read."""
-        rows, known = draft.rows, draft.known
-        roles, needed = rows.roles, [each.name for each in known.columns] or rows.inputs
+        rows = draft.rows
+        known = draft.known
+        roles = rows.roles
+        needed = [each.name for each in known.columns] or rows.inputs
         needed = [*needed, rows.target]
         others = [str(name) for name in (roles.client, roles.group) if name is not None]
         sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *others[:1]]), TEST)

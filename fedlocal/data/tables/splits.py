@@ -45,7 +45,9 @@ def encode_group_column(column: Column) -> IntArray:
 
 def build_split_constraints(rows: Rows) -> Ties | None:
     """Return the group and the time of each example; None if the user has named neither."""
-    group, date, frame = rows.roles.group, rows.roles.split_by, rows.frame
+    group = rows.roles.group
+    date = rows.roles.split_by
+    frame = rows.frame
     if group is None and date is None:
         return None
     groups = np.arange(len(frame)) if group is None else encode_group_column(frame[group])
@@ -105,10 +107,8 @@ def split_by_date(
     cut = ties.cut(fraction)
     if start is not None:
         cut = parse_split_time(start, parse_time_column(rows.sheets, column.name)[1])
-    train, test = (
-        np.flatnonzero(ties.times < cut),
-        np.flatnonzero(ties.begins()[ties.groups] >= cut),
-    )
+    train = np.flatnonzero(ties.times < cut)
+    test = np.flatnonzero(ties.begins()[ties.groups] >= cut)
 
     def span(some: IntArray) -> str:
         assert ties.times is not None

@@ -116,9 +116,11 @@ def read_table(
     rows = source.rows()
     draft = source.with_target(source.draft(rows), rows.frame[rows.target])
     source.say_lost(rows)
-    made, ties = draft.fitted(rows.frame, scaled=False), build_split_constraints(rows)
+    made = draft.fitted(rows.frame, scaled=False)
+    ties = build_split_constraints(rows)
     with locate_cell_errors(rows.sheets):
-        x, y = made.encoded(rows.frame), made.target.encode(rows.frame[rows.target])
+        x = made.encoded(rows.frame)
+        y = made.target.encode(rows.frame[rows.target])
     return Table(x, y, made, rows.owners, rows.names, None if ties is None else ties.groups)
 
 
@@ -208,7 +210,8 @@ def csv(
         None if stored is None else read_preparation(Path(stored)),
         joins_files=reading > 1,
     )
-    draft, tests = source.draft(source.rows()), None
+    draft = source.draft(source.rows())
+    tests = None
     if test is not None:
         draft, tests = source.tests(Path(test).expanduser(), draft)
     rows = draft.rows
@@ -218,7 +221,8 @@ def csv(
     y = _targets(goal, rows)
     ties = build_split_constraints(rows)
     if tests is not None:
-        train, tested = np.arange(len(y)), np.arange(len(tests.frame))
+        train = np.arange(len(y))
+        tested = np.arange(len(tests.frame))
     elif ties is not None and ties.times is not None:
         train, tested = split_by_date(rows, ties, test_fraction, test_from)
         kept = np.isin(np.arange(len(y)), np.r_[train, tested])

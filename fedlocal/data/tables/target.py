@@ -108,7 +108,8 @@ def fit_target(column: Column, task: str) -> Target:
     """
     if task not in TASKS:
         raise ValueError(f"task must be one of {', '.join(TASKS)}, got {task!r}")
-    name, different = str(column.name), column.drop_duplicates()
+    name = str(column.name)
+    different = column.drop_duplicates()
     if len(different) < 2:
         raise ValueError(
             f"the target {name} has one value in all examples; target=COLUMN selects another column"

@@ -70,19 +70,23 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
 
     Cells of one column may have different units. It stays text unless all become one.
     """
-    rules, changed, units = dict[str, list[Conversion]](), {}, {**sheet.units}
+    rules = dict[str, list[Conversion]]()
+    changed = {}
+    units = {**sheet.units}
     for rule in map(parse_conversion, conversions):
         for name in meant(columns, rule.columns):
             rules.setdefault(name, []).append(rule)
     for name, own in rules.items():
         column = sheet.frame[name]
         parts = _group_by_unit(column, units.get(name, ""), sheet.layout.get("decimal"))
-        values, reached = np.full(len(column), np.nan), list[str]()
+        values = np.full(len(column), np.nan)
+        reached = list[str]()
         for unit, (rows, numbers) in parts.items():
             left = [*own]
             while rule := next((rule for rule in left if same(rule.source, unit)), None):
                 left.remove(rule)
-                numbers, unit = rule.factor * numbers + rule.shift, rule.unit
+                numbers = rule.factor * numbers + rule.shift
+                unit = rule.unit
             values[rows] = numbers
             reached.append(unit)
         if reached and all(same(unit, reached[0]) for unit in reached):

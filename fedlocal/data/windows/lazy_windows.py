@@ -67,7 +67,8 @@ class LazyWindows(TensorWithoutMemory):
     def __torch_dispatch__(  # pyright: ignore[reportIncompatibleMethodOverride]
         cls, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        kwargs, first = kwargs or {}, args[0] if args else None
+        kwargs = kwargs or {}
+        first = args[0] if args else None
         if (result := in_simpler_operations(func, args, kwargs)) is not NotImplemented:
             return result
         if isinstance(first, cls) and torch.Tag.inplace_view in func.tags:
@@ -88,7 +89,8 @@ class LazyWindows(TensorWithoutMemory):
 
     def _without_loading(self, func: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return the result of an operation on this tensor if it has a shortcut."""
-        table, columns = self._table, self._columns()
+        table = self._table
+        columns = self._columns()
         if is_view(func) and func is not aten.view.dtype:
             views = func(self._laid_over(_empty(table)), *args, **kwargs)
             if isinstance(views, Tensor):
@@ -118,7 +120,8 @@ class LazyWindows(TensorWithoutMemory):
 
     def _columns(self) -> range | None:
         """Return the source's columns if this view has all rows of a table that is not loaded."""
-        table, first = self._table, int(self.storage_offset())
+        table = self._table
+        first = int(self.storage_offset())
         has_all_rows = self.stride() == (table.width, 1) and len(self) == len(table.source)
         if table.loaded is not None or not has_all_rows or first + self.shape[1] > table.width:
             return None
@@ -126,7 +129,8 @@ class LazyWindows(TensorWithoutMemory):
 
     def _rows(self) -> range:
         """Return the rows of the table that this view spans."""
-        first, width = int(self.storage_offset()), self._table.width
+        first = int(self.storage_offset())
+        width = self._table.width
         extent = sum((n - 1) * step for n, step in zip(self.shape, self.stride(), strict=True))
         return range(first // width, (first + extent) // width + 1) if self.numel() else range(0)
 
@@ -154,7 +158,8 @@ class LazyWindows(TensorWithoutMemory):
 
     def numpy(self, *, force: bool = False) -> NDArray[Any]:
         """Return the values; those of a part of the rows are a copy, and so are read-only."""
-        is_copied, array = self._is_copied(), self._values().numpy(force=force)
+        is_copied = self._is_copied()
+        array = self._values().numpy(force=force)
         if is_copied:
             array.flags.writeable = False
         return array
@@ -220,7 +225,8 @@ def append_copies(values: Tensor, rows: Rows, labels: Tensor | None = None) -> T
     """
     if not isinstance(values, LazyWindows) or not (columns := values._columns()):
         return torch.cat([values, values[rows] if labels is None else labels[values[rows]]])
-    source, table = values._table.source, None if labels is None else labels.numpy(force=True)
+    source = values._table.source
+    table = None if labels is None else labels.numpy(force=True)
     both = WithCopies(source.spans, source.context, original=source, copied=rows, labels=table)
     return LazyWindows._of(WindowTable(both, columns, values.device))
 
@@ -236,7 +242,8 @@ def append_changed_rows(values: Tensor, rows: Rows, changed: Tensor) -> Tensor:
     is_alike = changed.dtype == values.dtype and changed.shape == (len(rows), *values.shape[1:])
     if not is_alike or not isinstance(values, LazyWindows) or not (columns := values._columns()):
         return torch.cat([values, changed])
-    source, stored = values._table.source, changed.numpy(force=True)
+    source = values._table.source
+    stored = changed.numpy(force=True)
     both = WithCopies(
         source.spans, source.context, original=source, copied=rows, stored=stored, first=columns[0]
     )

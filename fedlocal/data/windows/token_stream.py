@@ -20,7 +20,8 @@ Tokens = NDArray[np.integer[Any]]
 # Number of tokens that a pass reads at a time.
 BLOCK = 1 << 18
 # Resolution of file times in seconds: usually, and where a file system keeps whole seconds.
-_TICK, _COARSE_TICK = 0.02, 2.0
+_TICK = 0.02
+_COARSE_TICK = 2.0
 
 
 class Stamp(NamedTuple):
@@ -63,7 +64,9 @@ class TokenStream:
 
     def _scanned(self) -> Scan:
         """Compute the digest and each block's token range in one pass."""
-        digest, lows, highs = hashlib.sha256(self.tokens.dtype.str.encode()), [], []
+        digest = hashlib.sha256(self.tokens.dtype.str.encode())
+        lows = []
+        highs = []
         for start in range(0, len(self.tokens), BLOCK):
             block = self.tokens[start : start + BLOCK]
             self.check_unchanged()
@@ -76,7 +79,8 @@ class TokenStream:
 
     def extremes(self, start: int, stop: int) -> tuple[int, int]:
         """Return the smallest and the largest of tokens[start:stop], reading two blocks at most."""
-        first, last = -(-start // BLOCK), stop // BLOCK
+        first = -(-start // BLOCK)
+        last = stop // BLOCK
         found = [*self.scan.lows[first:last], *self.scan.highs[first:last]]
         self.check_unchanged()
         for edge in (start, min(first * BLOCK, stop)), (max(last * BLOCK, start), stop):
@@ -100,7 +104,8 @@ class MappedStream(TokenStream):
         """Wrap the first `most` mapped tokens; `stamp` was taken before the file was mapped."""
         super().__init__(np.asarray(mapped)[:most])
         self._map: Any = mapped.base
-        self._path, self._stamp = path, stamp
+        self._path = path
+        self._stamp = stamp
         self._layout = f"{mapped.dtype.str} from byte {mapped.offset}"
 
     def _scanned(self) -> Scan:
@@ -111,7 +116,8 @@ class MappedStream(TokenStream):
     def check_unchanged(self) -> None:
         """Raise FileRefused if the file was written to; a map outlives deletion and renaming."""
         try:
-            now, before = Stamp.of(self._path), self._stamp
+            now = Stamp.of(self._path)
+            before = self._stamp
         except FileNotFoundError:
             return
         if now.inode == before.inode and (now.size, now.modified) != (before.size, before.modified):

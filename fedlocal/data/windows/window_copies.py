@@ -33,7 +33,8 @@ class WithCopies(WindowSource):
         return len(self.original) + len(self.copied) if self.chosen is None else len(self.chosen)
 
     def read(self, rows: IntArray, columns: range) -> IntArray:
-        originals, count = self.windows_of(rows).astype("i8"), len(self.original)
+        originals = self.windows_of(rows).astype("i8")
+        count = len(self.original)
         is_copy = originals >= count
         copies = originals[is_copy] - count
         originals[is_copy] = self.copied[copies]

@@ -51,7 +51,8 @@ class WindowSource:
 
     @cached_property
     def _views(self) -> list[Tokens]:
-        width, step = self.context + 1, self.context
+        width = self.context + 1
+        step = self.context
         return [sliding_window_view(span.tokens, width)[::step] for span in self.spans]
 
     @cached_property

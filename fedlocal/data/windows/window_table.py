@@ -31,7 +31,9 @@ class WindowTable:
     """
 
     def __init__(self, source: WindowSource, columns: range, device: torch.device) -> None:
-        self.source, self.columns, self.device = source, columns, device
+        self.source = source
+        self.columns = columns
+        self.device = device
         self.width = len(columns)
         self.loaded: Tensor | None = None
         self._has_warned = False
@@ -50,7 +52,8 @@ class WindowTable:
         if self.loaded is not None:
             first = columns.start - self.columns.start
             return self.loaded.narrow(1, first, len(columns))[rows]
-        flat, total = rows.numpy(force=True).reshape(-1), len(self.source)
+        flat = rows.numpy(force=True).reshape(-1)
+        total = len(self.source)
         if len(outside := flat[(flat < -total) | (flat >= total)]):
             raise IndexError(
                 f"index {outside[0]} is out of bounds for dimension 0 with size {total}"
@@ -84,7 +87,8 @@ class WindowTable:
 
     def _check_memory(self, rows: int) -> None:
         """Warn of a large read, and refuse one that takes more than half of the free memory."""
-        needed, source = 8 * rows * self.width, self.source
+        needed = 8 * rows * self.width
+        source = self.source
         if needed <= _LARGE_READ:
             return
         if needed > (free := free_memory()) / 2:

@@ -26,10 +26,8 @@ def check_data_needs(sim: AnySimulation, client: int) -> None:
 
 
 def _check_buffers(sim: Simulation) -> None:
-    found, assumed = (
-        sim.objective.layout.buffers.names,
-        list_running_statistics(sim.objective.model),
-    )
+    found = sim.objective.layout.buffers.names
+    assumed = list_running_statistics(sim.objective.model)
     if sim.origin.is_structured and {*found} != {*assumed}:
         raise Refused(
             "with dataset.structured=true, training must change the running statistics of all"

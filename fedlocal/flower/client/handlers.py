@@ -181,13 +181,17 @@ def _reply(
     split: SiteSplit | None,
 ) -> RecordDict:
     """Handle a message and return the reply; `node_request.kept` is updated in place."""
-    content, kept = node_request.content, node_request.kept
+    content = node_request.content
+    kept = node_request.kept
     masker = load_run_masker(node, node_request, site)
-    history, rows, version = None, 0, 0
+    history = None
+    rows = 0
+    version = 0
     outline = node.outline
     report = partial(_log, site)
     if node.data_digest:
-        history, rows = _load_history(node, node_request), _held(node.sim, node_request.partition)
+        history = _load_history(node, node_request)
+        rows = _held(node.sim, node_request.partition)
         if split is not None and node_request.kind == "query":
             status = split.greet(node_request, node.data_digest, not history.is_empty, report)
             outline = add_split_status(outline, status)

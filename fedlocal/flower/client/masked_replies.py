@@ -62,7 +62,8 @@ def load_run_masker(node: Node | MethodNode, request: NodeRequest, site: OwnSite
             "the run would send its scores unmasked, which its rule allow.scores forbids; give"
             " evaluate.clients=false, or set scores = true under [allow] in its node.toml"
         )
-    run, (first, lost) = read_token(request.content), read_continuation(request.content)
+    run = read_token(request.content)
+    first, lost = read_continuation(request.content)
     remaining = [name for partition, name in enumerate(first) if partition not in lost]
     try:
         return load_masker(site.keys, request.partition, request.num_partitions, run, remaining)
@@ -118,7 +119,8 @@ def accept_sum_request(
         Refused: The request is not for a sum over all pinned sites and their clients.
         StaleError: The request is late or repeated, or the node has restarted since its offer.
     """
-    plan, kept = request.delivery.plan, message.kept
+    plan = request.delivery.plan
+    kept = message.kept
     if message.kind != "train" or not np.array_equal(plan.members, node.clients):
         raise Refused("it sends only masked sums of the updates or gradients of all its clients")
     _, lost = read_continuation(message.content)
@@ -140,7 +142,9 @@ def accept_sum_request(
 
 def check_weights(agreed: AgreedSum, request: TrainRequest, limits: Limits) -> None:
     """Raise Declined if the weights of a sum are known to expose single sites."""
-    sim, delivery, weights = agreed.node.sim, request.delivery, agreed.terms.weights
+    sim = agreed.node.sim
+    delivery = request.delivery
+    weights = agreed.terms.weights
     is_reset = is_optimizer_state_reset(sim.strategy) or (delivery.counted == FRESH).any()
     is_unequal = np.ptp(weights[OF_METHOD]) > 0
     if (
@@ -166,7 +170,9 @@ def begin_masked_round(
     Raises:
         Declined: Together with a sum over other sites, this one would reveal a lost site.
     """
-    node, roster, (first, lost) = agreed.node, agreed.masker.roster, read_continuation(content)
+    node = agreed.node
+    roster = agreed.masker.roster
+    first, lost = read_continuation(content)
     if lost and has_full_batch_client(node.sim, node.clients):
         raise Declined(FULL_BATCHES)
     last = record_round(home, node, request, roster, first or roster.keys, int(state.rounds.max()))

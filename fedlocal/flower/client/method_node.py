@@ -42,7 +42,8 @@ from fedlocal.runs.results.method_files import list_trained_names
 from fedlocal.utils.arrays import IntArray
 
 # Names of the records with the states, and with the token of their run.
-STATES, RUN = "method states", "method run"
+STATES = "method states"
+RUN = "method run"
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,9 +72,12 @@ class MethodNode(Responder):
     def _train(
         self, request: TrainRequest, records: RecordDict, positions: IntArray | None
     ) -> Response:
-        plan, index, payloads = request.delivery.plan, request.delivery.plan.round_index, []
+        plan = request.delivery.plan
+        index = request.delivery.plan.round_index
+        payloads = []
         steps = RoundSteps(index, plan.first_step, int(plan.steps.max(initial=1)))
-        states, losses = _read_states(records, request.run), []
+        states = _read_states(records, request.run)
+        losses = []
         for row, (client, counted, message, stored) in enumerate(self._open(request, states)):
             position = 0 if positions is None else int(positions[row])
             with self._report_errors():
@@ -90,7 +94,9 @@ class MethodNode(Responder):
 
     def _score(self, request: TrainRequest, records: RecordDict) -> Response:
         """Evaluate the request's model on each member, or else the member's personal model."""
-        number, payloads, own = request.delivery.plan.round_index, [], []
+        number = request.delivery.plan.round_index
+        payloads = []
+        own = []
         for client, _, model, stored in self._open(request, _read_states(records, request.run)):
             with self._report_errors():
                 scores = self._runner.score(
@@ -101,8 +107,11 @@ class MethodNode(Responder):
         return Response(write_answer(payloads), scores=own)
 
     def keep_models(self, task: SiteTask) -> None:
-        request, records, content = task.request, task.records, task.message.content
-        site, home = task.site.name, Path(task.site.folder)
+        request = task.request
+        records = task.records
+        content = task.message.content
+        site = task.site.name
+        home = Path(task.site.folder)
         members = self._open(request, _read_states(records, request.run))
         models = (self._load_model(client, model, stored) for client, _, model, stored in members)
         parts = ((model, list_trained_names(model), {}) for model in models)

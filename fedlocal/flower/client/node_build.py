@@ -226,7 +226,8 @@ def _node(
 
 def _outline_data(job: Job, client: int, data: str) -> str:
     """Return the facts about the node's data that the server cannot derive from the settings."""
-    clients, tests = job.simulation.clients, job.simulation.client_test
+    clients = job.simulation.clients
+    tests = job.simulation.client_test
     is_random_share = clients.ties is None and clients.sizes.sum() < len(clients.x)
     tested = None if tests is None or is_random_share else len(tests.rows[client])
     reading = job.images and job.images.reading

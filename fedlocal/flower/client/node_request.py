@@ -59,7 +59,8 @@ def read_site_settings(context: Context) -> OwnSite:
 
 def node_request(kind: str, message: Message, context: Context) -> NodeRequest:
     """Return the request of a message to this node; raise Refused if the run lacks its site."""
-    own, (partition, num_partitions) = context.node_config, _resolve_partition(message, context)
+    own = context.node_config
+    partition, num_partitions = _resolve_partition(message, context)
     return NodeRequest(
         kind=kind,
         content=message.content,
@@ -81,7 +82,8 @@ def read_continuation(content: RecordDict) -> tuple[list[str], list[int]]:
 
 def _resolve_partition(message: Message, context: Context) -> tuple[int, int]:
     """Return the node's partition id and the number of partitions."""
-    own, sites = context.node_config, str(context.run_config.get("sites", "")).split()
+    own = context.node_config
+    sites = str(context.run_config.get("sites", "")).split()
     first, lost = read_continuation(message.content)
     sites = ["" if partition in lost else name for partition, name in enumerate(first)] or sites
     if not (own.get("server-assigns") and sites):

@@ -83,13 +83,19 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
     if node.clients.tolist() != [client]:
         raise Declined("each site is one client, so K must be the number of sites")
     sim = node.sim
-    account, objective, seeded = sim.account, sim.objective, sim.objective.private
+    account = sim.account
+    objective = sim.objective
+    seeded = sim.objective.private
     assert isinstance(account, SiteAccount) and seeded is not None
-    site, reader, rows = account.calibrate(client), objective.reader, sim.clients.examples(client)
+    site = account.calibrate(client)
+    reader = objective.reader
+    rows = sim.clients.examples(client)
     left = None if table is None else read_budget(limits)
     if table is not None:
-        x, y = place_like(table.x_train, sim.start, "x"), place_like(table.y_train, sim.start, "y")
-        reader, rows = replace(reader, x=x, y=y), np.arange(len(y))
+        x = place_like(table.x_train, sim.start, "x")
+        y = place_like(table.y_train, sim.start, "y")
+        reader = replace(reader, x=x, y=y)
+        rows = np.arange(len(y))
     private = SiteGradients(
         *(seeded.clip, site.noise, seeded.has_float64),
         rate=site.rate,
@@ -106,7 +112,8 @@ def increase_site_noise(node: Node, content: RecordDict, limits: Limits) -> Node
     private = get_site_gradients(node)
     if private is None or NOISE not in content:
         return node
-    noise, sim = read_expected_noise(content).noise, node.sim
+    noise = read_expected_noise(content).noise
+    sim = node.sim
     is_calibrated = isinstance(sim.account, SiteAccount) and sim.account.calibration is not None
     if not (is_calibrated and private.noise < noise <= MOST_RAISE * private.noise):
         return node
@@ -131,7 +138,8 @@ def check_private_request(node: Node, request: TrainRequest, content: RecordDict
     """Raise Declined if a request to a DP-SGD node conflicts with the privacy accounting."""
     if (private := get_site_gradients(node)) is None:
         return
-    plan, expected = request.delivery.plan, read_expected_noise(content)
+    plan = request.delivery.plan
+    expected = read_expected_noise(content)
     if plan.gradients_only or (plan.scores and node.sim.client_test is None):
         raise Declined("it sends only the results of DP-SGD steps in this run")
     if plan.members.tolist() not in ([], [*node.clients]) or plan.steps.shape != plan.members.shape:
@@ -147,7 +155,8 @@ def charge_steps(
     node: Node, state: NodeState, request: TrainRequest, limits: Limits
 ) -> AbstractContextManager[None]:
     """Charge a request to the site's budget, if any; return the context in which it may train."""
-    private, steps = get_site_gradients(node), request.delivery.plan.steps
+    private = get_site_gradients(node)
+    steps = request.delivery.plan.steps
     if private is None or private.allowance is None or len(steps) == 0:
         return nullcontext()
     if steps[0] < 1:

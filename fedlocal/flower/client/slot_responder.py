@@ -52,7 +52,8 @@ class SlotResponder(Responder):
     node: Node
 
     def respond(self, task: SiteTask) -> Response:
-        content, plan = task.message.content, task.request.delivery.plan
+        content = task.message.content
+        plan = task.request.delivery.plan
         node = self._apply_restart(content)
         if is_training := not (plan.scores or task.message.kind == "evaluate"):
             check_requested_values(node.sim, plan, task.limits)
@@ -64,7 +65,8 @@ class SlotResponder(Responder):
         return response
 
     def keep_models(self, task: SiteTask) -> None:
-        content, site = task.message.content, task.site
+        content = task.message.content
+        site = task.site
         node = self._apply_restart(content)
         state = _read_stored_state(node, task.records, task.request.run)
         keep_models(node, state, task.request, content, site.name, Path(site.folder))
@@ -76,7 +78,8 @@ class SlotResponder(Responder):
 
 def _compute_response(node: Node, task: SiteTask) -> Response:
     node_request, request, records, masker, site, limits = task
-    state, delivery = _read_stored_state(node, records, request.run), request.delivery
+    state = _read_stored_state(node, records, request.run)
+    delivery = request.delivery
     node = increase_site_noise(node, node_request.content, limits)
     check_private_request(node, request, node_request.content)
     if delivery.plan.scores:
@@ -109,7 +112,8 @@ def _compute_response(node: Node, task: SiteTask) -> Response:
 
 def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
     """Read a node's state; version 0.4 also stored optimizer state that every round resets."""
-    like, sim = node.init(), node.sim
+    like = node.init()
+    sim = node.sim
     stored = len(records.array_records.get("kept", ()))
     if stored <= len([*leaves((like.states, like.anchor))]) or not is_optimizer_state_reset(
         sim.strategy
@@ -122,7 +126,8 @@ def _read_stored_state(node: Node, records: RecordDict, run: str) -> NodeState:
 
 def _uploads(node: Node, train_request: TrainRequest, uploads: Upload | None) -> RecordDict:
     """Return the reply that contains each member's packed upload."""
-    plan, dtype = train_request.delivery.plan, node.sim.start.dtype
+    plan = train_request.delivery.plan
+    dtype = node.sim.start.dtype
     payloads = []
     for row, (client, steps) in enumerate(zip(plan.members, plan.steps, strict=True)):
         examples = sum(len(chunk) for chunk in node.sim.clients.chunks[client])

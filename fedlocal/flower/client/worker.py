@@ -26,7 +26,9 @@ from typing import Any, NamedTuple
 
 from fedlocal.utils.huge_pages import build_huge_pages_env
 
-SOCKET, KEY, LOG = "socket", "key", "log"
+SOCKET = "socket"
+KEY = "key"
+LOG = "log"
 LONGEST = 103  # bytes that every system takes as the address of a socket in the file system
 GONE = (FileNotFoundError, ConnectionError, EOFError)
 PROC = Path("/proc")

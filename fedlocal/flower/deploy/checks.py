@@ -86,7 +86,8 @@ def node_key(folder: Path) -> str:
 
 def partition(config: Mapping[str, Value]) -> str:
     """Check that the node's partition is one of the configured ones."""
-    index, number = config.get("partition-id"), config.get("num-partitions")
+    index = config.get("partition-id")
+    number = config.get("num-partitions")
     if not isinstance(index, int) or not isinstance(number, int) or not 0 <= index < number:
         raise ValueError(
             f"partition-id must be 0 to num-partitions - 1, got {index} of {number}; see node.toml"
@@ -153,7 +154,8 @@ def state(config: Mapping[str, Value]) -> str:
 
 def _check_validity(certificate: certificates.x509.Certificate, path: Path, way_out: str) -> str:
     """Return a certificate's expiry date; raise ValueError unless it is currently valid."""
-    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    begin = certificate.not_valid_before_utc
+    end = certificate.not_valid_after_utc
     if not begin <= datetime.now(UTC) <= end:
         raise ValueError(
             f"{path} is valid from {begin:%Y-%m-%d} to {end:%Y-%m-%d}, and today is"

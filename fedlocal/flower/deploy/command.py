@@ -73,7 +73,8 @@ def _init(options: argparse.Namespace) -> int:
     names = options.names or []
     count = len(names) or options.nodes
     folders.create_deployment(folder, options.host, count, options.port, options.days, names)
-    shown, first = visible(str(folder)), names[0] if names else "0"
+    shown = visible(str(folder))
+    first = names[0] if names else "0"
     if count is None:
         print(
             "each site runs\n    fedlocal-deploy request NAME\n"

@@ -63,7 +63,8 @@ def _describe_structured(held: Dataset) -> str:
 
 
 def _describe_data(held: Dataset, form: str = "") -> str:
-    y, preparation = held.y_train, held.preparation
+    y = held.y_train
+    preparation = held.preparation
     kind = f"regression targets {list(y.shape)}"
     if not y.is_floating_point():
         kind = f"classes {y.unique().tolist()}"

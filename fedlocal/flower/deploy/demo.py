@@ -37,7 +37,8 @@ _SETTINGS = (
     " evaluate.clients=true runtime.secure_aggregation=true"
 )
 _PREDICT = "import sys, fedlocal; print(fedlocal.predict(*sys.argv[1:]).head().to_string())"
-_STOPPING_SECONDS, _CLEANUP_SECONDS = 5.0, 30.0
+_STOPPING_SECONDS = 5.0
+_CLEANUP_SECONDS = 30.0
 
 
 def run_demo(options: Namespace) -> int:
@@ -66,9 +67,11 @@ def run_demo(options: Namespace) -> int:
 
 def write_table(folder: Path, site: str) -> str:
     """Write 300 synthetic patients, whose mean age depends on the site; return the file's name."""
-    random, lines = Random(site), ["age,pressure,smoker,outcome\n"]
+    random = Random(site)
+    lines = ["age,pressure,smoker,outcome\n"]
     for _ in range(300):
-        age, pressure = random.gauss(48 + 7 * SITES.index(site), 9), random.gauss(130, 15)
+        age = random.gauss(48 + 7 * SITES.index(site), 9)
+        pressure = random.gauss(130, 15)
         smoker = random.choice(["yes", "no"])
         risk = (age - 60) / 10 + (pressure - 130) / 15 + (smoker == "yes") + random.gauss(0, 0.5)
         lines.append(f"{age:.0f},{pressure:.0f},{smoker},{'ill' if risk > 0 else 'healthy'}\n")
@@ -80,7 +83,9 @@ class Shell:
     """Prints shell commands and runs them in a folder; `open_shell` creates it."""
 
     def __init__(self, folder: Path, cleanup: ExitStack, signals: list[int]) -> None:
-        self.folder, self._cleanup, self._signals = folder, cleanup, signals
+        self.folder = folder
+        self._cleanup = cleanup
+        self._signals = signals
         self._services: dict[Path, processes.Running] = {}
 
     def run_command(self, command: str) -> None:

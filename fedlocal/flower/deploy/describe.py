@@ -90,7 +90,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def describe(options: argparse.Namespace) -> int:
     """Print the description as JSON, and a summary of its contents for the user."""
-    ours, handler = logging.getLogger("fedlocal"), _Lines()
+    ours = logging.getLogger("fedlocal")
+    handler = _Lines()
     ours.addHandler(handler)
     try:
         text, notes = _build_description(options)

@@ -96,7 +96,8 @@ def _check_superlink_files(folder: Path) -> list[Check]:
 def _node(folder: Path, insecure: bool) -> list[Check]:
     """Run the checks of a SuperNode's folder."""
     try:
-        settings, rules = load_node(folder), load_rules(folder)
+        settings = load_node(folder)
+        rules = load_rules(folder)
     except ValueError as error:
         return [Check("settings", False, str(error))]
     ca = None if insecure else folder / folders.CA

@@ -29,10 +29,13 @@ from fedlocal.flower.roster import NODE_KEY, ROSTER, check_names, load_roster
 from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.reading import read_toml
 
-CA, CA_KEY = "ca.crt", "ca.key"
-SERVER, SERVER_KEY = "server.crt", "server.key"
+CA = "ca.crt"
+CA_KEY = "ca.key"
+SERVER = "server.crt"
+SERVER_KEY = "server.key"
 LOOPBACK = {"localhost", "127.0.0.1", "::1"}
-SUPERLINK, NODES = "superlink", "nodes"
+SUPERLINK = "superlink"
+NODES = "nodes"
 GITIGNORE = ".gitignore"
 
 NODE_COMMENT = (

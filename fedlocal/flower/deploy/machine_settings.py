@@ -9,7 +9,8 @@ from pathlib import Path
 from fedlocal.flower.roster import ROSTER, Roster, load_private_key, load_roster
 from fedlocal.utils.reading import read_toml
 
-SUPERLINK_SETTINGS, NODE_SETTINGS = "superlink.toml", "node.toml"
+SUPERLINK_SETTINGS = "superlink.toml"
+NODE_SETTINGS = "node.toml"
 # The public request of a site that has made its own key.
 REQUEST = "request.json"
 Value = str | int | float | bool
@@ -17,7 +18,8 @@ Value = str | int | float | bool
 PATHS = ("data", "state", "classes", "columns", "worker", "site-folder")
 KEYS = ("partition-id", "num-partitions", "site-name", "server-assigns", *PATHS)
 # File name of a worker's socket, and the longest portable socket path in bytes.
-_SOCKET, _LONGEST = "socket", 103
+_SOCKET = "socket"
+_LONGEST = 103
 
 
 @dataclass(frozen=True)
@@ -55,10 +57,12 @@ def load_node(node: Path) -> NodeSettings:
     """
     file = node / NODE_SETTINGS
     table = read_toml(require_file(file))
-    superlink, config = table.get("superlink"), table.get("node-config")
+    superlink = table.get("superlink")
+    config = table.get("node-config")
     if (node / ROSTER).exists() and isinstance(config, dict):
         roster = load_roster(node / ROSTER)
-        superlink, config = superlink or roster.superlink, config | _locate_in_roster(roster, node)
+        superlink = superlink or roster.superlink
+        config = config | _locate_in_roster(roster, node)
     elif superlink is None and (node / REQUEST).exists():
         raise ValueError(
             f"{node} has pinned no roster; send {node / REQUEST} to the coordinator, and give the"
@@ -77,7 +81,8 @@ def load_node(node: Path) -> NodeSettings:
 
 def _locate_in_roster(roster: Roster, node: Path) -> dict[str, Value]:
     """Return a site's name, and its partition in runs for which the server assigns none."""
-    name, names = roster.name_of(load_private_key(node)), [*roster.keys]
+    name = roster.name_of(load_private_key(node))
+    names = [*roster.keys]
     partition = {"partition-id": names.index(name), "num-partitions": len(names)}
     return {"site-name": name, "server-assigns": True, **partition}
 

@@ -37,7 +37,8 @@ from fedlocal.utils.run_layout import STOP, SUMMARY
 from fedlocal.utils.secret_files import SECRET
 
 # Polling interval for the submissions, and timeout of `flwr run`, in seconds.
-PAUSE_SECONDS, START_SECONDS = 2.0, 300.0
+PAUSE_SECONDS = 2.0
+START_SECONDS = 300.0
 # Seconds for an attempt's ServerApp to start. Flower launches it again every 30 s, without end.
 LAUNCH_SECONDS = 70.0
 # A run fails after this many attempts without a completed round.
@@ -66,7 +67,8 @@ class Manager:
 
     def __init__(self, superlink: Path, api: ControlApi) -> None:
         """Manage the submissions in the SuperLink's folder."""
-        self._superlink, self._api = superlink.absolute(), api
+        self._superlink = superlink.absolute()
+        self._api = api
         self._has_recovered = False
         # The time by which each attempt that is still starting must have started, by its id.
         self._deadlines: dict[int, float] = {}
@@ -102,7 +104,8 @@ class Manager:
 
     def _watch(self, submission: Submission) -> None:
         """Record that an attempt has started or ended; give it up if it does not start."""
-        folder, run_id = Path(submission.folder), submission.run_id
+        folder = Path(submission.folder)
+        run_id = submission.run_id
         # A run that holds its folder is alive, and each request to Flower leaks some memory.
         is_alive = is_in_use(folder)
         if not is_alive and (run := self._run_of(submission)).end:

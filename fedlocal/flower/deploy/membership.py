@@ -37,7 +37,8 @@ from fedlocal.utils.atomic import write_atomically
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import explain_parse_errors, read_json, read_text
 
-REVOKED, ROSTERS = "revoked", "rosters"
+REVOKED = "revoked"
+ROSTERS = "rosters"
 
 
 def create_site(folder: Path, name: str) -> str:
@@ -74,7 +75,8 @@ def admit_sites(superlink: Path, requests: Sequence[Path]) -> Roster:
     Raises:
         ValueError: A request is invalid, its name or key is taken, or a run is active.
     """
-    keys, revoked = _keys(superlink), revoked_keys(superlink)
+    keys = _keys(superlink)
+    revoked = revoked_keys(superlink)
     for path in requests:
         name, key = _read_request(path)
         if certificates.ssh_as_pem(key.encode()) in revoked:

@@ -40,7 +40,8 @@ def _download_and_store(
         if (received := receive()) is None:
             return None
         message, tree = received
-        run, message_id = message.metadata.run_id, message.metadata.message_id
+        run = message.metadata.run_id
+        message_id = message.metadata.message_id
         objects = dict.fromkeys(part.object_id for part in iterate_object_tree(tree))
         try:
             contents.update(pull_objects([*objects], partial(pull_object, run)))

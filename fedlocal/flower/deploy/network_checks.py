@@ -14,7 +14,8 @@ from fedlocal.flower.deploy.machine_settings import address, require_file, split
 from fedlocal.flower.deploy.proxy import ABOUT, software
 
 # Flower refuses a signature of a node whose clock is 5 s ahead of the SuperLink's, or 305 s behind.
-AHEAD_SECONDS, BEHIND_SECONDS = 4.0, 300.0
+AHEAD_SECONDS = 4.0
+BEHIND_SECONDS = 300.0
 # Flower's programs reach these addresses without an HTTP proxy (`isolation.without_proxy`).
 _DIRECT = ("127.0.0.1", "::1")
 _PROXY_ADVICE = "correct HTTPS_PROXY, or add the SuperLink's host to NO_PROXY"
@@ -129,7 +130,8 @@ def _reach_proxy(proxy: str) -> str:
     """Connect to an HTTP proxy; return its address, without the user name and the password."""
     try:
         url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
-        host, number = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
+        host = url.hostname or ""
+        number = url.port or (443 if url.scheme == "https" else 80)
         with socket.create_connection((host, number), timeout=5):
             return address(host, number)
     except (OSError, ValueError) as error:

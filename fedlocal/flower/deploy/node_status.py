@@ -16,7 +16,8 @@ SHOWN = 10
 
 def read_node_status(node: Path) -> dict[str, Any]:
     """Return a node's state, its models and the end of its log, as JSON-serializable values."""
-    settings, events = load_node(node), []
+    settings = load_node(node)
+    events = []
     config = settings.node_config
     home = Path(str(config.get("site-folder") or node))
     with (

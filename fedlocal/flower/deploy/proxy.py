@@ -63,7 +63,8 @@ def proxy(app: App, is_open: bool) -> App:
 
 def _is_local_connection(scope: Scope) -> bool:
     """Return whether the connection came from this machine over loopback."""
-    client, server = scope.get("client"), scope.get("server")
+    client = scope.get("client")
+    server = scope.get("server")
     if not client or not server or client[0] != server[0]:
         return False
     # A port forwarder may give its callers the server's own address, but not loopback's.

@@ -38,7 +38,8 @@ _LOOPBACK = "127.0.0.1"
 # A SuperLink refuses nodes until their keys are registered, and after it was killed for a minute.
 # A refused node ends. So for this long the proxy answers "unavailable", and the node retries.
 STARTING_SECONDS = 75.0
-_ACTIVATE, _REFUSED = b"/v1/fleet/activate-node", 412
+_ACTIVATE = b"/v1/fleet/activate-node"
+_REFUSED = 412
 # A request for activation has a key of some 200 bytes. A longer one is not read into memory.
 _ACTIVATION_BYTES = 4096
 # A node also exits at an internal error of the SuperLink, such as a locked database. Up to this
@@ -126,7 +127,8 @@ def client(server: str, ca: str | None) -> httpx.AsyncClient:
 
 def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
     """Return an ASGI app that forwards HTTP requests to the server, and refuses anything else."""
-    started, errors = time.monotonic(), Counter[bytes]()
+    started = time.monotonic()
+    errors = Counter[bytes]()
     reconnections = Reconnections(superlink_folder)
 
     async def activate(request: httpx.Request) -> httpx.Response:
@@ -145,7 +147,8 @@ def forward(server: httpx.AsyncClient, superlink_folder: Path = Path()) -> App:
         if scope["type"] != "http":
             await send({"type": "websocket.close", "code": 1008})
             return
-        path, request = scope["raw_path"], _build_upstream_request(server, scope, receive)
+        path = scope["raw_path"]
+        request = _build_upstream_request(server, scope, receive)
         try:
             answer = activate if _is_activation(scope) else partial(server.send, stream=True)
             response = await answer(request)

@@ -33,7 +33,8 @@ def main() -> None:
 
 def _await_superlink(host: str, port: int) -> None:
     """Wait until the SuperLink listens, for as long as this process' parent lives."""
-    parent, end = os.getppid(), time.monotonic() + PATIENCE_SECONDS
+    parent = os.getppid()
+    end = time.monotonic() + PATIENCE_SECONDS
     while time.monotonic() < end and os.getppid() == parent:
         try:
             socket.create_connection((host, port)).close()
@@ -45,7 +46,8 @@ def _await_superlink(host: str, port: int) -> None:
 def _run(program: str, *arguments: str) -> tuple[bool, str]:
     """Run a command-line program in this process; return whether it failed, and its output."""
     sys.argv = [program, *arguments]
-    output, code = io.StringIO(), None
+    output = io.StringIO()
+    code = None
     with redirect_stdout(output), redirect_stderr(output):
         try:
             runpy.run_path(program, run_name="__main__")

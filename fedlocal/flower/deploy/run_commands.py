@@ -33,7 +33,8 @@ from fedlocal.utils.folder_lock import is_in_use
 from fedlocal.utils.run_layout import STOP
 
 # Polling interval for a submission, and time limit for a starting SuperLink, in seconds.
-PAUSE_SECONDS, STARTING_SECONDS = 0.5, 5.0
+PAUSE_SECONDS = 0.5
+STARTING_SECONDS = 5.0
 INTERRUPTED = 130
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 # Lines of Flower in a run's log that say nothing about the run.
@@ -148,7 +149,8 @@ def _submit(superlink: Path, submission: Submission, app: Path | None) -> None:
 
 def _followed(superlink: Path, folder: str, with_log: bool) -> Submission:
     """Wait until a run has ended, through restarts of the SuperLink; print how it has ended."""
-    run_log, said = _RunLog(ControlApi(superlink)), ""
+    run_log = _RunLog(ControlApi(superlink))
+    said = ""
     try:
         while True:
             if (submission := load_submission(superlink, folder)) is None:
@@ -185,7 +187,8 @@ class _RunLog:
     """
 
     def __init__(self, api: ControlApi) -> None:
-        self._api, self._times = api, dict[int, float]()
+        self._api = api
+        self._times = dict[int, float]()
         self._round: str | None = None
         self.last_error = ""
 

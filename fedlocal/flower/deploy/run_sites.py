@@ -46,11 +46,10 @@ def advise_on_roster(superlink: Path, submission: Submission) -> str:
     names = list_original_sites(superlink, Path(submission.folder))
     if not _is_secure(submission) or names == site_names(superlink):
         return ""
-    run, remaining = f"the secure run {submission.folder}", list_run_sites(superlink, submission)
-    revoked, file = (
-        [Site(x) for x in names if x not in remaining],
-        _find_roster(superlink, remaining),
-    )
+    run = f"the secure run {submission.folder}"
+    remaining = list_run_sites(superlink, submission)
+    revoked = [Site(x) for x in names if x not in remaining]
+    file = _find_roster(superlink, remaining)
     if revoked and (len(remaining) < FEWEST_SITES or file is None):
         raise SiteRevoked(
             f"{run} cannot continue after the revocation of {named(revoked)}: it needs a roster of"

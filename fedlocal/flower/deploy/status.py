@@ -92,7 +92,8 @@ def format_superlink_status(status: dict[str, Any]) -> Iterator[str]:
 def _run(submission: Submission) -> dict[str, Any]:
     """Return the status entry of one submitted run."""
     folder = Path(submission.folder)
-    metrics, origin = read_latest_metrics(folder), folder / ORIGIN
+    metrics = read_latest_metrics(folder)
+    origin = folder / ORIGIN
     sites = load_sites(folder) if submission.is_active else []
     return {
         "folder": submission.folder,

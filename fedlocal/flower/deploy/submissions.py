@@ -21,7 +21,8 @@ from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 from fedlocal.utils.secret_files import SECRET
 
-SUBMITTED, FILE = "submitted", "submission.json"
+SUBMITTED = "submitted"
+FILE = "submission.json"
 
 State = Literal["queued", "running", "finished", "stopped", "failed"]
 

@@ -17,7 +17,8 @@ PROJECT = "pyproject.toml"
 # Keys of the run configuration that the manager sets. They enter every app's hash.
 KEYS = ("overrides", "folder", "directory", "sites")
 # The files that Flower sends to the nodes, and its limit on their size.
-SUFFIXES, MOST_BYTES = (".py", ".json", ".yaml", ".yml", ".toml", ".md"), 10 << 20
+SUFFIXES = (".py", ".json", ".yaml", ".yml", ".toml", ".md")
+MOST_BYTES = 10 << 20
 # Files that mark a subfolder as no part of an app: an environment, a SuperLink's folder, a run.
 _OTHER = ("pyvenv.cfg", SUPERLINK_SETTINGS, ORIGIN)
 
@@ -55,7 +56,8 @@ def _complete_pyproject(given: dict[str, Any]) -> dict[str, Any]:
 def _collect_app_files(source: Path) -> list[Path]:
     if not source.is_dir():
         raise FileNotFoundError(f"--app {source}: there is no such folder")
-    files, size = list[Path](), 0
+    files = list[Path]()
+    size = 0
     for file in _files(source):
         files.append(file.relative_to(source))
         if (size := size + file.stat().st_size) > MOST_BYTES:

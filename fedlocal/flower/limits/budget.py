@@ -89,7 +89,8 @@ def describe_budget(limits: Limits) -> str:
     with _lock(Path(limits.folder)):
         record = _load_record(limits)
     charges = record["charges"]
-    used, left = fsum(one["divergence"] for one in charges), _compute_remainder(record, limits)
+    used = fsum(one["divergence"] for one in charges)
+    left = _compute_remainder(record, limits)
     return (
         f"{100 * used / (used + left) if left > 0 else 100:.1f} % used;"
         f" epsilon {_compute_epsilon(record, limits):.4g} of {limits.epsilon:g} is spent at delta"
@@ -144,7 +145,8 @@ def _add_charge(record: Record, kind: Record, steps: int, cost: float) -> None:
 
 def _load_record(limits: Limits) -> Record:
     """Read the record, or return an empty one before its first use."""
-    path, counter = Path(limits.folder, RECORD), Path(limits.folder, COUNTER)
+    path = Path(limits.folder, RECORD)
+    counter = Path(limits.folder, COUNTER)
     if not os.path.lexists(path):
         if os.path.lexists(counter):
             raise FileRefused(f"the budget record {path} is missing; {_RESTORE}")

@@ -18,7 +18,8 @@ _LARGEST_RATIO = 100
 
 def check_loss_weights(loss: DictConfig, least: int) -> None:
     """Refuse a loss that leaves classes out. Counting their rows would reveal the labels."""
-    ignored, weights = loss.get("ignore_index"), loss.get("class_weights")
+    ignored = loss.get("ignore_index")
+    weights = loss.get("class_weights")
     if isinstance(ignored, int) and ignored >= 0:
         _refuse(least, "a loss that ignores a class may have", "omit loss.ignore_index")
     if (positive := loss.get("pos_weight")) is not None:

@@ -55,7 +55,8 @@ def check_sites(sim: Simulation, count: int, min_nodes: int | None) -> None:
 
 
 def _list_obstacles(sim: Simulation) -> Iterator[str]:
-    strategy, mixing = sim.strategy, f"mixing={type(sim.strategy.mixing).__name__}"
+    strategy = sim.strategy
+    mixing = f"mixing={type(sim.strategy.mixing).__name__}"
     if strategy.timing is Timing.ASYNCHRONOUS:
         yield "an asynchronous method applies each client's update separately"
     if isinstance(sim.batch_size, tuple):
@@ -90,9 +91,12 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
 
 def _try_server_step(sim: Simulation) -> None:
     """Run a server step on zero sums; raise ConfigError if the step needs more than the sums."""
-    state, strategy, start = init_run_state(sim), sim.strategy, sim.start
+    state = init_run_state(sim)
+    strategy = sim.strategy
+    start = sim.start
     plan = plan_round(sim, state)
-    weights, server = compute_round_weights(sim, state, plan), state.server
+    weights = compute_round_weights(sim, state, plan)
+    server = state.server
     if strategy.correction.needs_gradient_exchange:
         gradients = OnlySum(torch.zeros_like(start), weights[OF_ROUND])
         strategy.correction.combine_gradients(server.correction, gradients, weights[OF_ROUND])  # type: ignore[arg-type]

@@ -25,7 +25,8 @@ from fedlocal.flower.roster import Roster, public_key
 from fedlocal.flower.secure.fixed_point import WORD, Words, add, subtract
 
 # An offer is a public key and the two numbers of its signature.
-KEY_BYTES, NUMBER_BYTES = 32, 48
+KEY_BYTES = 32
+NUMBER_BYTES = 48
 OFFER_BYTES = KEY_BYTES + 2 * NUMBER_BYTES
 # Numbers that are masked at once.
 BLOCK = 1 << 15
@@ -67,7 +68,8 @@ class Masker:
         Raises:
             Refused: An offer is not signed with the pinned key of its site.
         """
-        own, keys = X25519PrivateKey.from_private_bytes(secret), {}
+        own = X25519PrivateKey.from_private_bytes(secret)
+        keys = {}
         info = b"fedlocal mask stream " + sha256(context).digest()
         for partition, (name, offer) in enumerate(zip(self.roster.keys, offers, strict=True)):
             if partition != self.partition:
@@ -89,7 +91,9 @@ class Masker:
 
     def _verified(self, partition: int, name: str, offer: bytes) -> X25519PublicKey:
         """Verify an offer's signature with its site's pinned key; return the offered key."""
-        public, r, s = offer[:KEY_BYTES], offer[KEY_BYTES:-NUMBER_BYTES], offer[-NUMBER_BYTES:]
+        public = offer[:KEY_BYTES]
+        r = offer[KEY_BYTES:-NUMBER_BYTES]
+        s = offer[-NUMBER_BYTES:]
         signature = utils.encode_dss_signature(int.from_bytes(r), int.from_bytes(s))
         try:
             pinned = public_key(self.roster.keys[name])

@@ -15,7 +15,8 @@ from fedlocal.flower.secure.masks import OFFER_BYTES
 from fedlocal.utils.arrays import FloatArray
 
 # Records of requests: the terms of a sum, and the request for an offer.
-TERMS, NEW_OFFER = "terms", "new-offer"
+TERMS = "terms"
+NEW_OFFER = "new-offer"
 CHECKSUM_BYTES = 4
 _WEIGHT = np.dtype("<f8")
 # Shape [words, n] of each part of a masked reply.
@@ -50,7 +51,8 @@ def add_terms(content: RecordDict, terms: Terms) -> RecordDict:
 
 def read_terms(content: RecordDict, num_sites: int, num_clients: int) -> Terms:
     """Read the terms in a request; raise Refused unless they cover all sites and clients."""
-    data, end = content.config_records.get(TERMS, {}).get(TERMS), num_sites * OFFER_BYTES
+    data = content.config_records.get(TERMS, {}).get(TERMS)
+    end = num_sites * OFFER_BYTES
     if not isinstance(data, bytes) or len(data) != count_terms_bytes(num_sites, num_clients):
         raise Refused(f"it takes part only in masked sums over all {num_sites} sites")
     weights = np.frombuffer(data[end:], _WEIGHT).reshape(2, num_clients)
@@ -88,7 +90,8 @@ def read_masked(
         raise ValueError(f"{count_reply_bytes(shapes)} bytes were expected, got {len(data)}")
     if data[-CHECKSUM_BYTES:] != _compute_checksum(terms, memoryview(data)[:-CHECKSUM_BYTES]):
         raise ValueError(f"{CHANGED}, or answers another request")
-    parts, at = [], 0
+    parts = []
+    at = 0
     for words, n in shapes:
         parts.append(np.frombuffer(data, WORD, words * n, at).reshape(words, n))
         at += parts[-1].nbytes

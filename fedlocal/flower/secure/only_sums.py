@@ -34,7 +34,9 @@ class OnlySum(RunningSums):
     """
 
     def __init__(self, mean: Tensor, weights: Tensor, square: Tree = ()) -> None:
-        self._mean, self._weights, self._square = mean, weights, square
+        self._mean = mean
+        self._weights = weights
+        self._square = square
 
     def __len__(self) -> int:
         return len(self._weights)

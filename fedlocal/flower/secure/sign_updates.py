@@ -18,9 +18,11 @@ def has_sign_updates(sim: Simulation, plan: RoundPlan) -> bool:
     if sim.strategy.sends_gradients or not rates.any():
         return False
     probed = rates[rates != 0][:_PROBED_STEPS].tolist()
-    known, key = sim.once(_create_cache), len(probed)
+    known = sim.once(_create_cache)
+    key = len(probed)
     if key not in known:
-        ones, rng = torch.ones_like(sim.start), torch.Generator().manual_seed(0)
+        ones = torch.ones_like(sim.start)
+        rng = torch.Generator().manual_seed(0)
         small = (0.02 + 0.1 * torch.rand(len(ones), generator=rng)).to(ones)
         one, other = (_take_steps(sim, probed, first) for first in (ones, small))
         is_same = torch.isclose(one, other, rtol=_TOLERANCE, atol=0) & (one != 0)
@@ -34,7 +36,8 @@ def _create_cache(sim: Simulation) -> dict[int, bool]:
 
 def _take_steps(sim: Simulation, rates: list[float], gradient: Tensor) -> Tensor:
     """Return the update for this first gradient, and gradients of 1 in any further steps."""
-    inner, x = sim.strategy.inner, torch.zeros_like(sim.start)
+    inner = sim.strategy.inner
+    x = torch.zeros_like(sim.start)
     state = inner.begin(inner.init(x), inner.control(x))
     for rate in rates:
         x, state = inner.step(x, gradient, state, x.new_tensor(rate))

@@ -29,7 +29,8 @@ def load_masker(
             "secure aggregation needs a pinned roster; `fedlocal-deploy admit` writes the roster,"
             " and each site runs `fedlocal-deploy pin`"
         )
-    roster, key = load_roster(Path(folder, ROSTER)), load_private_key(Path(folder))
+    roster = load_roster(Path(folder, ROSTER))
+    key = load_private_key(Path(folder))
     names = [*roster.keys]
     if len(names) < FEWEST_SITES:
         raise ValueError(

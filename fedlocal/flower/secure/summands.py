@@ -19,7 +19,8 @@ from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import Tree, leaves, like, tree_map
 
 # Rows of `Terms.weights`.
-OF_METHOD, OF_ROUND = 0, 1
+OF_METHOD = 0
+OF_ROUND = 1
 # Count of a client without any target: negligible, unless no client has a target.
 NO_TARGETS = 2.0**-40
 

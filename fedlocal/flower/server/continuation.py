@@ -33,7 +33,8 @@ def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState)
     """Announce newly lost sites; raise ConfigError if the run cannot continue without them."""
     if not (new := sorted(registry.lost - {*read_lost_sites(state)})):
         return
-    lost, count = named(registry.sites[p] for p in new), len(registry.sites)
+    lost = named(registry.sites[p] for p in new)
+    count = len(registry.sites)
     if count - len(registry.lost) < FEWEST_SITES:
         raise ConfigError(f"the run has lost {lost}, and masks need {FEWEST_SITES} sites")
     if has_full_batch_client(sim, list_remaining_clients(len(sim.clients), count, registry.lost)):

@@ -56,7 +56,8 @@ def sum_uploads(
     sim: Simulation, state: RunState, plan: RoundPlan, uploads: dict[int, Upload], reached: IntArray
 ) -> Answers:
     """Return the answers with the sums of the uploads, which are removed from the dictionary."""
-    members, like = plan.members[np.isin(plan.members, [*uploads])], sim.start
+    members = plan.members[np.isin(plan.members, [*uploads])]
+    like = sim.start
     choice = tree_map(lambda t: t.to(like.device), stack([uploads[k].choice for k in members]))
     sums = UploadSums(sim, state, plan, members, choice)
     for places in order_longest_first(plan.steps_of(members))[:, None]:

@@ -57,7 +57,8 @@ class MaskedExchange:
             ConfigError: A site has lost the state of its clients.
         """
         registry = self.registry
-        wait, attempts = Wait(registry, len(requests)), count(1)
+        wait = Wait(registry, len(requests))
+        attempts = count(1)
         while True:
             missing = requests.keys() - registry.present() or self._collect_offers(requests)
             registry.check_data_faults(requests, {})

@@ -76,7 +76,8 @@ class MaskedNodes(FlowerNodes):
         """Return the means, and a mask [S] of the members whose site made the means NaN."""
         self.registry.check_stop()
         requests = round_requests(sim, state.clients, plan)
-        write, shares = partial(self.write_requests, sim, state), weights.cpu().double().numpy()
+        write = partial(self.write_requests, sim, state)
+        shares = weights.cpu().double().numpy()
         shares = shares / shares.sum(1, keepdims=True)
         try:
             with self.count_training(sim.evaluate.every):

@@ -52,7 +52,8 @@ class MaskedRounds(Guarded):
             # Means over all clients are means over the remaining ones.
             info = now.received.info._replace(fraction=1.0)
             now = now._replace(received=now.received._replace(info=info))
-        members, sites = now.plan.members, len(self.sites) - len(self.lost)
+        members = now.plan.members
+        sites = len(self.sites) - len(self.lost)
         exchanges = sim.strategy.correction.needs_gradient_exchange
         sums = (
             [build_upload_summands(sim), build_gradient_summands(sim)]

@@ -86,13 +86,15 @@ class MethodNodes(RemoteSites, MethodPopulation):
         steps: RoundSteps | None = None,
     ) -> dict[int, Request]:
         """Return the requests to these clients' sites, by partition; without steps, to evaluate."""
-        members, requests = np.array(sorted(ids), dtype=np.int64), {}
+        members = np.array(sorted(ids), dtype=np.int64)
+        requests = {}
         places = map_clients_to_partitions(len(sim.clients), len(self.registry.sites))[members]
         for partition in np.unique(places).tolist():
             own = members[places == partition]
             # The steps only place the round in the schedule; 0 marks an evaluation.
             index, first, longest = steps or (state.round_index, 0, 0)
-            counts, current = np.full(len(own), longest), np.zeros(len(own), bool)
+            counts = np.full(len(own), longest)
+            current = np.zeros(len(own), bool)
             plan = RoundPlan(index, first, own, own, counts, current, scores=steps is None)
             requests[partition] = Request(plan, whole=True)
         return requests
@@ -105,9 +107,12 @@ class MethodNodes(RemoteSites, MethodPopulation):
         positions: IntArray | None = None,
     ) -> dict[int, RecordDict]:
         """Return the contents of the requests; `Delivery.rows` has each member's payload."""
-        remote, contents, written = state.clients, {}, dict[Any, bytes]()
+        remote = state.clients
+        contents = {}
+        written = dict[Any, bytes]()
         for partition, request in requests.items():
-            members, rows = request.plan.members, dict[Any, int]()
+            members = request.plan.members
+            rows = dict[Any, int]()
             # Equal messages share their tensors, and are serialized and sent to a site once.
             keys = [
                 (messages[k].structure, *map(id, messages[k].tensors)) for k in members.tolist()

@@ -53,7 +53,8 @@ def deliver_models(
         name: Name of the model's folder at the sites.
         is_finished: False if the run was stopped.
     """
-    sites, done = registry.sites, state.round_index
+    sites = registry.sites
+    done = state.round_index
     clients = {
         partition: list_partition_clients(len(sim.clients), partition, len(sites))
         for partition, site in enumerate(sites)
@@ -115,7 +116,8 @@ def _prepare_method_requests(
     sim: MethodSimulation, state: MethodState, ids: list[int]
 ) -> tuple[dict[int, Request], Write]:
     """Return the requests and their writer; no global model is sent if models are personal."""
-    nodes, model = sim.population, NOTHING
+    nodes = sim.population
+    model = NOTHING
     assert isinstance(nodes, MethodNodes)
     if not sim.keeps_models:
         server = ServerRunner(sim)

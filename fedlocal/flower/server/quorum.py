@@ -39,7 +39,8 @@ from fedlocal.vectors.running_sums import LARGEST_STACK
 log = get_logger(__name__)
 
 # Unusable answers after which retries back off further, and their longest pause in seconds.
-ATTEMPTS, LONGEST_RETRY = 3, 30.0
+ATTEMPTS = 3
+LONGEST_RETRY = 30.0
 
 # Returns the contents of the messages that carry requests, both by partition.
 Write = Callable[[dict[int, Request]], dict[int, RecordDict]]
@@ -85,11 +86,13 @@ def gather(
     """
     counted = {p for p, one in requests.items() if least is None or len(one.plan.members)}
     needed = len(counted) if least is None else min(least, len(counted))
-    values, reached = dict[int, Any](), np.array([], dtype=np.int64)
+    values = dict[int, Any]()
+    reached = np.array([], dtype=np.int64)
     pending, answered, wait = requests, set[int](), Wait(registry, needed)
     tracing = sim.tracing if isinstance(sim, Simulation) else None
     # The closing message needs no site, so no fault ends it.
-    watched, refusals = counted if needed else (), dict[int, RecordDict]()
+    watched = counted if needed else ()
+    refusals = dict[int, RecordDict]()
     while pending:
         present = registry.present()
         registry.check_data_faults(watched, {}, len(counted) - needed)
@@ -136,7 +139,8 @@ class Wait:
     """Backoff while an exchange waits for missing sites; the timeout starts at the first pause."""
 
     def __init__(self, registry: SiteRegistry, needed: int) -> None:
-        self._registry, self._needed = registry, needed
+        self._registry = registry
+        self._needed = needed
         self._since: float | None = None
         self._seconds = 1.0
         self._awaited = set[int]()
@@ -193,7 +197,8 @@ def ask_sites(
     by_node = {node: prepare_content(registry, p, contents[p]) for node, p in partitions.items()}
     names = {node: f"site {registry.sites[p].name}" for node, p in partitions.items()}
     group = str(next(iter(asked.values())).plan.round_index)
-    replies, at_once = dict[int, RecordDict](), None if reader is None else reader.at_once
+    replies = dict[int, RecordDict]()
+    at_once = None if reader is None else reader.at_once
     for node, content in stream_replies(
         registry.grid,
         kind,
@@ -211,7 +216,8 @@ def ask_sites(
         if reader is None or read_refusal(content):
             replies[partition] = content
         else:
-            plan, site = asked[partition].plan, registry.sites[partition].name
+            plan = asked[partition].plan
+            site = registry.sites[partition].name
             reader.values[partition] = read_values(plan, content, reader.read, site)
             # Free its bytes before the next download; Flower keeps records in reference cycles.
             for arrays in content.array_records.values():

@@ -250,10 +250,8 @@ class FlowerNodes(RemoteSites):
         least: int | None,
     ) -> tuple[dict[int, Any], IntArray]:
         """See `fedlocal.flower.server.quorum.gather`."""
-        requests, write = (
-            round_requests(sim, state.clients, plan),
-            partial(self.write_requests, sim, state),
-        )
+        requests = round_requests(sim, state.clients, plan)
+        write = partial(self.write_requests, sim, state)
         requests = {p: one for p, one in requests.items() if p not in self.registry.lost}
         return gather(sim, self.registry, kind, requests, write, read, least)
 

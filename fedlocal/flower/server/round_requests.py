@@ -71,7 +71,8 @@ def round_requests(sim: Simulation, remote: RemoteClients, plan: RoundPlan) -> d
     requests = {}
     for partition in range(len(remote.machines)):
         here = list_partition_clients(len(sim.clients), partition, len(remote.machines))
-        invited, members = np.isin(plan.invited, here), np.isin(plan.members, here)
+        invited = np.isin(plan.invited, here)
+        members = np.isin(plan.members, here)
         current = plan.current[invited]
         part = plan._replace(
             invited=plan.invited[invited],
@@ -102,7 +103,8 @@ def request_contents(
         return pack_model(sim.messages.model, state.server.anchor[row], row, state.round_index)
 
     remote: RemoteClients = state.clients
-    contents, arrays = {}, {}
+    contents = {}
+    arrays = {}
     for partition, request in pending.items():
         plan = request.plan
         rows = np.arange(sim.messages.shared) if sim.messages.shared else plan.invited
@@ -191,7 +193,8 @@ def process_replies(
         MethodError: A hook of a `fedlocal.Method` has failed on a node.
     """
     values: dict[int, Any] = {}
-    reached, again = np.array([], dtype=np.int64), {}
+    reached = np.array([], dtype=np.int64)
+    again = {}
     for partition, request in pending.items():
         if already_read and partition in already_read:
             outcome = _accept_values(request, already_read[partition])
@@ -248,7 +251,8 @@ def _accept_values(request: Request, values: dict[int, Any]) -> Outcome:
 
 def read_values(plan: RoundPlan, content: RecordDict, read: Read, site: str) -> dict[int, Any]:
     """Return the usable values of a site's reply by client, and warn about the others."""
-    values, members = {}, plan.members.tolist()
+    values = {}
+    members = plan.members.tolist()
     try:
         payloads = read_answer(content, len(members))
     except ValueError as error:

@@ -107,7 +107,8 @@ def wait_for_sites(
         ConfigError: `min_nodes` does not suit the number of sites or the method.
         NodesMissing: Too few sites connect in time, or can run the job.
     """
-    sim, is_new = job.simulation, not registry.sites
+    sim = job.simulation
+    is_new = not registry.sites
     needs_all = needs_all_sites(sim) or is_masked(job)
     min_nodes = None if registry.lost else min_nodes
     reason = explain_need_for_counts(sim) if is_new else ""

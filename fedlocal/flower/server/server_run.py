@@ -114,7 +114,8 @@ def serve_run(grid: Grid, line: str, place: RunLocation) -> bool:
             changed and the run cannot follow.
         NodesMissing: Too few sites answer.
     """
-    composed, folder = compose(line), place.folder
+    composed = compose(line)
+    folder = place.folder
     # Nodes lack the run's folder, so the overrides must include the settings stored there.
     kept = keep_settings(composed.cfg, composed.overrides, folder)
     kept += keep_split(composed.cfg, folder)
@@ -159,9 +160,11 @@ class _ServerRun:
 
     def train(self) -> None:
         """Run to the last round; raise Stopped at the operator's request."""
-        folder, registry = self.place.folder, self.registry
+        folder = self.place.folder
+        registry = self.registry
         self._check_folder()
-        done, is_finished = restore_sites(registry, folder), (folder / SUMMARY).exists()
+        done = restore_sites(registry, folder)
+        is_finished = (folder / SUMMARY).exists()
         if done or not is_finished:
             start = f"resumes after round {done}" if done else "starts"
             append_event(registry.folder, f"run {registry.token[:8]} {start}")
@@ -216,7 +219,8 @@ class _ServerRun:
             with suppress(Stopped):
                 self._dispatcher.drain()
         folder = self.place.folder
-        job, saved = self._with_sites()[0], self._checkpoint()
+        job = self._with_sites()[0]
+        saved = self._checkpoint()
         if saved is None or read_divergence(folder) or self._deliver(job, saved, is_finished=True):
             remove_checkpoint(job, folder)
         renew_checksums(folder, [SITES])
@@ -227,7 +231,8 @@ class _ServerRun:
         if saved is None or not saved.progress.history:
             self.registry.report("stopped before the first round")
             return
-        job, progress = self._with_sites()[0], saved.progress
+        job = self._with_sites()[0]
+        progress = saved.progress
         self.registry.report(
             f"stopped after round {len(progress.history)}; repeat the command to resume"
         )
@@ -261,7 +266,8 @@ class _ServerRun:
 
     def _end_early(self, reason: str) -> tuple[Job, DictConfig]:
         """Return the job that finishes at its checkpoint, since a privacy budget is spent."""
-        saved, record = self._checkpoint(), self.registry.step_record
+        saved = self._checkpoint()
+        record = self.registry.step_record
         if saved is None or not saved.progress.history or record is None:
             raise ConfigError(reason)
         log.warning("the run ends after round %d: %s", len(saved.progress.history), reason)
@@ -297,7 +303,8 @@ class _ServerRun:
 
     def _count_requests(self, sim: Simulation, cfg: DictConfig) -> Simulation:
         """Return the run with privacy accounting that counts every request to the sites."""
-        folder, saved = self.place.folder, self._checkpoint()
+        folder = self.place.folder
+        saved = self._checkpoint()
         was_attempted = (folder / ORIGIN).exists() and not other_settings(
             load_origin(folder), *self._create_origin(cfg)
         )
@@ -309,7 +316,8 @@ class _ServerRun:
 
     def _about(self, cfg: DictConfig) -> dict[str, Any]:
         """Describe the run; one that began without `runtime=flower` may resume with it."""
-        described, folder = describe_run(self.composed._replace(cfg=cfg)), self.place.folder
+        described = describe_run(self.composed._replace(cfg=cfg))
+        folder = self.place.folder
         inner = described["config"]["runtime"].get("inner")
         is_plain = inner is not None and not is_masked(self.job)
         if is_plain and (folder / ORIGIN).exists() and self.registry.folder is not None:
@@ -376,9 +384,11 @@ class _ServerRun:
         return load_checkpoint(self.place.folder / CHECKPOINT, get_device(self.job.simulation))
 
     def _deliver(self, job: Job, saved: Checkpoint, is_finished: bool) -> bool:
-        sim, state = job.simulation, saved.progress.state
+        sim = job.simulation
+        state = saved.progress.state
         sim = build_resumed_simulation(sim, saved.progress) if isinstance(sim, Simulation) else sim
-        folder, name = self.place.folder, self.place.name
+        folder = self.place.folder
+        name = self.place.name
         return deliver_models(sim, self.registry, state, folder, name, is_finished)
 
 

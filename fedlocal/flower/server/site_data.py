@@ -141,7 +141,8 @@ def build_with_counts(job: Job, cfg: DictConfig, sites: Sequence[Site]) -> tuple
         job = _name_image_classes(build(cfg), sites)
         if isinstance(job.simulation.account, SiteAccount):
             job = replace(job, simulation=adopt_site_noise(job.slots, cfg, sites))
-    clients, names = job.simulation.clients, tuple(site.name for site in sites)
+    clients = job.simulation.clients
+    names = tuple(site.name for site in sites)
     if len(clients) == len(sites) and clients.names is None and not are_numbered(sites):
         job = replace(job, simulation=_with_clients(job.simulation, replace(clients, names=names)))
     return job, cfg
@@ -168,7 +169,8 @@ def _add_row_counts(cfg: DictConfig, sites: Sequence[Site]) -> DictConfig:
             f"{len(sites)} SuperNodes hold local data, and each is one client; give"
             f" K={len(sites)} instead of K={cfg.K}"
         )
-    cfg, examples = deepcopy(cfg), [site.examples or 1 for site in sites]
+    cfg = deepcopy(cfg)
+    examples = [site.examples or 1 for site in sites]
     outlines = [read_outline(site.outline if site.examples else "") for site in sites]
     with open_dict(cfg.dataset):
         cfg.dataset.sizes = examples
@@ -192,7 +194,8 @@ def _has_state_from_data(sim: AnySimulation) -> bool:
     if isinstance(sim, MethodSimulation):
         # Its hooks may keep anything.
         return True
-    client, count = sim.fresh_client(), len(sim.clients)
+    client = sim.fresh_client()
+    count = len(sim.clients)
     if any(True for _ in leaves((client.correction, client.mixing, client.uplink))):
         return True
     server = init_compact_server(sim.strategy, sim.start, count, sim.averaged_buffers)

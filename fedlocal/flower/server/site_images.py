@@ -21,7 +21,8 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
     `done` is the number of completed rounds.
     """
     is_resumed = 0 < done < job.simulation.rounds
-    corrected, others = list[Site](), list[Site]()
+    corrected = list[Site]()
+    others = list[Site]()
     for partition, greeting in sorted(registry.greetings.items()):
         site = registry.sites[partition]
         if not read_outline(greeting.machine.outline).get("has_images"):

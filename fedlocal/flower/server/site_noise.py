@@ -83,7 +83,8 @@ def fit_noise_to_budgets(sim: Simulation, sites: Sequence[Site]) -> dict[int, fl
     Raises:
         ConfigError: The noise would differ too much from what `privacy.epsilon` asks for.
     """
-    account, noises = sim.account, dict[int, float]()
+    account = sim.account
+    noises = dict[int, float]()
     assert isinstance(account, SiteAccount)
     budgets = {
         k: left for k, one in enumerate(sites) if (left := read_noise_report(one.outline)[1])

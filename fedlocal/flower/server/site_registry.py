@@ -60,7 +60,8 @@ NO_NODE = 0
 GRACE_SECONDS = 15.0
 # Longest pause in seconds between two polls for nodes, and between two handshakes with a node that
 # was left out.
-LONGEST_PAUSE, LONGEST_RETRY = 4.0, 60.0
+LONGEST_PAUSE = 4.0
+LONGEST_RETRY = 60.0
 
 
 @dataclass(eq=False)
@@ -143,13 +144,17 @@ class SiteRegistry:
                 one such site is too many.
             Stopped: The operator has asked the run to stop.
         """
-        is_new, began, pause, said = not self.sites, monotonic(), 0.5, ""
+        is_new = not self.sites
+        began = monotonic()
+        pause = 0.5
+        said = ""
         if is_new:
             self._claims = {}
             self._resize(expected or len(self.names) or 1)
         while True:
             present = self._connect()
-            count, waited = len(self.sites) - len(self.lost), monotonic() - began
+            count = len(self.sites) - len(self.lost)
+            waited = monotonic() - began
             refusing = sum(one.objection.is_lasting for one in self._match_left_out().values())
             is_complete = len(present) + refusing >= count
             # Without a node, the number of sites is only a guess.
@@ -284,7 +289,8 @@ class SiteRegistry:
         A connected node is never replaced, because it holds the clients' state and its local data.
         """
         nodes = [*self.grid.get_node_ids()]
-        online, now = {*nodes}, monotonic()
+        online = {*nodes}
+        now = monotonic()
         if self._handshakes is not None:
             self._handshakes.keep_only(online)
         # A node that returns may have been repaired, or may have other data.

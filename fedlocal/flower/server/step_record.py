@@ -38,7 +38,8 @@ log = get_logger(__name__)
 # Times that a site may compute one round before the run gives up.
 MOST_ATTEMPTS = 5
 # Keys of the file's `facts`, which the privacy report shows.
-ENDED, SEEDED = "ended_by", "rounds_with_noise_from_seed"
+ENDED = "ended_by"
+SEEDED = "rounds_with_noise_from_seed"
 
 
 @dataclass(eq=False)
@@ -101,7 +102,8 @@ class StepRecord:
 
     def apply(self, done: int) -> Simulation:
         """Return the run that reports these steps, with the rounds that fit after round `done`."""
-        planned, further = self._account.planned, range(done + 1, self.sim.rounds + 1)
+        planned = self._account.planned
+        further = range(done + 1, self.sim.rounds + 1)
         extra = self._requested.steps - planned.after(done)
         count = bisect_left(further, True, key=lambda n: self._exceeds(extra + planned.after(n)))
         facts = {**self._account.facts, **self.facts}
@@ -120,7 +122,8 @@ class StepRecord:
             BudgetSpent: They would exceed the run's own budget.
             ConfigError: The round keeps failing.
         """
-        steps, index = self._count(plans), next(iter(plans.values())).round_index
+        steps = self._count(plans)
+        index = next(iter(plans.values())).round_index
         if self._exceeds(self._requested.steps + steps):
             raise BudgetSpent("repeated requests have used up the run's privacy budget")
         if any(self._attempts[index, p] >= MOST_ATTEMPTS for p in plans if steps[p]):
@@ -158,7 +161,8 @@ class StepRecord:
 
     def save(self) -> None:
         """Write the file."""
-        steps, last = self._requested.steps.tolist(), self._requested.last_round
+        steps = self._requested.steps.tolist()
+        last = self._requested.last_round
         content = {"format": FORMAT, "steps": steps, "last_round": last, "facts": self.facts}
         write_atomically(self.path, json.dumps(content | {"noises": self.noises}) + "\n")
 
@@ -179,13 +183,15 @@ def open_step_record(
         progress: Progress of its checkpoint, if it has one.
         was_attempted: Whether an earlier command has started the same run in the folder.
     """
-    record, is_finished = StepRecord(sim, folder / REQUESTED_STEPS), (folder / SUMMARY).exists()
+    record = StepRecord(sim, folder / REQUESTED_STEPS)
+    is_finished = (folder / SUMMARY).exists()
     done, restarts = (
         (0, []) if progress is None else (len(progress.history), list_restarts(progress))
     )
     if is_finished:
         report = read_json(folder / SUMMARY).get("privacy") or {}
-        done, restarts = len(read_rows(folder)), [Restart(**x) for x in report.get(RESTARTS, ())]
+        done = len(read_rows(folder))
+        restarts = [Restart(**x) for x in report.get(RESTARTS, ())]
     if not (was_attempted or done):
         record.save()
     elif record.path.exists():

@@ -30,7 +30,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _new(options: argparse.Namespace) -> None:
     """Write the folder of a new app."""
-    folder, name = Path(options.name), options.name.replace("-", "_")
+    folder = Path(options.name)
+    name = options.name.replace("-", "_")
     if not name.isidentifier() or iskeyword(name):
         raise ValueError(f"the name must be that of a Python package, got {name!r}; try my_app")
     if name in sys.stdlib_module_names or name in IMPORTED:

@@ -52,12 +52,14 @@ class StepLog:
     def add(self, optimiser: Optimizer) -> None:
         """Add the next step of an optimizer, with its present settings."""
         group = optimiser.param_groups[0]
-        rate, momentum = float(group["lr"]), float(group.get("momentum", 0.0))
+        rate = float(group["lr"])
+        momentum = float(group.get("momentum", 0.0))
         # Without and with the proximal term.
         grads = [1.0, 1.0 - self._mu * self.length]
         velocities = grads
         if momentum and self.knows(optimiser):
-            before, taken = self._velocities[id(optimiser)][1], 1 - group.get("dampening", 0.0)
+            before = self._velocities[id(optimiser)][1]
+            taken = 1 - group.get("dampening", 0.0)
             velocities = [momentum * v + taken * g for v, g in zip(before, grads, strict=True)]
         self._velocities[id(optimiser)] = optimiser, velocities
         moved = velocities
@@ -92,8 +94,11 @@ class CorrectedSteps:
         """
         correction = method.correction
         self.taken = StepLog(correction.mu if isinstance(correction, Proximal) else 0.0)
-        self._method, self._model, self._spec = method, model, spec
-        self._start, self._control = start, control
+        self._method = method
+        self._model = model
+        self._spec = spec
+        self._start = start
+        self._control = control
         self._linear = requires(method, Guarantee.LINEAR_STEPS)
         # If several optimizers share the model, the one with this parameter counts the steps.
         self._counted = ""

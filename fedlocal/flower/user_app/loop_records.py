@@ -14,7 +14,10 @@ from fedlocal.flower.records import CHANGED, CHECKSUM, checksum
 from fedlocal.rounds.run_state import ClientState
 from fedlocal.vectors.trees import Tree, leaves, tree_map
 
-RECORD, CONTROLS, UPLOAD, STATE = "fedlocal", "fedlocal-controls", "upload", "fedlocal-state"
+RECORD = "fedlocal"
+CONTROLS = "fedlocal-controls"
+UPLOAD = "upload"
+STATE = "fedlocal-state"
 log = getLogger(__name__)
 
 

@@ -34,7 +34,8 @@ def check_loop_strategy(method: Strategy) -> None:
             f"the method must be what a function of `strategies` returns, got {method!r}; write"
             " strategies.vrl_sgd() after import strategies"
         )
-    correction, hooks = method.correction, Hooks(method)
+    correction = method.correction
+    hooks = Hooks(method)
     if method.companion is not None:
         raise ValueError(
             f"{method.companion} trains or evaluates a personalized model on each client, which"
@@ -168,7 +169,8 @@ def check_optimizer(method: Strategy, optimiser: Optimizer, is_new: bool) -> Non
         optimiser: Optimizer of the user's loop, with its present settings.
         is_new: Whether it has taken no step in this round.
     """
-    reason, groups = "", optimiser.param_groups
+    reason = ""
+    groups = optimiser.param_groups
     if is_new and groups[0].get("momentum") and optimiser.state:
         needed = (Guarantee.FRESH_BUFFERS, Guarantee.EQUAL_BUFFERS, Guarantee.LINEAR_STEPS)
         reason = (

@@ -37,14 +37,16 @@ class AccessLog(OperationMode):
 
     def __init__(self, varying: Iterable[Tensor]) -> None:
         super().__init__()
-        self.read, self.written = WeakSet[Any](), WeakSet[Any]()
+        self.read = WeakSet[Any]()
+        self.written = WeakSet[Any]()
         self.varying = WeakSet(map(find_storage, varying))
 
     def __torch_dispatch__(
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Call the operation, and log its tensors."""
-        kwargs, name = kwargs or {}, operation.__name__.partition(".")[0]
+        kwargs = kwargs or {}
+        name = operation.__name__.partition(".")[0]
         reads_shape_only = name.startswith("new_") or name.endswith("_like")
         read = [] if reads_shape_only else list_storages([*args, *kwargs.values()])
         result = operation(*args, **kwargs)

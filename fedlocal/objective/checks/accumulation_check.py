@@ -70,7 +70,8 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
 
 
 def _smooths_zero_weight_targets(objective: Objective) -> bool:
-    loss, y = objective.loss, objective.y
+    loss = objective.loss
+    y = objective.y
     settings = getattr(loss, "keywords", {})
     if not getattr(loss, "label_smoothing", settings.get("label_smoothing")):
         return False

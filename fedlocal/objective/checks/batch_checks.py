@@ -192,7 +192,8 @@ def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -
 
 
 def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, count: int) -> None:
-    loss, model = objective.loss, deep_copy(objective.evaluated)
+    loss = objective.loss
+    model = deep_copy(objective.evaluated)
     first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])
     dry_run = DryRun(model, loss, *first)
     try:

@@ -82,7 +82,8 @@ class DryRun:
 
     def trial(self, needs_gradients: bool = True) -> Trial:
         """Call model and loss; random numbers are the same in every call."""
-        key, batch = torch.tensor(KEY, device=self.inputs.device), self.read()
+        key = torch.tensor(KEY, device=self.inputs.device)
+        batch = self.read()
         with (
             torch.set_grad_enabled(needs_gradients),
             seed_generators(key),
@@ -140,7 +141,8 @@ class DryRun:
         if HALF.search(reason) and any(p.element_size() == 2 for p in self.model.parameters()):
             return "; to compute in float32 with frozen parameters of 16 bits, set frozen_dtype"
         if not self.inputs.is_floating_point():
-            low, high = int(self.inputs.min()), int(self.inputs.max())
+            low = int(self.inputs.min())
+            high = int(self.inputs.max())
             if "index out of range" in reason:
                 return f"; tokens are {low} to {high} here: give the embedding more entries"
             if "no padding token" in reason:
@@ -195,7 +197,8 @@ def check_loss_broadcasting(loss: Callable[..., Tensor], output: Tensor, targets
         return
     # With distinct outputs and targets, a loss of pairs changes when the targets are reordered.
     count = torch.arange(output.numel(), dtype=output.dtype, device=output.device)
-    outputs, values = (0.1 * count).reshape(output.shape), count.square().reshape(targets.shape)
+    outputs = (0.1 * count).reshape(output.shape)
+    values = count.square().reshape(targets.shape)
     tried = values, values.flip(0), torch.zeros_like(values)
     together, shuffled, zeroed = (call_widened(loss, outputs, one) for one in tried)
     reads_targets = not torch.equal(together, zeroed)
@@ -281,7 +284,8 @@ def explain_failure(
         yield
     except Exception as error:
         kind = "" if isinstance(error, HookError) else f"{type(error).__name__}: "
-        code, frames = getattr(function, "__code__", None), walk_tb(error.__traceback__)
+        code = getattr(function, "__code__", None)
+        frames = walk_tb(error.__traceback__)
         lines = [
             f"{Path(at.f_code.co_filename).name}, line {n}: "
             for at, n in frames

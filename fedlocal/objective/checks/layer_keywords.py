@@ -58,7 +58,8 @@ def _check_keyword(
     wrong = [name for name in described if name in trained and (name in selected) != belongs]
     if not wrong:
         return
-    layers, last = _format_layer_names(wrong), _format_layer_names(WORDS["last_layer"](model))
+    layers = _format_layer_names(wrong)
+    last = _format_layer_names(WORDS["last_layer"](model))
     problems = {
         "last_layer": f"selects {last}, the module that was registered last, but not {layers},"
         " which the model's output comes from",

@@ -107,9 +107,12 @@ def _try_detect_traits(dry_run: DryRun) -> tuple[Traits | ValueError, str]:
 
 
 def _detect_traits(dry_run: DryRun) -> Traits:
-    model, loss, inputs = dry_run.model, dry_run.loss, dry_run.inputs
+    model = dry_run.model
+    loss = dry_run.loss
+    inputs = dry_run.inputs
     trained = replace(dry_run, model=deep_copy(model))
-    before, checksums = _clone_tensors(trained.model), compute_checksums(trained.model)
+    before = _clone_tensors(trained.model)
+    checksums = compute_checksums(trained.model)
     first = trained.trial()
     check_frozen_unchanged(trained.model, checksums)
     _check_parameters_unchanged(trained.model, before)
@@ -225,7 +228,9 @@ def _check_dense_gradients(gradients: dict[str, Tensor | None]) -> None:
 
 def _find_graph_leaves(value: Tensor) -> list[Tensor]:
     """Return the leaves of a tensor's graph that require a gradient."""
-    leaves, seen, waiting = list[Tensor](), set[Any](), [value.grad_fn]
+    leaves = list[Tensor]()
+    seen = set[Any]()
+    waiting = [value.grad_fn]
     while waiting:
         node = waiting.pop()
         if node is None or node in seen:
@@ -266,7 +271,8 @@ def _list_buffers(model: nn.Module, before: dict[str, Tensor]) -> list[tuple[str
 
 def _clone_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Return copies of the buffers and of the parameters that are not frozen."""
-    every, frozen = dict(model.named_parameters()) | dict(model.named_buffers()), find_frozen(model)
+    every = dict(model.named_parameters()) | dict(model.named_buffers())
+    frozen = find_frozen(model)
     return {name: t.detach().clone() for name, t in every.items() if name not in frozen}
 
 

@@ -61,7 +61,9 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
         ModelFailure: The model fails on a batch.
     """
     stream = source.x.stream if isinstance(source.x, CollatedInputs) else None
-    has_labels, found, first = stream is None or stream.has_labels, list[Tensor](), None
+    has_labels = stream is None or stream.has_labels
+    found = list[Tensor]()
+    first = None
     batches = _select_batches(task, source, size)
     for rows in (one[part] for one in batches for part in cover_examples(len(one), limit)):
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
@@ -127,7 +129,8 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
     ids = torch.from_numpy(rows[: len(rows) // 2 * 2])
     # A model may refuse batches of this size, or give them outputs of unequal shapes.
     with suppress_failure():
-        whole, halves = call(ids), torch.cat([*map(call, ids.chunk(2))])
+        whole = call(ids)
+        halves = torch.cat([*map(call, ids.chunk(2))])
         if halves.shape != whole.shape:
             return task
         if are_close(whole, call(ids)):
@@ -139,7 +142,9 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
 
 def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
     """Return the first batch; also a few others if user code may change their targets."""
-    x, labels, is_collated = source.x, source.y, isinstance(source.x, CollatedInputs)
+    x = source.x
+    labels = source.y
+    is_collated = isinstance(source.x, CollatedInputs)
     if task.forward is None and not is_collated:
         return [select_batch(source, size)]
     rows = [0, len(x) // 2, len(x) - 1]

@@ -19,7 +19,8 @@ def check_all_targets(
     if dry_run.targets.shape[1:] == targets.shape[1:]:
         check_known_targets(loss, output, targets)
         return
-    length, context = dry_run.targets.shape[1], targets.shape[1]
+    length = dry_run.targets.shape[1]
+    context = targets.shape[1]
     for first in range(0, context, length):
         check_known_targets(loss, output, targets.narrow(1, min(first, context - length), length))
 

@@ -103,14 +103,16 @@ def _find_padding_tokens(x: Tensor, y: Tensor, ignored: int) -> Tensor:
     """Return the last token of each sequence whose last target is ignored."""
     if isinstance(x, LazyWindows):
         rows = torch.arange(min(len(x), _SEARCHED_WINDOWS), device=x.device)
-        x, y = x[rows], y[rows]
+        x = x[rows]
+        y = y[rows]
     return x[:, -1][y[:, -1] == ignored].long()
 
 
 @torch.no_grad()
 def _copy_with_noise(model: nn.Module) -> nn.Module:
     """Return a copy of a model with noise on its trained parameters."""
-    model, generator = deep_copy(model), torch.Generator().manual_seed(KEY)
+    model = deep_copy(model)
+    generator = torch.Generator().manual_seed(KEY)
     for parameter in model.parameters():
         if parameter.requires_grad:
             parameter += _PERTURBATION * torch.randn(parameter.shape, generator=generator).to(

@@ -42,13 +42,16 @@ def varies_by_rounding(
         return call(), call()
 
     first = last = call_pair()
-    noise, gaps = torch.zeros(len(first[0])), [_measure_distances(*first)]
+    noise = torch.zeros(len(first[0]))
+    gaps = [_measure_distances(*first)]
     for _ in range(_PAIRS - 1):
-        before, last = last, call_pair()
+        before = last
+        last = call_pair()
         for distances in map(_measure_distances, before, last):
             noise = noise.maximum(distances)
         gaps.append(_measure_distances(*last))
-    drift, all_gaps = _measure_distances(first[0], last[0]), torch.stack(gaps)
+    drift = _measure_distances(first[0], last[0])
+    all_gaps = torch.stack(gaps)
     largest = torch.stack([noise, drift, *gaps, _measure_distances(initial, last[0])]).max()
     tolerance = _find_tolerance([*dtypes, *(one.dtype for one in initial)])
     is_small = largest <= tolerance or largest <= observe_precision(call).epsilon ** 0.5

@@ -106,17 +106,24 @@ class _WriteTrial:
     def __init__(self, dry_run: DryRun, changed: Collection[str]) -> None:
         # The check of the targets reads values, which would count as a branch of the model.
         task = dry_run.task and replace(dry_run.task, check=None)
-        self._dry_run, self.model = replace(dry_run, task=task), dry_run.model
+        self._dry_run = replace(dry_run, task=task)
+        self.model = dry_run.model
         self._initial = {name: one.detach().clone() for name, one in self.model.named_buffers()}
-        self._changed, self.written, self.in_backward = {*changed}, set[str](), set[str]()
+        self._changed = {*changed}
+        self.written = set[str]()
+        self.in_backward = set[str]()
         trained = (one for one in self.model.parameters() if one.requires_grad)
         buffers = map(self.model.get_buffer, changed)
         self._log = AccessLog([*trained, *buffers])
-        self.conversions, self.assigned, self.unused = ConversionLog(), set[str](), set[str]()
+        self.conversions = ConversionLog()
+        self.assigned = set[str]()
+        self.unused = set[str]()
 
     def call(self, key: int = KEY, rows: slice = slice(None)) -> None:
         """Run a forward and a backward pass."""
-        run, log, batch = self._dry_run, self._log, self._read(rows)
+        run = self._dry_run
+        log = self._log
+        batch = self._read(rows)
         with torch.enable_grad(), seed_generators(torch.tensor(key, device=run.inputs.device)):
             before = self._begin_pass()
             with log, self.conversions:
@@ -152,7 +159,8 @@ class _WriteTrial:
             return ()
         self._log.read.clear()
         self.call()
-        second, log = self._read_attributes(), self._log
+        second = self._read_attributes()
+        log = self._log
         state = _list_changes(first, second)
         for path, (storage, value) in held.items():
             is_same = isinstance(now := second.get(path), Tensor) and are_identical(now, value)
@@ -170,7 +178,9 @@ class _WriteTrial:
 
     def _find_evaluated(self, paths: Collection[str]) -> list[str]:
         """Return those attributes whose tensors training computes and eval mode reads."""
-        now, log, inputs = self._read_attributes(), self._log, self._dry_run.inputs
+        now = self._read_attributes()
+        log = self._log
+        inputs = self._dry_run.inputs
         held = {path: find_storage(now[path]) for path in paths if torch.is_tensor(now.get(path))}
         modes = [(layer, layer.training) for layer in self.model.modules()]
         batch = self._read(slice(None))
@@ -209,7 +219,8 @@ class _WriteTrial:
 
     def _end_pass(self, before: dict[str, Any]) -> set[str]:
         """Record the writes since `_begin_pass`, and return the names of their tensors."""
-        now, log = self._list_tensors(), self._log
+        now = self._list_tensors()
+        log = self._log
         after = {name: find_storage(one) for name, one in now.items()}
         assigned = {name for name, one in after.items() if one is not before.get(name)}
         written = assigned | {name for name, one in after.items() if one in log.written}

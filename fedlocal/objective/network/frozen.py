@@ -58,10 +58,8 @@ def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
 
 def can_copy(parameters: Collection[Tensor]) -> bool:
     """Return whether the available memory is at least twice the size of these parameters."""
-    nbytes, device = (
-        sum(one.nbytes for one in parameters),
-        next((p.device for p in parameters), None),
-    )
+    nbytes = sum(one.nbytes for one in parameters)
+    device = next((p.device for p in parameters), None)
     if device is None:
         return True
     return 2 * nbytes <= (

@@ -26,7 +26,8 @@ class RecomputingForward(ForwardWrapper):
         has_cache = any(_derives_from(one, "Cache") for one in (*args, *kwargs.values()))
         if has_cache or not torch.is_grad_enabled():
             return forward(*args, **kwargs)
-        replay, calls = prepare_replay(), count()
+        replay = prepare_replay()
+        calls = count()
 
         def run(*inputs: Any) -> Any:
             if next(calls) == 0:

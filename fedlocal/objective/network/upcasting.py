@@ -62,7 +62,8 @@ class UpcastingForward(ForwardWrapper):
 
     def __init__(self, module: nn.Module, storage: torch.dtype) -> None:
         super().__init__(module)
-        self.storage, self.dtype = storage, torch.float32
+        self.storage = storage
+        self.dtype = torch.float32
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the module's `forward` with converted parameters."""
@@ -124,7 +125,8 @@ class _Upcasting(TorchFunctionMode):
 
     def __init__(self, storage: torch.dtype, dtype: torch.dtype) -> None:
         super().__init__()
-        self._storage, self._dtype = storage, dtype
+        self._storage = storage
+        self._dtype = dtype
 
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
@@ -214,7 +216,8 @@ class _BlockwiseLinear(torch.autograd.Function):
     @staticmethod
     def forward(x: Tensor, get_blocks: Callable[[], tuple[Tensor, ...]]) -> Tensor:
         blocks = get_blocks()
-        sizes, first = [*map(len, blocks)], F.linear(x, blocks[0].to(x.dtype))
+        sizes = [*map(len, blocks)]
+        first = F.linear(x, blocks[0].to(x.dtype))
         if len(blocks) == 1:
             return first
         # Concatenation would hold a language model's logits twice.

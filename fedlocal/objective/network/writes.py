@@ -82,7 +82,8 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
     Raises:
         ValueError: The block changes a frozen parameter.
     """
-    writes, is_small = get_writes(model), count_frozen_bytes(model) <= _WATCHED_BYTES
+    writes = get_writes(model)
+    is_small = count_frozen_bytes(model) <= _WATCHED_BYTES
     frozen = find_frozen(model).items()
     sums = {n: sum_bits(one.detach()) for n, one in frozen if is_small or n in writes.parameters}
     buffers = {

@@ -167,7 +167,8 @@ def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 
 def _uniform_(u, k, t, low=0.0, high=1.0, **given):
-    low, high = given.get("from", low), given.get("to", high)
+    low = given.get("from", low)
+    high = given.get("to", high)
     return low + (high - low) * u()
 
 

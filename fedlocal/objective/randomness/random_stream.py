@@ -86,7 +86,8 @@ class TrimmedStream(Stream):
 
     def __init__(self, key: Tensor, length: int, context: int) -> None:
         super().__init__(key)
-        self._length, self._context = length, context
+        self._length = length
+        self._context = context
 
     def _elements(self, shape: Shape) -> Tensor:
         elements = torch.zeros((), dtype=torch.int64, device=self._key.device)

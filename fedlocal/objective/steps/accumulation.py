@@ -73,7 +73,8 @@ def accumulate_gradients(
     # With a single key, dropout would drop the same units in every micro-batch.
     keys = () if batch.key == () else Stream(batch.key).bits((parts,))
 
-    total_count, dtypes = examples.weight(slice(None)), list[torch.dtype]()
+    total_count = examples.weight(slice(None))
+    dtypes = list[torch.dtype]()
 
     def share(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)

@@ -78,7 +78,8 @@ class BatchLoss:
         self, x: Tensor, own: LocalParts, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> StepGradient:
         """Compute the gradient in one forward and backward pass; see `Objective.gradient_on`."""
-        point, rest = (x, own.personal), (own.buffers, inputs, targets, batch)
+        point = (x, own.personal)
+        rest = (own.buffers, inputs, targets, batch)
         before = self._tensors.held()
         # The backward pass may read the model's tensors again.
         try:
@@ -128,7 +129,8 @@ class BatchLoss:
     def _differentiate_watched(self, point: Point, rest: Tree) -> StepGradient:
         with watch_constants(self.model, self._tensors), watch_attributes(self.model):
             grad = self._differentiate(point, rest)
-        now, penalized = self._tensors.now(), tree_map(torch.clone, point) if self.l2 else ()
+        now = self._tensors.now()
+        penalized = tree_map(torch.clone, point) if self.l2 else ()
         store_assigned(self.layout.trained(*point), now)
         if self.l2:
             grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))

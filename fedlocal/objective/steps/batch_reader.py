@@ -54,7 +54,8 @@ class BatchReader:
 
     def read(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the model's inputs and the targets of a batch; padded sequences are trimmed."""
-        inputs, targets = self.normalize(self._read_inputs(batch)), self._read_targets(batch)
+        inputs = self.normalize(self._read_inputs(batch))
+        targets = self._read_targets(batch)
         if self.trimming is None:
             return inputs, targets
         parts = min(self.accumulate, len(inputs))

@@ -71,7 +71,8 @@ class SiteGradients(PrivateGradients):
             grad = gradient_on(x, own, example[None], target[None], single)
             return (join_vectors((grad.shared, grad.personal)),)
 
-        secret, point = SecretRandom(), join_vectors((x, own.personal))
+        secret = SecretRandom()
+        point = join_vectors((x, own.personal))
         total = torch.zeros(len(point), dtype=torch.float64)
         total = total.to(x.device) if self.has_float64 else total
         for gradient in self._compute_each(compute, secret):
@@ -105,11 +106,13 @@ class SiteGradients(PrivateGradients):
 
     def _read_batch(self, rows: IntArray, secret: SecretRandom) -> tuple[Tensor, Tensor, Tensor]:
         """Return the augmented inputs, the targets and the keys for dropout, each [B, ...]."""
-        reader, device = self.reader, self.reader.y.device
+        reader = self.reader
+        device = self.reader.y.device
         inputs, targets = reader.read(Batch(torch.as_tensor(rows, device=device)))
         # With public draws by position, one more row would change the gradients of later rows.
         if reader.augment != NoAugment():
-            rng, (height, width) = np.random.default_rng(secret.draw_integers(4)), inputs.shape[-2:]
+            rng = np.random.default_rng(secret.draw_integers(4))
+            height, width = inputs.shape[-2:]
             draws = torch.as_tensor(reader.augment.draw(rng, 1, len(rows), (height, width))[0])
             inputs, targets = augment_batch(
                 reader.augment, reader.dense, inputs, targets, draws.to(device)

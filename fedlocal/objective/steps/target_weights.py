@@ -62,7 +62,8 @@ def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
         return torch.ones_like(targets, dtype=torch.bool)
     if isinstance(loss, Classes) and (own := loss.weight_of(targets)) is not None:
         return own * (targets.long() != NOTHING)
-    ignored, of_classes = get_ignore_index(loss), _get_class_weights(loss)
+    ignored = get_ignore_index(loss)
+    of_classes = _get_class_weights(loss)
     counts = targets.long() != (NOTHING if ignored is None else ignored)
     return counts if of_classes is None else of_classes[targets * counts] * counts
 

@@ -24,7 +24,8 @@ from fedlocal.report.runs import FinishedRun, Group
 from fedlocal.runs.results.predictions_file import MOST_CLIENTS, Predictions, load_predictions
 from fedlocal.utils.run_layout import PREDICTIONS
 
-CLIENT, ALL = "client", "all"
+CLIENT = "client"
+ALL = "all"
 # Summary key that selects predictions: (owner of the model, client or None for all clients).
 PART = "predictions of"
 NORMAL = NormalDist().inv_cdf(0.975)
@@ -106,7 +107,8 @@ def _pool_predictions(runs: Sequence[FinishedRun]) -> Tested:
     """Concatenate the predictions of these runs; the result is empty if a run has none."""
     parts = list[Tested]()
     for run in runs:
-        stored, (owner, client) = read_run_predictions(run), run.summary.get(PART, ("", None))
+        stored = read_run_predictions(run)
+        owner, client = run.summary.get(PART, ("", None))
         if stored is None or owner not in stored.owners:
             return Tested(np.zeros(0, np.int64), np.zeros(0, np.int64), np.zeros(0))
         model = stored.owners.tolist().index(owner)

@@ -18,7 +18,8 @@ SCORES = ("accuracy", *OF_TWO_CLASSES)
 # Values of 1 - specificity at which curves are averaged.
 RATES = np.linspace(0, 1, 201)
 # Maximum number of bins of a calibration curve, and minimum number of examples per bin.
-BINS, IN_A_BIN = 10, 25
+BINS = 10
+IN_A_BIN = 25
 
 
 class Tested(NamedTuple):
@@ -56,7 +57,8 @@ class Tested(NamedTuple):
         if not self.has_both:
             return nan, nan
         sick, well = (np.sort(self.logit[self.target == label]) for label in (1, 0))
-        above, below = _compute_fraction_below(well, sick), 1 - _compute_fraction_below(sick, well)
+        above = _compute_fraction_below(well, sick)
+        below = 1 - _compute_fraction_below(sick, well)
         if min(len(sick), len(well)) < 2:
             return float(above.mean()), nan
         variance = above.var(ddof=1) / len(sick) + below.var(ddof=1) / len(well)

@@ -135,7 +135,8 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
     ['lr']
     """
     contenders, conditions = split_comparison_keys(rows)
-    keys, own = [*contenders, *conditions], list[str]()
+    keys = [*contenders, *conditions]
+    own = list[str]()
     for key in reversed(contenders[1:]) if contenders[:1] in (["strategy"], [NAME]) else ():
         others = [one for one in keys if one not in (key, *own)]
         if is_determined_by_keys(rows, key, others):

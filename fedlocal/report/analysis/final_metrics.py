@@ -149,7 +149,8 @@ def _sample(group: Group, values: Sequence[float]) -> Sample:
     """Summarize one value per run as the group's `Sample`."""
     diverged = any(run.diverged for run in group.runs)
     with np.errstate(invalid="ignore"):
-        middle, deviation = mean(values), float(np.std(values, ddof=1)) if group.size > 1 else 0.0
+        middle = mean(values)
+        deviation = float(np.std(values, ddof=1)) if group.size > 1 else 0.0
     return Sample(
         middle,
         deviation,

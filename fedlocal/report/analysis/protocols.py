@@ -165,7 +165,8 @@ def _describe_rates(run: FinishedRun) -> dict[str, str]:
 
 def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     """Return the part of the entry `protocol` that the settings of a built-in method show."""
-    strategy, inner = _get_group(run, "strategy"), _get_group(run, "inner")
+    strategy = _get_group(run, "strategy")
+    inner = _get_group(run, "inner")
     package, _, name = str(strategy.get("_target_")).partition(".")
     if package != "strategies" or name not in read_strategy_spellings():
         return {}

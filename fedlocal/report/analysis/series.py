@@ -119,7 +119,8 @@ def series(group: Group, metric: str, axis: Axis) -> Series:
     if not all(points):
         return Series([], [], [])
     ends = [run.history[-1]["round"] for run in group.runs]
-    found, seeds = {r for one in points for r in one}, [*zip(points, ends, strict=True)]
+    found = {r for one in points for r in one}
+    seeds = [*zip(points, ends, strict=True)]
     rounds = [r for r in sorted(found) if all(r in one or r > end for one, end in seeds)]
     final = [[*one.values()][-1] for one in points]
     values = np.array(
@@ -190,7 +191,8 @@ def describe_repeats(groups: Sequence[Group]) -> str:
 
 def describe_bands(groups: Sequence[Group]) -> str:
     """Return a caption that explains the lines and bands; "" for single finished runs."""
-    repeats, kept = describe_repeats(groups), f"; {KEPT}" * has_early_ending_seed(groups)
+    repeats = describe_repeats(groups)
+    kept = f"; {KEPT}" * has_early_ending_seed(groups)
     bands = repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
     # If there are also finished runs, the labels mark the unfinished runs.
     if groups and all(is_unfinished(group.runs[0]) for group in groups):

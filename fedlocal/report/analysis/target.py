@@ -64,7 +64,8 @@ def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | N
 
 def find_shared_target(groups: list[Group]) -> float | None:
     """Return the target of the runs' own goal; None unless all runs have the same goal."""
-    runs, keys = [run for group in groups for run in group.runs], ("metric", "target", "mode")
+    runs = [run for group in groups for run in group.runs]
+    keys = ("metric", "target", "mode")
     goals = {tuple(get_resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
     if len({goal[:2] for goal in goals}) > 1:
         return None

@@ -66,7 +66,8 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
     for group in groups:
         rivals.setdefault(get_row_values(group.settings, others), []).append(group)
     rows = [dict(zip(others, values, strict=True)) for values in rivals]
-    tuned, edges = Tuned([], [], by, notes), list[str]()
+    tuned = Tuned([], [], by, notes)
+    edges = list[str]()
     for label, row, some in zip(labels(rows), rows, rivals.values(), strict=True):
         folds = sorted({run.repeat.fold for group in some for run in group.runs})
         best = {fold: _select_best_group(some, fold, by) for fold in folds}

@@ -53,7 +53,8 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
             continue
         shown = [key for key in contest.contenders if {key, key.split(".")[0]} & {*keys}]
         # The first condition with each difference; "" stands for no difference.
-        found, verb = dict[str, str](), "may differ"
+        found = dict[str, str]()
+        verb = "may differ"
         for block in blocks:
             alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
             sets = [{values[block[i]] for i in some} for some in alike]

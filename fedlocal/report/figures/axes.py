@@ -61,7 +61,8 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     """
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
-    axis, room = getattr(plot, f"{name}axis"), max(2, int(inches / ROOM[name]))
+    axis = getattr(plot, f"{name}axis")
+    room = max(2, int(inches / ROOM[name]))
     least, most = getattr(plot.dataLim, f"interval{name}")
     if not has_wide_range([value for value in values if value <= most], wide):
         plot.set(**{f"{name}scale": "linear"})

@@ -33,7 +33,8 @@ from fedlocal.report.printing import Names
 from fedlocal.report.runs import Group
 
 # Width and height of a plot in inches.
-WIDE, HIGH = 3.8, 3.0
+WIDE = 3.8
+HIGH = 3.0
 
 
 def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:

@@ -59,7 +59,8 @@ def rebuild_graphs(groups: list[Group]) -> Graphs:
             continue
         try:
             # Build only the graph: instantiating the strategy could run an untrusted folder's code.
-            graph, auxiliary = as_graph(strategy["graph"]), strategy.get("auxiliary", 0)
+            graph = as_graph(strategy["graph"])
+            auxiliary = strategy.get("auxiliary", 0)
             nodes = config["K"] + auxiliary
             _check_nodes(graph, nodes)
         except Exception as error:

@@ -21,9 +21,11 @@ MAX_SIDE = 40
 MAX_MAPS = 40
 IN_A_ROW = 4
 # Maximum characters per line in row and column labels.
-ROW, COLUMN = 50, 12
+ROW = 50
+COLUMN = 12
 # Character width and line height in inches.
-WIDE, HIGH = 0.09, 0.18
+WIDE = 0.09
+HIGH = 0.18
 
 
 class Cell(NamedTuple):

@@ -30,7 +30,8 @@ DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
 PLAIN_COLOURS = 3
 MARKERS = "osv^D<>PXh"
 # A plot with more than `LINES` lines is split into at most `PANELS` panels.
-LINES, PANELS = 10, 24
+LINES = 10
+PANELS = 24
 # Suffix for the label of a line that is entirely out of view.
 DIVERGED = " (diverged)"
 # Characters of a line in a legend; longer labels wrap to the next line.
@@ -44,7 +45,8 @@ PAD = 0.1
 PAPER_WIDTH = 1.3
 DPI = 110
 # Larger figures need gigabytes of memory, and longer ones are refused by matplotlib.
-PIXELS, LONGEST_SIDE = 1e8, 6e4
+PIXELS = 1e8
+LONGEST_SIDE = 6e4
 
 
 class Design(NamedTuple):

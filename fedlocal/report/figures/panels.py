@@ -56,9 +56,11 @@ OF_CLASSIFIER = {
     "calibration": ("predicted probability", "observed share"),
 }
 # Minimum panel width, and width of the y-axis labels, in inches.
-NARROWEST, MARGIN = 1.3, 0.6
+NARROWEST = 1.3
+MARGIN = 0.6
 # Font sizes in points for page-wide and column-wide figures.
-LARGE, SMALL = 9, 8
+LARGE = 9
+SMALL = 8
 
 
 class Curve(NamedTuple):
@@ -103,10 +105,8 @@ def draw_groups(
         ValueError: No run has the metric, or an option does not fit.
     """
     if metric in OF_CLASSIFIER and metric not in collect_metric_names(groups):
-        plot, needed = (
-            build_classifier_plot(groups, metric),
-            "curve (it needs examples of both classes)",
-        )
+        plot = build_classifier_plot(groups, metric)
+        needed = "curve (it needs examples of both classes)"
         design = add_client_panels(plot, design)
     else:
         plot = plot_of(groups, metric, axis, design.names)
@@ -140,8 +140,10 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     )
     if metric not in metrics:
         raise ValueError(f"--y must be one of {', '.join(metrics)}, got {metric}")
-    y_label, factor = names.add_unit(metric, names.metric(metric)), names.factor(metric)
-    note, losses = describe_bands(groups), "loss" in metric
+    y_label = names.add_unit(metric, names.metric(metric))
+    factor = names.factor(metric)
+    note = describe_bands(groups)
+    losses = "loss" in metric
     if x in axes:
         curves = [
             Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
@@ -285,7 +287,8 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
     columns = choose_column_count(
         len(titles), styles.columns, int((design.width - MARGIN) / NARROWEST)
     )
-    rows, wide = ceil(len(titles) / columns), (design.width - MARGIN) / columns
+    rows = ceil(len(titles) / columns)
+    wide = (design.width - MARGIN) / columns
     high = min(3.0, wide if plot.shares else max(1.25, 0.72 * wide))
     figure = Figure(figsize=(design.width, 0.45 + (high + 0.15) * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True).ravel()

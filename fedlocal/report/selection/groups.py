@@ -77,7 +77,8 @@ def note_unequal_training_sets(runs: list[FinishedRun]) -> list[str]:
     """
     first: dict[str, tuple[int, FinishedRun]] = {}
     for run in runs:
-        split, weights = run.summary.get("partition_sha256"), run.summary.get("client_weights")
+        split = run.summary.get("partition_sha256")
+        weights = run.summary.get("client_weights")
         if split is None or weights is None:
             continue
         count = round(sum(weights))
@@ -137,7 +138,8 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
     seen: dict[str, list[str]] = {}
     numbers = list[int]()
     for run in runs:
-        digest, data = run.summary.get("data_sha256"), run.summary.get("config", {}).get("dataset")
+        digest = run.summary.get("data_sha256")
+        data = run.summary.get("config", {}).get("dataset")
         known = seen.setdefault(repr(data), [])
         known += [digest] * (digest is not None and digest not in known)
         numbers.append(known.index(digest) + 1 if digest else 1)
@@ -145,7 +147,8 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
         return runs, []
 
     def numbered(run: FinishedRun, number: int) -> FinishedRun:
-        config, given = run.summary.get("config", {}), run.summary.get("overrides", [])
+        config = run.summary.get("config", {})
+        given = run.summary.get("overrides", [])
         data = config.get("dataset")
         more = {"dataset": (data if isinstance(data, dict) else {}) | {"contents": number}}
         added = {"config": config | more, "overrides": [*given, f"dataset.contents={number}"]}
@@ -160,7 +163,8 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
 
 def note_unequal_repeats(groups: list[Group]) -> list[str]:
     """Return notes if folds are missing or the groups have different seeds."""
-    notes, groups = list[str](), select_finished(groups)
+    notes = list[str]()
+    groups = select_finished(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) >= 0 and len(folds) < (

@@ -18,7 +18,8 @@ def fill_missing_defaults(config: dict[str, Any], summary: Mapping[str, Any]) ->
     added = {key: value for key, value in LATER_DEFAULTS.items() if key not in config}
     removed = {str(one).partition("=")[0] for one in summary.get("overrides", ())}
     for group, option in summary.get("choices", {}).items():
-        stored, defaults = config.get(group), _read_option_defaults(str(group), str(option))
+        stored = config.get(group)
+        defaults = _read_option_defaults(str(group), str(option))
         if isinstance(stored, dict) and stored.get("_target_", "") == defaults.get("_target_"):
             lacking = (key for key in defaults if key not in stored)
             later = {key: defaults[key] for key in lacking if f"~{group}.{key}" not in removed}

@@ -30,8 +30,10 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     Raises:
         ValueError: No run has a round, or a finished one is damaged.
     """
-    found, unfinished = find_folders(folders, SUMMARY, ORIGIN), dict[Path, FinishedRun]()
-    without_rounds, notes = list[Path](), list[str]()
+    found = find_folders(folders, SUMMARY, ORIGIN)
+    unfinished = dict[Path, FinishedRun]()
+    without_rounds = list[Path]()
+    notes = list[str]()
     for folder in (one for one in found if not (one / SUMMARY).exists()):
         try:
             if (run := _read_unfinished_run(folder)) is None:
@@ -79,7 +81,8 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
     """Rebuild the settings part of a run's summary from the files written at its start."""
     origin = read_json(folder / ORIGIN)
     check_format(folder / ORIGIN, origin.get("format", 0))
-    config, given = origin["config"], [*map(str, origin["overrides"])]
+    config = origin["config"]
+    given = [*map(str, origin["overrides"])]
     folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))
     return {
         "seed": int(config["seed"]),

@@ -25,9 +25,11 @@ def write_client_table(parts: list[Group], names: Names, into: Path, notes: list
     """Write the scores of the groups of `split_by_client`."""
     rows = [part.settings for part in parts]
     contest = split_comparison_keys(rows)
-    blocks, keys = contest.blocks(rows), [*contest.conditions, *contest.contenders]
+    blocks = contest.blocks(rows)
+    keys = [*contest.conditions, *contest.contenders]
     order = [at for block in blocks for at in block]
-    rows, scores = [rows[at] for at in order], [compute_group_scores(parts[at]) for at in order]
+    rows = [rows[at] for at in order]
+    scores = [compute_group_scores(parts[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
     write_csv(frame.where(frame.notna(), None), into / "by_client.csv")
     plain = [False] * len(rows)

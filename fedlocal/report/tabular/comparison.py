@@ -89,7 +89,8 @@ def compare(
         raise ValueError(_explain_no_pairs(rows, contest))
     comparisons: list[Comparison] = []
     for metric in metrics:
-        results, sign = finals.of(metric), direction(metric, finals.groups)
+        results = finals.of(metric)
+        sign = direction(metric, finals.groups)
         for block in blocks:
             if against is None:
                 best = block[find_best_index([results[at] for at in block], sign) or 0]
@@ -143,7 +144,8 @@ def _compare_pairs(
         one = results[at]
         return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
 
-    samples, folds = [(sample(a), sample(b)) for a, b in pairs], bool(results[pairs[0][0]].overlap)
+    samples = [(sample(a), sample(b)) for a, b in pairs]
+    folds = bool(results[pairs[0][0]].overlap)
     alone = [
         nan if folds else compute_sign_flip_p_value(compute_paired_differences(*two))
         for two in samples
@@ -161,7 +163,8 @@ def build_comparison_table(
     comparisons: Sequence[Comparison], finals: Finals, contest: ComparisonKeys, names: Names = PLAIN
 ) -> PaperTable:
     """Return the table of comparisons; a difference is bold if its interval excludes 0."""
-    plain, cells = [False] * len(comparisons), dict[int, tuple[str, str, str]]()
+    plain = [False] * len(comparisons)
+    cells = dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
     for metric in metrics:
         heading, size = choose_unit(finals, metric, metrics, names)
@@ -207,7 +210,8 @@ def _name(row: Settings, contest: ComparisonKeys) -> str:
 
 
 def _build_csv_row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
-    a, b = _name(one.a, contest), _name(one.b, contest)
+    a = _name(one.a, contest)
+    b = _name(one.b, contest)
     numbers = one.interval._asdict() | {"p": one.p, "p_uncorrected": one.alone}
     fixed = {"metric": one.metric, "a": a, "b": b}
     fixed |= {key: None if isnan(value) else value for key, value in numbers.items()}

@@ -60,12 +60,15 @@ def build_paper_tables(
     Raises:
         ValueError: An option does not fit the runs.
     """
-    groups, design, tuned = report.shown, report.design, report.tuned
+    groups = report.shown
+    design = report.design
+    tuned = report.tuned
     scores = [*dict.fromkeys([*find_published_metrics(groups), *Finals(groups).scores])]
     if CLIENT in across and CLIENT not in groups[0].settings:
         groups = _build_client_groups(groups, columns)
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
-    finals, rows = Finals(groups, report.target), [group.settings for group in groups]
+    finals = Finals(groups, report.target)
+    rows = [group.settings for group in groups]
     contest = split_comparison_keys(rows, design.compared)
     of_regions = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
     metrics = columns or (scores[:1] if across else [*scores, *COSTS, *of_regions])
@@ -99,7 +102,8 @@ def build_paper_tables(
 
 
 def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:
-    parts, scores = split_by_client(groups), list_prediction_metrics(groups)
+    parts = split_by_client(groups)
+    scores = list_prediction_metrics(groups)
     if len({part.settings[CLIENT] for part in parts}) < 2:
         raise ValueError(
             "--across client needs classification runs that are tested on each of 2 to 20 clients"

@@ -135,12 +135,14 @@ def build_sweep_table(
     Raises:
         ValueError: A metric or a setting that the runs do not have.
     """
-    rows, varied = [group.settings for group in finals.groups], [*contest[1], *contest[0]]
+    rows = [group.settings for group in finals.groups]
+    varied = [*contest[1], *contest[0]]
     if unknown := [key for key in across if key not in varied]:
         raise ValueError(
             f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    blocks, down = contest.blocks(rows), [key for key in varied if key not in across]
+    blocks = contest.blocks(rows)
+    down = [key for key in varied if key not in across]
     order = [place for block in blocks for place in block]
     places = {
         (get_row_values(rows[at], down), get_row_values(rows[at], across)): at for at in order
@@ -158,7 +160,8 @@ def build_sweep_table(
     )
     notes = []
     for metric in metrics:
-        sign, unit = direction(metric, finals.groups), choose_unit(finals, metric, metrics, names)
+        sign = direction(metric, finals.groups)
+        unit = choose_unit(finals, metric, metrics, names)
         is_cost = metric in UNITS or finals.is_cost(metric)
         whole = _build_result_column(unit, sign, finals.of(metric), blocks, is_cost)
         for top in tops:
@@ -218,7 +221,8 @@ def choose_heading_and_unit(
 
     `target` names the target whose cost the column is.
     """
-    heading, size = names.add_unit(metric, names.metric(metric)), 1 / names.factor(metric)
+    heading = names.add_unit(metric, names.metric(metric))
+    size = 1 / names.factor(metric)
     form, units = (OF_TARGET if target else UNITS).get(metric, ("", ()))
     largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
     if units:
@@ -280,7 +284,8 @@ def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int
 def _list_table_notes(
     finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, names: Names, table: PaperTable
 ) -> list[str]:
-    groups, notes = finals.groups, list[str]()
+    groups = finals.groups
+    notes = list[str]()
     if repeats := describe_repeats(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
     if table.best.any(axis=None):

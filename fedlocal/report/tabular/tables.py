@@ -45,7 +45,8 @@ def tabulate_runs(runs: list[FinishedRun]) -> pd.DataFrame:
 
     Cells are None where a quantity is undefined, and nan where the run diverged.
     """
-    keys, results = list_override_keys(runs), list_result_columns(runs)
+    keys = list_override_keys(runs)
+    results = list_result_columns(runs)
     rows = [
         {"run": run.label}
         | {key: get_resolved_value(run, key) for key in keys}

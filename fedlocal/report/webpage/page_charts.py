@@ -35,7 +35,8 @@ LAYOUT = {
     "showlegend": False,
 }
 # More arrowheads or node labels than these are unreadable.
-MAX_HEADS, MAX_NAMES = 300, 60
+MAX_HEADS = 300
+MAX_NAMES = 60
 GAP = (
     "The spectral gap is the fraction of the nodes' disagreement that one gossip round"
     " removes: 1 means all of it, 0 means none."
@@ -155,7 +156,8 @@ def _build_integer_axis(name: str, count: int) -> dict[str, Any]:
 
 def _chart_graph(one: GraphPicture) -> Chart:
     ends = one.nodes[one.links]
-    first, second = ends[:, 0], ends[:, 1]
+    first = ends[:, 0]
+    second = ends[:, 1]
     # A nan point separates the line segments of one trace.
     lines = np.stack([first, second, np.full_like(first, np.nan)], axis=1).reshape(-1, 2)
     many = len(ends) > MAX_HEADS

@@ -32,7 +32,8 @@ from fedlocal.report.webpage.page_charts import GRID, Chart, pack_numbers
 from fedlocal.utils.escaping import html, visible
 
 # Panels per row, few enough to fit a phone screen, and the height of a row in pixels.
-COLUMNS, HIGH = 2, 190
+COLUMNS = 2
+HIGH = 190
 # More points cannot be seen, and make the page slow.
 MAX_POINTS = 500
 # The dash patterns of curves.png, in the notation of plotly and SVG.
@@ -135,11 +136,9 @@ def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> 
     grid = {"rows": rows, "columns": COLUMNS, "pattern": "independent", "xgap": 0.12, "ygap": 0.35}
     layout: dict[str, Any] = {"grid": grid, "height": 80 + HIGH * rows, "annotations": []}
     for place, title in enumerate(titles):
-        n, left, below = (
-            _format_axis_suffix(place),
-            place % COLUMNS == 0,
-            place >= len(titles) - COLUMNS,
-        )
+        n = _format_axis_suffix(place)
+        left = place % COLUMNS == 0
+        below = place >= len(titles) - COLUMNS
         layout[f"xaxis{n}"] = x | {"matches": "x", "nticks": 3} | ({} if below else {"title": {}})
         layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if left else {"title": {}})
         layout[f"yaxis{n}"]["showticklabels"] = left
@@ -157,7 +156,8 @@ def _format_axis_suffix(panel: int) -> str:
 def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
     """Return the band, if there is one, and the line above it."""
     places = np.linspace(0, len(one.x) - 1, min(len(one.x), MAX_POINTS)).round().astype(int)
-    x, mean = np.array(one.x)[places], np.array(one.mean)[places]
+    x = np.array(one.x)[places]
+    mean = np.array(one.mean)[places]
     drawn = {
         "type": "scatter",
         "x": pack_numbers(x),
@@ -175,7 +175,9 @@ def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]
     drawn["customdata"] = pack_numbers(deviation)
     drawn["hovertemplate"] = "%{y:.4g} ± %{customdata:.2g}<extra>%{fullData.name}</extra>"
     known = np.isfinite(mean) & np.isfinite(deviation)
-    x, mean, deviation = x[known], mean[known], deviation[known]
+    x = x[known]
+    mean = mean[known]
+    deviation = deviation[known]
     low = np.maximum(mean - deviation, floor)
     band = {
         "type": "scatter",

@@ -108,7 +108,8 @@ def render_target_tables(report: Report) -> Target | None:
         ]
 
     order = sorted(range(len(report.groups)), key=cost)
-    names, metric = report.design.names, get_target_metric(report.target, report.groups)
+    names = report.design.names
+    metric = get_target_metric(report.target, report.groups)
     named = names.merge_groups(report.groups)
     labels = [named[row].label for row in order]
     # Different values of H are compared here, too.
@@ -218,7 +219,8 @@ def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple
         pd.DataFrame([[cell.value if cell else nan for cell in row] for row in one.cells])
         for one in maps
     ]
-    low, high = min(one.min().min() for one in values), max(one.max().max() for one in values)
+    low = min(one.min().min() for one in values)
+    high = max(one.max().max() for one in values)
     tables: list[tuple[str, str]] = []
     for place, (one, shown) in enumerate(zip(maps, values, strict=True)):
         texts = pd.DataFrame([[cell.text if cell else "" for cell in row] for row in one.cells])

@@ -84,7 +84,8 @@ def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
     arrays = read_npz(path)
     if not {"sizes", "label_histogram"} <= arrays.keys():
         return None
-    sizes, counts = arrays["sizes"], arrays["label_histogram"]
+    sizes = arrays["sizes"]
+    counts = arrays["label_histogram"]
     # The file omits this matrix if there are many clients and they share no examples.
     overlap = arrays.get("overlap_matrix", np.zeros((0, 0), dtype=np.int64))
     shapes = sizes.shape, counts.shape[:1], counts.ndim, overlap.shape

@@ -47,7 +47,8 @@ class LabelFlip(DataAttack):
                 check_integer(f"attack.{key}", getattr(self, key), 0)
 
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
-        last, own = find_largest_label(y, self), y[rows]
+        last = find_largest_label(y, self)
+        own = y[rows]
         if self.source is None or self.target is None:
             # Negative targets are ignored by losses.
             return x[rows], torch.where(own >= 0, (last - own.long()).to(y.dtype), own)

@@ -157,7 +157,8 @@ class MinMax(UpdateAttack):
             )
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
-        honest, mean = known.honest, known.honest.mean(0)
+        honest = known.honest
+        mean = known.honest.mean(0)
         if self.direction == "deviation":
             p = -honest.std(0) if len(honest) > 1 else torch.zeros_like(mean)
         else:

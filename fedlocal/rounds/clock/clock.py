@@ -149,11 +149,9 @@ class Clock:
                 " clock=shifted_exponential and clock=trace select distributions that have"
                 " parameters"
             )
-        steps, latency, bandwidth = (
-            self.seconds_per_step,
-            self.latency_seconds,
-            self.bandwidth_bytes,
-        )
+        steps = self.seconds_per_step
+        latency = self.latency_seconds
+        bandwidth = self.bandwidth_bytes
         if not all(
             _is_true_for_all(times, lambda s: (s >= 0) & (s < inf)) for times in (steps, latency)
         ):
@@ -185,7 +183,8 @@ class Clock:
         >>> steps.compute_seconds(np.arange(3), np.full(3, 10), round_index=0, seed=0).round(6)
         array([0.1 , 0.1 , 0.25])
         """
-        per_example, clients = self.seconds_per_example, np.arange(len(examples))
+        per_example = self.seconds_per_example
+        clients = np.arange(len(examples))
         if per_example is None and (not batch_size or (examples <= batch_size).all()):
             return self
         seconds = _of(self.seconds_per_step, clients)
@@ -244,7 +243,8 @@ class Clock:
 
     def travel_seconds(self, clients: IntArray, nbytes: IntArray) -> FloatArray:
         """Return the seconds that a message of `nbytes` [S] takes to or from each client, [S]."""
-        latency, bandwidth = self.latency_seconds, self.bandwidth_bytes
+        latency = self.latency_seconds
+        bandwidth = self.bandwidth_bytes
         if isinstance(latency, float) and isinstance(bandwidth, float):
             return latency + nbytes / np.float64(bandwidth)
         return _of(latency, clients) + nbytes / _of(bandwidth, clients)

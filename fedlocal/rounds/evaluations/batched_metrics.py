@@ -43,7 +43,8 @@ def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
 
     Class weights and metrics are summed only in runs on token windows, whose sets may be huge.
     """
-    loss, is_plain = objective.loss, is_mean_over_tokens(objective.loss, objective.y)
+    loss = objective.loss
+    is_plain = is_mean_over_tokens(objective.loss, objective.y)
     if not objective.separable:
         return False
     if is_plain and not metrics.metrics:

@@ -35,7 +35,8 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
         return state.server.anchor[0]
     if isinstance(sim.population, SpansRanks) and has_per_client_models(sim):
         return _average_over_ranks(sim, state, sim.population.ranks)
-    honest, size = sim.honest, len(sim.start)
+    honest = sim.honest
+    size = len(sim.start)
     if not is_large(len(honest), size):
         return select_honest_rows(sim, client_models(sim, state)).mean(0)
     models = lazy_client_models(sim, state)
@@ -45,7 +46,8 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
 
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
     """Return the mean of the honest clients' models, of which each rank adds its own, [P]."""
-    models, own = sim.population.models(sim, state), ranks.select_own(sim.honest)
+    models = sim.population.models(sim, state)
+    own = ranks.select_own(sim.honest)
     total = widen_to_float32(torch.zeros_like(sim.start))
     for rows in split_row_indices(len(own), len(total)) if len(own) else ():
         total += models[own[rows]].sum(0, dtype=total.dtype)
@@ -72,7 +74,8 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
 
 def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     """See `client_models`; large models that depend on client states are computed lazily."""
-    strategy, count = sim.strategy, len(sim.clients)
+    strategy = sim.strategy
+    count = len(sim.clients)
     if isinstance(anchor := state.server.anchor, SharedRows) and not has_per_client_models(sim):
         return LazyRows(np.arange(count), anchor.__getitem__)
     is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
@@ -108,7 +111,8 @@ def _of_table(
 def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
     """Return the plan by which these clients evaluate a model after a round, without steps."""
     nothing = np.zeros_like(ids)
-    steps, nobody = nothing, nothing > 0
+    steps = nothing
+    nobody = nothing > 0
     return RoundPlan(state.round_index, state.steps, ids, ids, steps, nobody, scores=scores)
 
 
@@ -147,5 +151,6 @@ def can_client_models_differ(sim: Simulation, state: RunState) -> bool:
 
 def has_per_client_models(sim: Simulation) -> bool:
     """Return whether clients evaluate per-client models instead of the broadcast model."""
-    mixing, inner = sim.strategy.mixing, sim.strategy.inner
+    mixing = sim.strategy.mixing
+    inner = sim.strategy.inner
     return sim.hooks.clients_choose or mixing.memory(sim.start) != () or inner.averages

@@ -167,7 +167,8 @@ def score_in_parts(
     None also where the loss or a metric needs all outputs at once. See `score` and `score_outputs`.
     """
     trimmed = [] if metrics.metrics else _trimmed(objective, examples)
-    groups, is_summed = trimmed or [examples], can_be_summed(objective, metrics)
+    groups = trimmed or [examples]
+    is_summed = can_be_summed(objective, metrics)
     sizes = [
         part_size(objective, x, parts, group.x, batch_size, metrics) if is_summed else None
         for group in groups
@@ -219,7 +220,10 @@ def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
 def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
     """Return loss and accuracy of a set from those of its parts."""
     # A set may have millions of parts, so one number of each is kept.
-    first, losses, total, weight = next(parts), array("d"), Count(0, 0), 0.0
+    first = next(parts)
+    losses = array("d")
+    total = Count(0, 0)
+    weight = 0.0
     for part in chain([first], parts):
         total = Count(total.right + part.accuracy.right, total.counted + part.accuracy.counted)
         loss = part.values["loss"] or 0.0
@@ -233,7 +237,8 @@ def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
 
 def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
     """Return padded sequences in groups that are trimmed to one length; [] if none is trimmed."""
-    trimming, (x, y) = objective.trimming, examples
+    trimming = objective.trimming
+    x, y = examples
     if trimming is None:
         return []
     groups = [*trimming.groups(y)]

@@ -55,7 +55,8 @@ class Trace(Availability):
         if len(self.entries) == 0:
             raise FileRefused(f"{self.name}: no client is ever available")
         if bad.any():
-            start, end = self.starts[bad][0], self.ends[bad][0]
+            start = self.starts[bad][0]
+            end = self.ends[bad][0]
             raise FileRefused(
                 f"{self.name}: a client is available from second {start:g} to {end:g}; each start"
                 " must be >= 0 and before its end"

@@ -53,7 +53,8 @@ class Checked:
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
         copy = plan._replace(members=plan.members.copy(), steps=plan.steps.copy())
         made = self._same(self._call(sim, state, state, copy), plan, "members", "steps")
-        members, steps = self._ids(made.members, plan.members), np.asarray(made.steps)
+        members = self._ids(made.members, plan.members)
+        steps = np.asarray(made.steps)
         if steps.shape != members.shape:
             self._refuse(f"returned {steps.size} steps for {len(members)} members")
         if (steps != np.floor(steps)).any() or (steps <= sim.personal_steps).any():
@@ -116,7 +117,8 @@ class Checked:
     def _call(self, sim: Simulation, state: RunState | None, *arguments: Any) -> Any:
         """Call the extension, and check that it has not modified the server's model."""
         model = sim.start if state is None else state.server.anchor
-        copy, made = model.clone(), getattr(self.extension, self.point)(sim, *arguments)
+        copy = model.clone()
+        made = getattr(self.extension, self.point)(sim, *arguments)
         if not model.allclose(copy, rtol=0, atol=0, equal_nan=True):
             self._refuse("changed the server's model in place; work on a clone")
         if made is None:
@@ -134,7 +136,8 @@ class Checked:
 
     def _columns(self, sim: Simulation, values: Mapping[str, Any]) -> dict[str, float | None]:
         """Convert values to numbers; raise ValueError for undeclared or non-numeric columns."""
-        named, numbers = self.extension.columns(sim), dict[str, float | None]()
+        named = self.extension.columns(sim)
+        numbers = dict[str, float | None]()
         for name, x in values.items():
             if name not in named:
                 self._refuse(f"gave the column {name}, which its method columns does not name")

@@ -81,7 +81,8 @@ def diagnose(
         received: Updates that the server applied in it; None for none.
         due: Whether the round has an evaluation; others have the columns of the updates only.
     """
-    asked, columns = (sim.find(Diagnostics) or Diagnostics(())).names, {}
+    asked = (sim.find(Diagnostics) or Diagnostics(())).names
+    columns = {}
     if due and OF_GRADIENTS.intersection(asked) and sim.train is not None:
         columns |= _summarize_gradients(_gradients(sim, state))
     if due and "consensus_distance" in asked:
@@ -113,7 +114,8 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
 
 def _decode_honest_updates(sim: Simulation, received: ReceivedUpdates) -> Tensor:
     """Decode the updates of the honest members, [S, P]."""
-    messages, noise = received.uploads.message, received.noise
+    messages = received.uploads.message
+    noise = received.noise
     updates = sim.strategy.uplink.decode_rows(messages, noise, len(sim.start))
     if not len(sim.dishonest):
         return updates
@@ -134,7 +136,8 @@ def _summarize_gradients(gradients: Tensor | None) -> dict[str, float | None]:
 def _summarize_updates(updates: Tensor) -> dict[str, float | None]:
     if len(updates) == 0:
         return {}
-    mean, norms = updates.mean(0), length(updates)
+    mean = updates.mean(0)
+    norms = length(updates)
     both = (norms * length(mean)).clamp(min=torch.finfo(norms.dtype).tiny)
     cosines = (updates * mean).sum(1) / both
     return {

@@ -27,12 +27,14 @@ class Polls(Extension):
         return sim.hooks.polls_losses and has_cohorts(sim)
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
-        record, server = now.record, now.before.server
+        record = now.record
+        server = now.before.server
         clients = np.union1d(record.clients, now.plan.asked)
         models = server.anchor[: max(sim.messages.shared, 1)]
         messages = (models, server.buffers), sim.start[:1]
         down, up = (nbytes(build_dense_layout(one), sim.start.dtype) for one in messages)
-        asked, invited = np.isin(clients, now.plan.asked), np.isin(clients, record.clients)
+        asked = np.isin(clients, now.plan.asked)
+        invited = np.isin(clients, record.clients)
 
         def with_others(values: IntArray, each: int = 0) -> IntArray:
             numbers = each * asked
@@ -59,14 +61,19 @@ class SamplerFeedback(Extension):
         return next(leaves(first), None) is not None and has_cohorts(sim)
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
-        plan, record, answers = now.plan, now.record, now.answers
+        plan = now.plan
+        record = now.record
+        answers = now.answers
         in_time = ~np.isin(answers.members, plan.late)
-        clients, losses, norms = answers.members[in_time], np.zeros(0), np.zeros(0)
+        clients = answers.members[in_time]
+        losses = np.zeros(0)
+        norms = np.zeros(0)
         if (uploads := answers.uploads) is not None:
             changes = decode_uploads(sim.strategy, uploads, answers.noise, len(sim.start))
             losses = uploads.loss.cpu().double().numpy()[in_time]
             norms = length(changes).cpu().double().numpy()[in_time]
-        sizes, passes = sim.clients.sizes[clients], plan.steps_of(clients)
+        sizes = sim.clients.sizes[clients]
+        passes = plan.steps_of(clients)
         passes = passes / sim.epochs[clients]
         attendance = Attendance(
             round_index=plan.round_index,
@@ -89,7 +96,8 @@ class EnoughUpdates(Extension):
         return sim.hooks.mixing_overrides("combines")
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
-        mixing, received = sim.strategy.mixing, now.received
+        mixing = sim.strategy.mixing
+        received = now.received
         if received is None or sim.hooks.combines(len(received.members)):
             return now
         log.warning(

@@ -21,7 +21,9 @@ class KnownMinimum(Extension):
         return f"KnownMinimum({self.problem.name})"
 
     def check(self, sim: Simulation) -> None:
-        problem, x, y = self.problem, sim.objective.x, sim.objective.y
+        problem = self.problem
+        x = sim.objective.x
+        y = sim.objective.y
         known = problem.optimum is not None and problem.optimum.shape == sim.start.shape
         if not (known and problem.x_train.to(x).equal(x) and problem.y_train.to(y).equal(y)):
             raise ValueError(

@@ -13,8 +13,11 @@ from fedlocal.vectors.trees import Tree, concatenate, take
 
 def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
     """Add the previous round's late updates to this round, and store this round's late updates."""
-    before, plan, received = now.before.late, now.plan, now.received
-    counted, kept = [] if before == () else [before.received], ()
+    before = now.before.late
+    plan = now.plan
+    received = now.received
+    counted = [] if before == () else [before.received]
+    kept = ()
     if received is not None:
         is_late = np.isin(received.members, plan.late)
         if is_late.any():

@@ -105,10 +105,8 @@ def _find_order_index(extension: Extension) -> int:
 
 def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
     """Refuse an extension that would not be called, or would make the run's numbers wrong."""
-    name, points = (
-        f"extension {type(extension).__name__}",
-        list_overridden_hooks(extension, *RoundHooks._fields),
-    )
+    name = f"extension {type(extension).__name__}"
+    points = list_overridden_hooks(extension, *RoundHooks._fields)
     for method, value in vars(type(extension)).items():
         meant = get_close_matches(method, RoundHooks._fields, 1, 0.85)
         if meant and meant[0] not in points and callable(value) and not method.startswith("_"):

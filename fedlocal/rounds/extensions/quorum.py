@@ -39,10 +39,13 @@ class AtQuorum(Extension):
             )
 
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
-        quorum, who = layer_of(sim.strategy.period, EndsAtQuorum), plan.members
+        quorum = layer_of(sim.strategy.period, EndsAtQuorum)
+        who = plan.members
         if quorum is None or len(who) == 0:
             return plan
-        clock, t, overlapped = sim.timer, plan.round_index, sim.strategy.timing is Timing.OVERLAPPED
+        clock = sim.timer
+        t = plan.round_index
+        overlapped = sim.strategy.timing is Timing.OVERLAPPED
         up, down = compute_max_traffic(sim, plan)
         work = RoundRecord(t, who, plan.steps, up, down, overlapped, delay=sim.hooks.delay)
         # Messages that travel during the steps come neither before nor after them.
@@ -62,7 +65,9 @@ class AtQuorum(Extension):
 
 def _compute_training_seconds(sim: Simulation, state: RunState, plan: RoundPlan) -> FloatArray:
     """Return how long each member computes, [S]; until the period's limit if that cuts it short."""
-    who, t, limit = plan.members, plan.round_index, sim.strategy.period.seconds_limit
+    who = plan.members
+    t = plan.round_index
+    limit = sim.strategy.period.seconds_limit
     seconds = sim.timer.compute_seconds(who, plan.steps, t, sim.seed)
     if limit == inf:
         return seconds

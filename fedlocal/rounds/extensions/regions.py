@@ -56,8 +56,10 @@ class RegionLinks(Extension):
     def check(self, sim: Simulation) -> None:
         if not self.is_in(sim):
             return
-        strategy, x = sim.strategy, sim.start
-        name, timing = f"mixing={type(strategy.mixing).__name__}", strategy.timing.value
+        strategy = sim.strategy
+        x = sim.start
+        name = f"mixing={type(strategy.mixing).__name__}"
+        timing = strategy.timing.value
         if isinstance(strategy.mixing, AsynchronousRegions) and has_cohorts(sim):
             raise ValueError(f"{name} acts on arrivals, got timing={timing}; use asynchronous")
         for slot, part in (("inner", strategy.inner), ("correction", strategy.correction)):
@@ -77,7 +79,8 @@ class RegionLinks(Extension):
         return Traffic(none, none, np.full(len(none), 0.0 if has_cohorts(sim) else inf))
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
-        before, after = self.kept(now.before), self.kept(now.after)
+        before = self.kept(now.before)
+        after = self.kept(now.after)
         if has_cohorts(sim):
             sent = _sent(sim, now.after)
             after = Traffic(sent, sent, before.seconds)
@@ -110,7 +113,8 @@ class RegionLinks(Extension):
         travel = compute_region_transfer(sim.timer, np.full(len(up), sim.messages.model.nbytes))
         leaves = (_sent(sim, state) > up) & np.isinf(arrives)
         arrives[leaves] = state.sim_seconds + travel[leaves]
-        mixing, server = cast(AsynchronousRegions, sim.strategy.mixing), state.server
+        mixing = cast(AsynchronousRegions, sim.strategy.mixing)
+        server = state.server
         while arrives[region := _first(arrives)] <= second * SAME:
             if up[region] == down[region]:
                 server = server._replace(mixing=mixing.at_global_server(server.mixing, region))
@@ -144,7 +148,8 @@ def _answered(sim: Simulation, server: ServerState, region: int) -> ServerState:
 
 def _find_shared_clock_setting(sim: Simulation) -> str:
     """Return a setting that begins or ends the work of all clients at a common second; or ""."""
-    period, availability = sim.strategy.period, availability_of(sim)
+    period = sim.strategy.period
+    availability = availability_of(sim)
     if (seconds := get_deadline(sim).seconds) is not None:
         return f"deadline.seconds={seconds}"
     if (

@@ -92,7 +92,8 @@ def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> 
         state: State before the server's half of the round.
         plan: Plan of the round; the server takes no more steps than its longest member.
     """
-    alone, itself = sim.once(of_server), np.zeros(1, dtype=np.int64)
+    alone = sim.once(of_server)
+    itself = np.zeros(1, dtype=np.int64)
     steps = local_steps(alone, state.period, plan.round_index, itself)
     own_plan = RoundPlan(
         round_index=plan.round_index,

@@ -29,7 +29,8 @@ class SentStacks(Extension):
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         if now.before.broadcast == ():
             return now
-        layout, dtype = sim.strategy.downlink.layout(len(sim.start)), sim.start.dtype
+        layout = sim.strategy.downlink.layout(len(sim.start))
+        dtype = sim.start.dtype
         omitted = nbytes(layout, dtype) - count_bytes_per_message(
             now.before.broadcast, layout, dtype, 1
         )

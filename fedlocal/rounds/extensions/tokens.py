@@ -27,7 +27,8 @@ class TrainedTokens(Extension):
         return np.zeros(1, np.int64)
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
-        before, record = self.kept(now.before), now.record
+        before = self.kept(now.before)
+        record = now.record
         if isinstance(before, tuple):
             # The run began in a version that did not count.
             return now

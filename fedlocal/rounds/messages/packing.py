@@ -101,7 +101,8 @@ def unpack(data: bytes, layout: Tree, dtype: torch.dtype) -> tuple[Header, Tree]
         wanted = str(longest) if shortest == longest else f"{shortest} to {longest}"
         raise ValueError(f"a message of {wanted} bytes was expected, got {len(data)}")
     magic, version, code, *rest = HEADER.unpack_from(data)
-    head, checksum = data[: HEADER.size], data[HEADER.size : OVERHEAD]
+    head = data[: HEADER.size]
+    checksum = data[HEADER.size : OVERHEAD]
     body = memoryview(data)[OVERHEAD:]  # slices of bytes are copies
     if (magic, version) != (MAGIC, VERSION):
         raise ValueError(f"not a version {VERSION} message: it begins with {data[:3]!r}")

@@ -67,7 +67,8 @@ def unpack_upload(form: Format, data: bytes, client: int, plan: RoundPlan, like:
 
 def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> bytes:
     """Pack the broadcast of one global model: in full, or as its change since the last round."""
-    server, form = state.server, sim.messages
+    server = state.server
+    form = sim.messages
     controls = get_server_controls(server, row)
     header = Header(row, state.round_index)
     if whole:
@@ -90,7 +91,8 @@ def unpack_broadcast(
         round_index: The round that begins.
         held: The row as it was a round ago, [P], if the message is a change; None if it is whole.
     """
-    like, form = sim.start, sim.messages
+    like = sim.start
+    form = sim.messages
     if held is None:
         _, (model, controls) = open_message(form.whole, data, row, round_index, like)
         return Broadcast(model, *controls)

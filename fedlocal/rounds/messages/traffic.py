@@ -42,17 +42,17 @@ def traffic(sim: Simulation, plan: RoundPlan, uploads: IntArray) -> Traffic:
         plan: Plan of the round.
         uploads: Length of each client's upload, [I]; 0 for a client that sends none.
     """
-    strategy, formats, count = sim.strategy, sim.messages, len(sim.clients)
+    strategy = sim.strategy
+    formats = sim.messages
+    count = len(sim.clients)
     links = strategy.mixing.links(plan.round_index, count)
     if links is None:
         unsent = count_unsent_bytes(strategy, formats, plan.round_index)
         if isinstance(strategy.downlink, TracksDirection) and plan.round_index == 0:
             # The first direction is zero.
             unsent += count_optional_bytes(formats.whole.layout[0], formats.model.sample.dtype)
-        up, down = (
-            _count_encoded_bytes(sim, uploads),
-            formats.broadcast_nbytes(plan.current) - unsent,
-        )
+        up = _count_encoded_bytes(sim, uploads)
+        down = formats.broadcast_nbytes(plan.current) - unsent
         exchanges = strategy.correction.needs_gradient_exchange
         return _add_gradient_traffic(sim, plan, up, down) if exchanges else (up, down)
     # Clients send their models to their neighbors in the cohort, and their reports to a server.
@@ -82,7 +82,8 @@ def count_polled_traffic(
     counts = sim.strategy.mixing.message_counts(before, after)
     if counts is None:
         return None
-    flag, model = sim.messages.flag.nbytes, sim.messages.model.nbytes
+    flag = sim.messages.flag.nbytes
+    model = sim.messages.model.nbytes
     up = counts.flags_up * flag + counts.models_up * model
     down = counts.flags_down * flag + counts.models_down * model
     reports = sim.once(measure_server_bytes).reports * (record.steps > 0)
@@ -92,9 +93,11 @@ def count_polled_traffic(
 
 def measure_server_bytes(sim: Simulation) -> ServerBytes:
     """Measure the server's traffic in a run whose aggregation rule counts the models itself."""
-    formats, dtype = sim.messages, sim.start.dtype
+    formats = sim.messages
+    dtype = sim.start.dtype
     # The last part, the number of targets, belongs to the update.
-    reports, controls = [*formats.upload.layout[1][:-1]], [*formats.whole.layout[1]]
+    reports = [*formats.upload.layout[1][:-1]]
+    controls = [*formats.whole.layout[1]]
     if has_per_client_part(controls[1]) and has_neighbors(sim):
         # Each client computes its own control variate from the reports of its neighbors.
         reports[1] = controls[1] = ()
@@ -133,10 +136,12 @@ def has_neighbors(sim: Simulation) -> bool:
 
 def _count_encoded_bytes(sim: Simulation, uploads: IntArray) -> IntArray:
     """Return the lengths of uploads as they travel, if the aggregation rule encodes them."""
-    mixing, x = sim.strategy.mixing, sim.start
+    mixing = sim.strategy.mixing
+    x = sim.start
     if not isinstance(mixing, EncodesMessages):
         return uploads
-    own, exact = mixing.layout(len(x)), sim.strategy.uplink.layout(len(x))
+    own = mixing.layout(len(x))
+    exact = sim.strategy.uplink.layout(len(x))
     return uploads + nbytes(own, x.dtype) - nbytes(exact, x.dtype)
 
 

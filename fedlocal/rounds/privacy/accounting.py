@@ -31,7 +31,8 @@ LOSSES = "privacy loss distributions"
 RENYI = "Renyi DP, or the exact epsilon without amplification by sampling if that is smaller"
 EXACT = "exact for the Gaussian mechanism"
 # Search range of the noise multiplier: less noise protects nobody, and more drowns every model.
-LEAST, MOST = 1 / 32, 4.0**5
+LEAST = 1 / 32
+MOST = 4.0**5
 DIGITS = 4
 
 
@@ -167,7 +168,8 @@ class FixedSizeCohorts(CohortsOfOneSize):
         # This accountant takes the sensitivity as C, so half the noise stands for 2 C.
         release = GaussianDpEvent(noise / 2)
         accountant.compose(SampledWithoutReplacementDpEvent(self.num_clients, self.size, release))
-        orders, one = accountant.orders.tolist(), accountant.rdp
+        orders = accountant.orders.tolist()
+        one = accountant.rdp
         # Its bound for subsets of nearly all clients is above that of a client in every round.
         return lambda rounds: min(
             rdp.compute_epsilon(orders, (rounds * one).tolist(), delta)[0], unsampled(rounds)
@@ -341,9 +343,12 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
         # Search in log space, where the relation of noise and epsilon is nearly linear.
         return log(max(found, 1e-9) / epsilon)
 
-    given, low, high = f"privacy.epsilon={epsilon:g}", 0.0, 0.0
+    given = f"privacy.epsilon={epsilon:g}"
+    low = 0.0
+    high = 0.0
     while excess(high) > 0:
-        low, high = high, high + log(4)
+        low = high
+        high = high + log(4)
         if high > log(MOST):
             least = exp(excess(log(MOST))) * epsilon
             raise ValueError(

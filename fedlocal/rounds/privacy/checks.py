@@ -63,7 +63,9 @@ def check_strategy(strategy: Strategy) -> None:
 
 def check_reports(strategy: Strategy) -> None:
     """Raise ValueError for parts of a method that read gradients or losses of the clients."""
-    correction, period, sampling = strategy.correction, strategy.period, strategy.sampling
+    correction = strategy.correction
+    period = strategy.period
+    sampling = strategy.sampling
     if correction.needs_gradient_exchange:
         _refuse(f"correction={correction}", "the clients' gradients", "strategy=local_sgd")
     if period.column is not None:
@@ -109,7 +111,8 @@ def check_other_releases(sim: "Simulation") -> None:
 
 def check_columns(sim: "Simulation") -> None:
     """Raise ValueError if a measurement on the clients' examples decides when the run ends."""
-    goal, best = sim.goal, sim.keep_best
+    goal = sim.goal
+    best = sim.keep_best
     read = [("goal.metric", goal.column)] if goal.is_set else []
     read += [("checkpoint.best", best.column)] if best is not None else []
     for key, column in read:
@@ -138,7 +141,8 @@ def check_gradients(sim: "Simulation") -> None:
         what = f"{part}={getattr(strategy, part)}"
         _refuse(what, "all examples of a client", "strategy=local_sgd", "the private gradients")
     if strategy.sends_gradients:
-        what, mend = f"mixing={strategy.mixing}", "strategy=fedopt H=1, or diloco"
+        what = f"mixing={strategy.mixing}"
+        mend = "strategy=fedopt H=1, or diloco"
         _refuse(what, "the number of targets in a batch", mend, "the private gradients")
     if _count_step_gradients(sim) > 1:
         alone = replace(sim, strategy=replace(strategy, companion=None))
@@ -173,7 +177,8 @@ def _count_step_gradients(sim: "Simulation") -> int:
 
 def check_per_example_gradients(sim: "Simulation") -> None:
     """Raise ValueError if the model, loss or data do not allow per-example gradients."""
-    objective, clients = sim.objective, sim.clients
+    objective = sim.objective
+    clients = sim.clients
     mend = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
     if names := objective.layout.buffers.names:
         raise ValueError(
@@ -228,7 +233,8 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
         output = torch.cat([objective.output(point, sim.own, objective.x[one]) for one in batches])
         together = objective.loss(output, targets)
         each = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
-    name, allowed = name_of(objective.loss), torch.finfo(each.dtype).eps ** 0.5 * each.abs().sum()
+    name = name_of(objective.loss)
+    allowed = torch.finfo(each.dtype).eps ** 0.5 * each.abs().sum()
     if abs(together - each.mean()) <= allowed / len(each):
         return
     if not abs(together - each.sum()) <= allowed:
@@ -254,7 +260,8 @@ def _select_diverse_rows(targets: Tensor) -> Tensor:
         count += len(block)
         # The first row of each distinct value so far.
         found, first = np.unique(np.concatenate(values), return_index=True)
-        values, firsts = [found], [np.concatenate(firsts)[first]]
+        values = [found]
+        firsts = [np.concatenate(firsts)[first]]
     kinds, rows = (np.linspace(0, n - 1, KINDS).astype(int) for n in (len(firsts[0]), count))
     chosen = np.union1d(firsts[0][kinds], rows)
     return torch.from_numpy(chosen).to(targets.device)

@@ -156,7 +156,8 @@ class ClientPrivacy(NoisySum):
         return super().facts() | {"noise_added_by": self.place}
 
     def mean(self, cohorts: Cohorts, noise: float) -> PrivateMean:
-        expected, count = cohorts.expected, cohorts.num_clients
+        expected = cohorts.expected
+        count = cohorts.num_clients
         if self.clip == "adaptive":
             return AdaptivelyClippedMean(
                 clip=self.first_clip,

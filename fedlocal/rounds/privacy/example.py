@@ -70,7 +70,8 @@ class LocalBatches(Cohorts):
 
     @property
     def text(self) -> str:
-        low, high = self.rates.min(), self.rates.max()
+        low = self.rates.min()
+        high = self.rates.max()
         between = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
         return f"Poisson, each example in each local step with probability {between}"
 
@@ -114,11 +115,14 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
     availability or a custom sampling rule, all clients count in every round. A server with private
     examples counts as one more client, which takes part in every round.
     """
-    sampling, period = sim.strategy.sampling, sim.strategy.period
-    everyone, sizes = np.arange(len(sim.clients)), count_private_examples(sim)
+    sampling = sim.strategy.sampling
+    period = sim.strategy.period
+    everyone = np.arange(len(sim.clients))
+    sizes = count_private_examples(sim)
     server = np.arange(len(everyone), len(sizes))
     # The closure must not capture `sim`, which cached accounts would keep in memory.
-    share, seed = sim.participation, sim.private_seed
+    share = sim.participation
+    seed = sim.private_seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
     foreseen = is_sampled_like(sampling, *FORESEEN) and availability_of(sim) == Availability()
@@ -210,7 +214,8 @@ def _create_site_account(
     privacy: ExamplePrivacy, sim: "Simulation", facts: dict[str, Any]
 ) -> SiteAccount:
     """Return the account of a run on the sites' own data, before they have reported their noise."""
-    batches, noise = build_local_batches(sim), 1.0 if privacy.noise is None else privacy.noise
+    batches = build_local_batches(sim)
+    noise = 1.0 if privacy.noise is None else privacy.noise
     if len(batches.rates) > len(sim.clients):
         raise ValueError(
             "every site knows the seed, so noise cannot protect the server's examples; give"

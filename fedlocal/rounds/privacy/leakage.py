@@ -59,7 +59,8 @@ def list_selection_costs(
         set_aside: Which of the sets `test` and `validation` were set aside from the clients'
             examples; None if the origin of these sets is unknown.
     """
-    goal, best = sim.goal, sim.keep_best
+    goal = sim.goal
+    best = sim.keep_best
     chosen = {} if best is None else {best.column: "checkpoint.best"}
     if goal.ends_run:
         chosen[goal.column] = "goal.metric"

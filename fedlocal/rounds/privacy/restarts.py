@@ -87,7 +87,8 @@ def can_restart(sim: Simulation) -> bool:
     """Return whether both the noise and the account of a private run are fedlocal's own."""
     if sim.account is None or type(sim.account) is not Account:
         return isinstance(sim.account, SiteAccount)
-    cohorts, mixing = type(sim.account.cohorts), type(sim.strategy.mixing)
+    cohorts = type(sim.account.cohorts)
+    mixing = type(sim.strategy.mixing)
     if cohorts is LocalBatches:
         return type(sim.objective.private) is PrivateGradients
     if cohorts is EpochsOfCohorts:
@@ -106,7 +107,8 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
         facts = {**account.facts, **_report_restarts(restarts)}
         return replace(sim, account=replace(account, facts=facts))
     settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
-    attempt, releases = sim, _build_release_counter(sim, 0, 0)
+    attempt = sim
+    releases = _build_release_counter(sim, 0, 0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
         attempt = _set_restart_seed(sim, _seed(sim.seed, history), restart.after_round)

@@ -78,7 +78,8 @@ class SiteAccount(Account):
         return super().report(rounds) | {"sites": self._report_sites(rounds) if self.sites else []}
 
     def _report_sites(self, rounds: int) -> list[Mapping[str, Any]]:
-        steps, outside = self._count_steps(rounds), sum(one.epsilon or 0 for one in self.learnt)
+        steps = self._count_steps(rounds)
+        outside = sum(one.epsilon or 0 for one in self.learnt)
         each = zip(self.sites, steps.tolist(), self.compute_epsilons(steps), strict=True)
         return [
             {"name": name, "noise": noise, "sampling_rate": rate, "steps": count}

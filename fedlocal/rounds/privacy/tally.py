@@ -21,7 +21,8 @@ class Tally:
     ) -> None:
         self._of_round = of_round
         # Counts after the last requested number of rounds; larger requests continue from there.
-        self._rounds, self._counts = 0, np.zeros(num_clients, dtype=np.int64)
+        self._rounds = 0
+        self._counts = np.zeros(num_clients, dtype=np.int64)
 
     def after(self, rounds: int) -> IntArray:
         """Return the counts after so many rounds, [K]."""

@@ -99,7 +99,8 @@ def collect_states(
             (ids, Block(_copy_to_table_device(rows, table), len(ids), False))
             for ids, rows in pieces
         ]
-    block, row = table.block.copy(), table.row.copy()
+    block = table.block.copy()
+    row = table.row.copy()
     for number, (ids, _) in enumerate(received, len(table.blocks)):
         block[ids], row[ids] = number, np.arange(len(ids))
     return ClientTable(table.fresh, (*table.blocks, *(one for _, one in received)), block, row)

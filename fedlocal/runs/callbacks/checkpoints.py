@@ -39,7 +39,8 @@ class Checkpoints(Callback):
             sim: The run.
             held: Deferred signals.
         """
-        self._folder, self._schedule = folder, schedule
+        self._folder = folder
+        self._schedule = schedule
         self._trainer = ensure_trainer(sim)
         self._held = held
 
@@ -57,7 +58,8 @@ class StopAtSignal(Callback):
 
     def __init__(self, held: Sequence[int], folder: Path | None = None) -> None:
         """Watch the deferred signals; `folder` is that of the run."""
-        self._held, self._folder = held, folder
+        self._held = held
+        self._folder = folder
 
     def on_round(self, run: Snapshot) -> None:
         """Raise Interrupted if there was a signal."""

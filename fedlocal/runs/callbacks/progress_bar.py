@@ -18,7 +18,8 @@ from fedlocal.utils.run_warnings import warn
 # Seconds between two updates of a notebook.
 INTERVAL = 0.2
 # Minimum time between two log lines: in seconds, and as a fraction of the elapsed time.
-QUIET, SHARE = 10.0, 0.02
+QUIET = 10.0
+SHARE = 0.02
 # Maximum length of a run's name in a log line.
 LONGEST = 60
 
@@ -153,7 +154,8 @@ def status(row: dict[str, Any], short: bool = False) -> str:
     If clients are evaluated, the accuracy is the mean of the clients' accuracies. A `short` line
     has the total of the bytes in place of each direction.
     """
-    up, down = row["uplink_bytes"], row["downlink_bytes"]
+    up = row["uplink_bytes"]
+    down = row["downlink_bytes"]
     moved = f"{decimal(up + down)} total" if short else f"{decimal(up)} up  {decimal(down)} down"
     is_own = row.get(CLIENT_ACCURACY) is not None
     accuracy = ("client acc", CLIENT_ACCURACY) if is_own else ("acc", "test_accuracy")

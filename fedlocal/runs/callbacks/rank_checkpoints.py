@@ -28,7 +28,10 @@ class RankCheckpoints(Callback):
         held: Sequence[int],
     ) -> None:
         """Save to the run's `folder`, which is None on all ranks but rank 0."""
-        self._trainer, self._folder, self._schedule, self._held = trainer, folder, schedule, held
+        self._trainer = trainer
+        self._folder = folder
+        self._schedule = schedule
+        self._held = held
         self.signals: list[int] = []
 
     def on_round(self, run: Snapshot) -> None:

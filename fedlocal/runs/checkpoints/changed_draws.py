@@ -16,7 +16,8 @@ def changed_draws(saved: Identity, sim: AnySimulation) -> str:
     """
     if isinstance(sim, MethodSimulation):
         return ""
-    sizes, affected = sim.clients.sizes, list[str]()
+    sizes = sim.clients.sizes
+    affected = list[str]()
     began = parse_release(saved.version)
     if began < (0, 3) and sizes.max() >= LARGE_POOL:
         affected.append(

@@ -192,7 +192,8 @@ def _read(path: Path) -> Checkpoint:
     identity = identity._replace(version=writing_version(identity.version, plain.get("format", 2)))
     # Copies, so that they are not mapped from the file.
     columns = {key: column.numpy().copy() for key, column in plain["records"].items()}
-    history, records = json.loads(plain["history"]), unpack_records(columns)
+    history = json.loads(plain["history"])
+    records = unpack_records(columns)
     return Checkpoint(identity, progress._replace(history=history, records=records))
 
 

@@ -42,7 +42,8 @@ def _extend_client_buffers(sim: Simulation, states: ClientState, *rows: int) -> 
 
 def _extend_buffers(sim: Simulation, holder: Any, *rows: int) -> Tree:
     """Return a tuple whose field `buffers`, [*rows, B] or (), also has the late buffers."""
-    spec, late = sim.objective.layout.buffers, get_writes(sim.objective.model).late_buffers
+    spec = sim.objective.layout.buffers
+    late = get_writes(sim.objective.model).late_buffers
     is_stored = torch.tensor([name not in late for name in spec.names])
     is_stored = is_stored.repeat_interleave(torch.tensor(spec.sizes))
     buffers = sim.own.buffers.repeat(*rows, 1)

@@ -154,7 +154,8 @@ def restore_legacy_clock(sim: Simulation, progress: Progress) -> Simulation:
     """Return the run with the clock that it began with, which may be that of an earlier version."""
     if progress.state.present_clock:
         return sim
-    before, waits = sim, sim.strategy.timing is Timing.BARRIER
+    before = sim
+    waits = sim.strategy.timing is Timing.BARRIER
     if sim.clock.seconds_per_example is None and sim.timer is not sim.clock:
         sim = replace(sim, clock=replace(sim.clock, seconds_per_example=0.0))
     if waits and progress.records and progress.records[-1].overlapped:

@@ -36,7 +36,8 @@ def correct_progress(
         progress: Progress of its checkpoint, or its start.
         version: Version that wrote the checkpoint or began the run's sweep, or None.
     """
-    state, best = progress.state, progress.best
+    state = progress.state
+    best = progress.best
     if version is None or parse_release(version) >= _CORRECTED_IN:
         return progress, []
     done = state.round_index
@@ -69,7 +70,8 @@ def correct_progress(
 
 
 def _find_faults(sim: Simulation, size: int, was_traced: bool) -> Iterator[str]:
-    objective, writes = sim.objective, get_writes(sim.objective.model)
+    objective = sim.objective
+    writes = get_writes(sim.objective.model)
     model = deep_copy(objective.model)
     count = min(len(objective.x), size)
     examples = objective.examples(Batch(torch.arange(count, device=sim.start.device)))

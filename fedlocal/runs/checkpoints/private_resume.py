@@ -57,7 +57,9 @@ def restart(sim: Simulation, progress: Progress, until: int, folder: Path) -> Pr
         ValueError: The stored epsilon is larger than that of these settings, or the run has
             completed no round and the budget allows none.
     """
-    state, done, earlier = progress.state, len(progress.history), list_restarts(progress)
+    state = progress.state
+    done = len(progress.history)
+    earlier = list_restarts(progress)
     _check_stored_epsilon(apply_restarts(sim, earlier), progress.history)
     if isinstance(sim.account, SiteAccount) and sim.account.requested is not None:
         until = max(done, sim.account.requested.last_round)
@@ -99,7 +101,8 @@ def _check_stored_epsilon(sim: Simulation, history: list[Row]) -> None:
 def _update_last_row(sim: Simulation, progress: Progress) -> Row:
     """Return the checkpoint's row with the new epsilon; evaluated if the run ends there."""
     assert sim.account is not None
-    done, row = len(progress.history), progress.history[-1]
+    done = len(progress.history)
+    row = progress.history[-1]
     if done == sim.rounds:
         measured = model_metrics(derive_single_process(sim), progress.state)
         row = row | {key: value for key, value in measured.items() if row.get(key) is None}

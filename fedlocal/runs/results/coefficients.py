@@ -29,7 +29,8 @@ log = get_logger(__name__)
 INTERCEPT = Term("(intercept)")
 NORMAL = NormalDist().inv_cdf(0.975)
 # Limits on inputs and on examples x inputs², at which a Newton step takes about a second.
-WIDEST, MOST_WORK = 1000, 2e10
+WIDEST = 1000
+MOST_WORK = 2e10
 # Number of examples that are converted to float64 at a time.
 AT_ONCE = 1 << 14
 # An input is collinear with earlier inputs if its residual has at most this share of its sum of
@@ -49,7 +50,8 @@ class Shares(NamedTuple):
 
     def parts(self) -> Iterator[tuple[IntArray, FloatArray, IntArray]]:
         """Yield rows, inputs and classes, client by client; a shared example counts once."""
-        clients, seen = self.clients, np.zeros(len(self.clients.x), dtype=bool)
+        clients = self.clients
+        seen = np.zeros(len(self.clients.x), dtype=bool)
         for client in range(len(clients)):
             held = np.unique(clients.examples(client))
             held = held[~seen[held]]
@@ -96,10 +98,12 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
     others = [place for place in range(len(terms)) if place not in commonest.values()]
     shares = Shares(clients, _find_independent_inputs(products, others))
     fit = _unscale_fit(_fit_model(shares), [terms[place] for place in shares.columns])
-    groups, rows = _count_groups(clients), []
+    groups = _count_groups(clients)
+    rows = []
     too_few = 0 < groups < max(FEWEST_GROUPS, 2 * len(shares.columns))
     for place in others:
-        term, numbers = terms[place], dict.fromkeys(NUMBERS)
+        term = terms[place]
+        numbers = dict.fromkeys(NUMBERS)
         note = "is constant, or collinear with the columns above"
         if place in shares.columns:
             at = shares.columns.index(place)
@@ -126,7 +130,8 @@ def fit_coefficient_table(clients: Clients, terms: Sequence[Term]) -> list[dict[
 
 def _find_independent_inputs(products: FloatArray, places: Sequence[int]) -> list[int]:
     """Return the inputs that are linearly independent of the inputs before them."""
-    rest, kept = products.copy(), list[int]()
+    rest = products.copy()
+    kept = list[int]()
     for place in places:
         if rest[place, place] > DEPENDENT * products[place, place] > 0:
             kept.append(place)
@@ -143,10 +148,12 @@ def _count_groups(clients: Clients) -> int:
 
 def _fit_model(shares: Shares) -> Fit:
     """Return the fit, with a cluster-robust covariance if the examples have groups."""
-    fit, ties = fit_by_newton(shares.sums, len(shares.columns)), shares.clients.ties
+    fit = fit_by_newton(shares.sums, len(shares.columns))
+    ties = shares.clients.ties
     if ties is None or not (groups := _count_groups(shares.clients)):
         return fit
-    held, size = shares.clients.held, len(shares.columns)
+    held = shares.clients.held
+    size = len(shares.columns)
     scores = np.zeros((ties.count, size))
     for rows, x, y in shares.parts():
         np.add.at(

@@ -34,12 +34,15 @@ def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Pre
     if not classes or is_away or result.divergence:
         return None
     if sim.client_test is not None and not site:
-        ids, names = sim.client_ids.tolist(), name_clients(sim.clients)
+        ids = sim.client_ids.tolist()
+        names = name_clients(sim.clients)
         sets = [ExampleSet(sim.client_test_source, sim.client_test.rows[k]) for k in ids]
         places = [names[k] for k in ids]
         models = (result.client_model(k) if sim.keeps_models else result.model for k in ids)
     elif sim.test is not None and (site or classes <= 2) and result.own_models != "parts":
-        sets, places, models = [sim.test], [site or "test set"], [result.model]
+        sets = [sim.test]
+        places = [site or "test set"]
+        models = [result.model]
     else:
         return None
     pairs = [

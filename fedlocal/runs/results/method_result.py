@@ -120,7 +120,8 @@ class MethodResult(Result):
         raise ValueError("the models of a fedlocal.Method are no flat vectors; use client_model")
 
     def summary(self) -> dict[str, Any]:
-        summary, clients = super().summary(), self.clients
+        summary = super().summary()
+        clients = self.clients
         if clients.kind and clients.load is not None:
             own = [
                 examples_digest(_flatten_parameters(model, self.params))
@@ -196,7 +197,8 @@ def _collect_clients(
 
 def _deep_copy_state(value: Any) -> Any:
     """Return a deep copy, also of pruned layers and of optimizers that skip their constructor."""
-    parts, memo = SetupObjects([("", value)]).by_path.values(), dict[int, Any]()
+    parts = SetupObjects([("", value)]).by_path.values()
+    memo = dict[int, Any]()
     memo |= {id(t): t.detach().clone() for t in parts if isinstance(t, Tensor) and not t.is_leaf}
     memo |= alias_quantized(parts)
     bare = [o for o in parts if isinstance(o, torch.optim.Optimizer) and not hasattr(o, "defaults")]
@@ -213,7 +215,8 @@ def _load_client(load: Callable[..., Any], stored: Sequence[Any], client: int) -
 def _rewind_to_best(progress: Progress) -> Progress:
     assert progress.best is not None
     state = progress.best.state
-    history, records = progress.history[: state.round_index], progress.records[: state.round_index]
+    history = progress.history[: state.round_index]
+    records = progress.records[: state.round_index]
     return progress._replace(state=state, history=history, records=records, best=None)
 
 
@@ -226,11 +229,9 @@ def _flatten_parameters(model: nn.Module, like: Tensor) -> Tensor:
 def _list_client_scores(sim: MethodSimulation, state: MethodState) -> tuple[dict[str, Any], ...]:
     if sim.client_test is None or not state.client_scores:
         return ()
-    names, sites, scores = (
-        sim.clients.names,
-        get_client_sites(sim),
-        sorted(state.client_scores.items()),
-    )
+    names = sim.clients.names
+    sites = get_client_sites(sim)
+    scores = sorted(state.client_scores.items())
     metrics = dict.fromkeys(name for _, one in scores for name in one.values)
     return tuple(
         {

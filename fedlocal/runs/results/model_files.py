@@ -37,7 +37,8 @@ def save_models(
         export_pretrained(models, folder / f"{ADAPTER}{suffix}", guarantee, omits_base=True)
         (folder / insert_suffix(MODEL, suffix)).unlink(missing_ok=True)
     else:
-        path, tensors = folder / insert_suffix(MODEL, suffix), models.model.state_dict()
+        path = folder / insert_suffix(MODEL, suffix)
+        tensors = models.model.state_dict()
         save_tensors(tensors, path, guarantee)
         warn_of_lost_buffers(models.layout.buffers.names, tensors, path)
     # Personal tensors of remote clients stay on their machines.

@@ -76,7 +76,8 @@ def own_models(
         ValueError: The models need fine-tuning on examples that are in another process.
     """
     if sim is not None:
-        steps, nobody = np.zeros_like(ids), np.zeros(len(ids), dtype=bool)
+        steps = np.zeros_like(ids)
+        nobody = np.zeros(len(ids), dtype=bool)
         plan = RoundPlan(*when, invited=ids, members=ids, steps=steps, current=nobody)
         states = train_companions(sim, plan, states, received, parts)
     elif isinstance(companion, LearnsOnReceipt):
@@ -107,7 +108,8 @@ def adapt_model(
         ValueError: The examples do not fit the model.
     """
     check_integer("steps", steps, 1)
-    objective, pixels = replace(sim.objective, in_context=None), sim.clients.pixels
+    objective = replace(sim.objective, in_context=None)
+    pixels = sim.clients.pixels
     x, y = (
         SetOpener(pixels=pixels).open_sets({NEW: given})[:2]
         if objective.task

@@ -42,7 +42,8 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
     """
     if sim.objective.task is not None:
         return None
-    y, by_clients = sim.objective.y, sim.client_test is not None and not site
+    y = sim.objective.y
+    by_clients = sim.client_test is not None and not site
     away = result.has_personal and not isinstance(result.clients, ClientTable)
     away = away or sim.clients.here is not None
     classes = count_classes(sim.objective.decision, y)
@@ -50,14 +51,13 @@ def compute_predictions(sim: Simulation, result: Result, site: str = "") -> Pred
         return None
     names = name_clients(sim.clients)
     if by_clients:
-        sets, places = (
-            list_client_test_sets(sim, sim.client_ids),
-            [names[k] for k in sim.client_ids],
-        )
+        sets = list_client_test_sets(sim, sim.client_ids)
+        places = [names[k] for k in sim.client_ids]
         used = LazyRows(sim.client_ids, result.evaluated_models)
         used = used if result.own_models else used[:]
     elif sim.test is not None and (site or classes <= 2):
-        sets, places = [sim.test], [site or "test set"]
+        sets = [sim.test]
+        places = [site or "test set"]
         shared = result.params[None], LocalParts((), expand(averaged_buffers(result), 1))
         used = shared if result.own_models in ("", "beside") else None
     else:

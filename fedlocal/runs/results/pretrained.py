@@ -106,8 +106,10 @@ def _convert_changes_to_adapters(model: nn.Module, changes: Mapping[str, Tensor]
     names = {module: name for name, module in peft.get_base_model().named_modules()}
     for name, change in changes.items():
         layer: Any = model.get_submodule(name)
-        (key,), rank = layer.lora_A, min(change.shape)
-        config, one = peft.peft_config[key], torch.eye(rank).to(change)
+        (key,) = layer.lora_A
+        rank = min(change.shape)
+        config = peft.peft_config[key]
+        one = torch.eye(rank).to(change)
         a, b = (one, change) if change.shape[1] == rank else (change, one)
         layer.lora_A[key].weight, layer.lora_B[key].weight = (
             nn.Parameter(factor.contiguous()) for factor in (a, b)

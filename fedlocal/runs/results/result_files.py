@@ -133,7 +133,8 @@ def save_tensors(
 
 def prepare_for_safetensors(tensors: Mapping[str, Tensor], path: Path) -> dict[str, Tensor]:
     """Return the tensors as safetensors accepts them for this file; see `save_tensors`."""
-    kept, places = dict[str, Tensor](), set[int]()
+    kept = dict[str, Tensor]()
+    places = set[int]()
     for name, tensor in tensors.items():
         values = tensor.detach()
         if values.dtype == torch.complex128:

@@ -35,7 +35,8 @@ def replay(ledger: Ledger, clock: Clock, seed: int) -> NDArray[np.float64]:
         clock = clock.on_batches(ledger.examples, ledger.batch_size)
     if all(record.regions is None for record in ledger.records):
         return np.cumsum([clock.seconds(record, seed) for record in ledger.records])
-    ends, seconds = 0.0, list[float]()
+    ends = 0.0
+    seconds = list[float]()
     for record in ledger.records:
         ends = compute_region_end_times(clock, record, seed, ends)
         seconds.append(ends.max())

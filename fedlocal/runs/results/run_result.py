@@ -131,7 +131,9 @@ def _list_client_scores(
         return ()
     if scores is None:
         scores = sim.population.scores(sim, state, sim.client_ids)
-    names, sites, chosen = sim.clients.names, get_client_sites(sim), sim.hooks.clients_choose
+    names = sim.clients.names
+    sites = get_client_sites(sim)
+    chosen = sim.hooks.clients_choose
     metrics = list_score_names(scores.values())
     return tuple(
         {

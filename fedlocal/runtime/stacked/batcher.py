@@ -133,7 +133,8 @@ class SweepBatcher:
         if runner is None:
             return nothing
         values = [[varying[path] for path in paths] for varying in each]
-        status, first = runner.status, members[0].status
+        status = runner.status
+        first = members[0].status
         status.begin_round(first.number, any(one.status.is_last for one in members), first.reason)
         try:
             outcomes = _stacked(runner, trainings, values)
@@ -153,7 +154,8 @@ class SweepBatcher:
 
     def _data_index(self, training: CohortTraining) -> int:
         """Return the index of the run's data, which are compared once."""
-        runner, objective = training.runner, training.runner.runtime.objective
+        runner = training.runner
+        objective = training.runner.runtime.objective
         if runner not in self.data_of:
             equal = (index for index, one in enumerate(self.data) if _has_same_data(one, objective))
             self.data_of[runner] = next(equal, len(self.data))

@@ -60,7 +60,8 @@ def _fields(owner: Any, path: Path) -> Iterator[tuple[Path, Any, bool]]:
         return
     declared = owner.batched_fields if isinstance(owner, Component) else ()
     for name in _list_attributes(owner):
-        value, place = getattr(owner, name), (*path, name)
+        value = getattr(owner, name)
+        place = (*path, name)
         if is_dataclass(value) and not isinstance(value, type):
             yield from _fields(value, place)
         else:

@@ -49,7 +49,8 @@ class CapturedScan:
     """
 
     def __init__(self, step: Traced, device: torch.device) -> None:
-        self._step, self._device = step, device
+        self._step = step
+        self._device = device
         self._cuda: Any = torch.get_device_module(device)
         self._graphs: dict[Hashable, _Graph] = {}
         # Graphs run one after another, and share the buffers that have the same shape.
@@ -100,7 +101,8 @@ class CapturedScan:
         if self._stream is None:
             self._pool, self._stream = cuda.graph_pool_handle(), cuda.Stream()
         buffers = [self._buffer(place, like).copy_(like) for place, like in enumerate(arguments)]
-        state, graph = buffers[: step.results], cuda.CUDAGraph()
+        state = buffers[: step.results]
+        graph = cuda.CUDAGraph()
         with _use_stream(cuda, self._stream), _pause_garbage_collection():
             # Libraries choose their algorithms and allocate their workspaces in a first call.
             step.advance(*buffers)
@@ -148,7 +150,8 @@ def _replay_steps(
     graph: _Graph, reads: Sequence[bool], state: Tree, each: Tree, shared: Tree
 ) -> list[Tensor]:
     """Return the tensors of the state after one replay for each row of `each`."""
-    first, last = len([*leaves(state)]), len([*leaves((state, each))])
+    first = len([*leaves(state)])
+    last = len([*leaves((state, each))])
 
     def load(places: slice, tensors: Sequence[Tensor]) -> None:
         pairs = zip(graph.buffers[places], tensors, strict=True)

@@ -130,7 +130,8 @@ def _can_overwrite(new: Node, old: Node, order: dict[Node, int]) -> bool:
 
 def _has_same_flat_layout(node: Node, other: Node) -> bool:
     """Return whether both tensors are contiguous, with equal dtypes and numbers of elements."""
-    a, b = node.meta["val"], other.meta["val"]
+    a = node.meta["val"]
+    b = other.meta["val"]
     is_dense = a.is_contiguous() and b.is_contiguous()
     return is_dense and a.numel() == b.numel() and a.dtype == b.dtype
 
@@ -151,7 +152,8 @@ def _find_capture_obstacle(graph: GraphModule) -> str:
         if "linalg" in str(node.target) and node.target not in _PLAIN_LINALG:
             return f"{node.target} waits for the GPU"
     for old, new in _list_state_updates(graph):
-        before, after = old.meta["val"], new.meta["val"]
+        before = old.meta["val"]
+        after = new.meta["val"]
         if (before.shape, before.dtype) != (after.shape, after.dtype):
             return "the step changes the shape or dtype of its state"
     return ""

@@ -62,7 +62,8 @@ def _can_overwrite(old: Node, call: Node, blocks: InBlocks, index: int) -> bool:
     if not _is_whole(old, blocks.size) or old.meta["val"].dtype != blocks.dtypes[index]:
         return False
     parts, vectors, numbers = call.args
-    views, nodes = aliases(old), list(call.graph.nodes)
+    views = aliases(old)
+    nodes = list(call.graph.nodes)
     # A factor of a gradient's product may be a parameter, and every block reads it.
     read: list[Node] = []
     map_arg((parts, numbers), read.append)

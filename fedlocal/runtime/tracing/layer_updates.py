@@ -53,7 +53,8 @@ def _is_last_axis_concat(node: Node) -> bool:
 
 def _update(gradient: Node) -> list[Node]:
     """Return the elementwise operations that depend on a gradient; [] if others need it whole."""
-    shape, update = gradient.meta["val"].shape, [gradient]
+    shape = gradient.meta["val"].shape
+    update = [gradient]
     for node in gradient.graph.nodes:
         is_pointwise = torch.Tag.pointwise in getattr(node.target, "tags", ())
         is_elementwise = "out" in node.kwargs or (is_pointwise and not is_random_op(node))
@@ -66,7 +67,8 @@ def _update(gradient: Node) -> list[Node]:
 
 def _split(gradient: Node, update: list[Node]) -> None:
     """Rewrite an update to run on each large layer and each run of small layers separately."""
-    graph, width = gradient.graph, _width(gradient)
+    graph = gradient.graph
+    width = _width(gradient)
     parts: Any = gradient.args[0]
     # A gradient may be a view of another layer, which must be copied before it is overwritten.
     given = {view for node in graph.find_nodes(op="placeholder") for view in aliases(node)}
@@ -104,7 +106,8 @@ def _pieces(parts: list[Node], is_large: list[bool]) -> Iterator[tuple[Node, int
     """Yield each large part and each run of small parts between them, with its width."""
     call = parts[0].graph.call_function
     small = [part for part, large in zip(parts, is_large, strict=True) if not large]
-    joined, start = call(aten.cat.default, (small, -1)) if small else None, 0
+    joined = call(aten.cat.default, (small, -1)) if small else None
+    start = 0
     for large, pairs in groupby(zip(parts, is_large, strict=True), lambda pair: pair[1]):
         run = [(part, _width(part)) for part, _ in pairs]
         if large:

@@ -56,7 +56,8 @@ class Recorder(OperationMode):
         if not is_tensor(argument):
             return argument
         tensor = self._empty(argument)
-        node, memory = self._nodes.get(id(tensor)), _get_memory_key(tensor)
+        node = self._nodes.get(id(tensor))
+        memory = _get_memory_key(tensor)
         if node is not None and self._memory[node] == memory:
             return node
         # `tensor.data = other` is no operation, and gives a tensor the memory of another one.

@@ -50,7 +50,8 @@ class EagerCall:
             found: The trace's result.
             epsilon: Machine epsilon of the coarsest dtype in which the function computes.
         """
-        theirs, before = dict(_iter_named_leaves(expected)), self._name_state(self.trees)
+        theirs = dict(_iter_named_leaves(expected))
+        before = self._name_state(self.trees)
         excess: dict[tuple[str, str], Tensor] = {}
         for path, ours in _iter_named_leaves(found):
             if (ours.shape, ours.dtype) != (theirs[path].shape, theirs[path].dtype):
@@ -71,11 +72,13 @@ class EagerCall:
     ) -> dict[tuple[str, str], Tensor]:
         """Return the norms [G] of the differences that exceed the tolerance, by path and name."""
         eps = torch.finfo(theirs.dtype).eps
-        errors, sizes = self._measure(path, theirs, ours), self._measure(path, theirs)
+        errors = self._measure(path, theirs, ours)
+        sizes = self._measure(path, theirs)
         if not sizes.isfinite().all():
             # The other entries still count, as in a buffer of minima that starts at infinity.
             ours, theirs = (torch.where(theirs.isfinite(), one, 0) for one in (ours, theirs))
-            errors, sizes = self._measure(path, theirs, ours), self._measure(path, theirs)
+            errors = self._measure(path, theirs, ours)
+            sizes = self._measure(path, theirs)
         changes = self._measure(path, theirs, before).nan_to_num(posinf=0.0)
         # A result without an earlier value is compared with its own size, which is far larger.
         share = eps ** (0.75 if before is None else 0.5)
@@ -90,8 +93,10 @@ class EagerCall:
         self, excess: dict[tuple[str, str], Tensor], theirs: dict[str, Tensor], trees: Tree
     ) -> dict[tuple[str, str], Tensor]:
         """Return the differences that are larger than the effect of these perturbed arguments."""
-        other, left = dict(_iter_named_leaves(self.function(*trees))), {}
-        before, moved = self._name_state(self.trees), self._name_state(trees)
+        other = dict(_iter_named_leaves(self.function(*trees)))
+        left = {}
+        before = self._name_state(self.trees)
+        moved = self._name_state(trees)
         for path in dict.fromkeys(path for path, _ in excess):
             result = other.pop(path)
             if path in before:

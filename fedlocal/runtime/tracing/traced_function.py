@@ -74,7 +74,9 @@ class Traced:
         status: TraceStatus | None = None,
     ) -> None:
         """Wrap a function; `known` are recordings of it, which are used in place of new ones."""
-        self._function, self._finish, self._status = function, finish, status or TraceStatus()
+        self._function = function
+        self._finish = finish
+        self._status = status or TraceStatus()
         self._known = dict(known or {})
         self.failed = ""
         # None is ever dropped: a captured CUDA graph may read a recorded one's constants.
@@ -100,8 +102,12 @@ class Traced:
         Raises:
             Stopped: Nobody waits for this thread any more.
         """
-        now, shared = list(leaves(state)), list(leaves(rest))
-        before, settled, following, is_due = None, False, None, False
+        now = list(leaves(state))
+        shared = list(leaves(rest))
+        before = None
+        settled = False
+        following = None
+        is_due = False
         steps = [*rows(each)]
         with torch.set_grad_enabled(False):
             for row in steps:
@@ -152,7 +158,8 @@ class Traced:
         checked = 0 if program is None and eager.is_step and status.is_last else status.due
         # A GPU uses TF32 in only some algorithms, and compiled kernels keep the flags of the run.
         # So either setting may prove a program. Threads on a CPU share the flags.
-        is_cpu, name = next(leaves(eager.trees)).is_cpu, ""
+        is_cpu = next(leaves(eager.trees)).is_cpu
+        name = ""
         for precision in (nullcontext, comparable) if is_cpu else (comparable, nullcontext):
             # This comes before tracing, which would fill a cache with tensors that have no values.
             with precision():
@@ -202,7 +209,8 @@ def _try_program(program: _Program, trees: Tree) -> Tree:
     """Run a program with a fixed seed; prefer its in-place variant, which has more rewrites."""
     call = program.call
     if isinstance(call, InPlaceStep):
-        call, trees = call.in_place, (tree_map(Tensor.clone, trees[0]), trees[1:])
+        call = call.in_place
+        trees = (tree_map(Tensor.clone, trees[0]), trees[1:])
     with _fix_random_seed(trees):
         return like(program.result, call(*leaves(trees)))
 

@@ -26,7 +26,8 @@ def index_window_reads(graph: GraphModule) -> GraphModule:
     copy = GraphModule(graph, deepcopy(graph.graph))
     nodes = copy.graph
     for read in _find_host_reads(copy):
-        batch, name = read.meta["val"], f"_places_{read.name}"
+        batch = read.meta["val"]
+        name = f"_places_{read.name}"
         lead = cast(Node, read.args[1]).meta["val"].shape
         copy.register_buffer(name, torch.arange(lead.numel(), device=batch.device).view(lead))
         flat = [-1, *batch.shape[len(lead) :]]

@@ -112,10 +112,8 @@ class Stacks(FactorLink, ForwardsUpdates):
 
     def filled(self, message: Factors, received: Tensor, clients: Tensor, info: Round) -> Factors:
         """Return the message [1, ...] with the factors of the cohort; see `Mixing.mix`."""
-        parts, ups = (
-            list(message.parts),
-            _locate_parameters(self.spec, [a.b for a in self.spec.adapters]),
-        )
+        parts = list(message.parts)
+        ups = _locate_parameters(self.spec, [a.b for a in self.spec.adapters])
         rows = zip(clients.tolist(), info.read, received, info.scale * info.weights, strict=True)
         for client, read, change, weight in rows:
             model = read + change
@@ -128,7 +126,8 @@ class Stacks(FactorLink, ForwardsUpdates):
 
     def decode(self, message: Factors, noise: Tensor, size: int) -> Tensor:
         change = _scatter_values(message.rest.new_zeros(size), self._rest, message.rest)
-        named, pairs = self.spec.named(change), zip(message.parts, self.ranks, strict=True)
+        named = self.spec.named(change)
+        pairs = zip(message.parts, self.ranks, strict=True)
         of_clients = [self._factors(part.body, rank) for part, rank in pairs]
         for adapter, *factors in zip(self.spec.adapters, *of_clients, strict=True):
             downs, ups = zip(*factors, strict=True)
@@ -140,7 +139,8 @@ class Stacks(FactorLink, ForwardsUpdates):
 
     def _factors(self, part: Tensor, rank: int) -> list[tuple[Tensor, Tensor]]:
         """Return A and B of each adapter, in the order of `_locate_rank_slice`."""
-        shapes, found = dict(zip(self.spec.names, self.spec.shapes, strict=True)), []
+        shapes = dict(zip(self.spec.names, self.spec.shapes, strict=True))
+        found = []
         for adapter in self.spec.adapters:
             (most, inputs), (outputs, _) = shapes[adapter.a], shapes[adapter.b]
             r = min(rank, most)
@@ -186,7 +186,8 @@ class AdapterOnlyOptimizer(OptimizerWrapper):
 
 def _locate_rank_slice(spec: ParamSpec, first: int, end: int) -> IntArray:
     """Return the flat indices of rows `first:end` of each A and the same columns of each B."""
-    shapes, found = dict(zip(spec.names, spec.shapes, strict=True)), list[IntArray]()
+    shapes = dict(zip(spec.names, spec.shapes, strict=True))
+    found = list[IntArray]()
     for one in spec.adapters:
         a, b = (_locate_parameters(spec, [name]).reshape(shapes[name]) for name in (one.a, one.b))
         found += [a[first:end].ravel(), b[:, first:end].ravel()]

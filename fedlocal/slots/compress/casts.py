@@ -89,7 +89,8 @@ class Cast(Compressor):
         check_integer("block", self.block, 1, "; 256 scalars share a scale by default")
 
     def encode(self, v: Tensor, state: Tree, noise: Tensor) -> tuple[Quantised, Tree]:
-        form, size = FORMATS[self.format], v.shape[0]
+        form = FORMATS[self.format]
+        size = v.shape[0]
         if form.top is None:
             return Quantised(v.new_zeros(0), apply_in_blocks(form.codes, v)), state
         blocks = self._blocks(v)

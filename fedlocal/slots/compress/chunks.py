@@ -93,7 +93,8 @@ class _TopKOfEach(TopK):
         return self.tiling.join(zeros.scatter(1, indices, values))
 
     def layout(self, size: int) -> Sparse:
-        kept, bits = self.kept(size), max(1, (self._area - 1).bit_length())
+        kept = self.kept(size)
+        bits = max(1, (self._area - 1).bit_length())
         return Sparse(Field(kept), Field(kept, bits, self._area))  # type: ignore[arg-type]
 
 

@@ -86,7 +86,8 @@ class Fragments(Mask):
         return np.array([round_index % self.count])
 
     def indices(self, key: Tensor, size: int) -> Tensor:
-        piece, places = self._piece(size), torch.arange(self.kept(size), device=key.device)
+        piece = self._piece(size)
+        places = torch.arange(self.kept(size), device=key.device)
         first = places // piece * piece * self.count + places % piece
         return (first + key * piece).clamp(max=size)
 

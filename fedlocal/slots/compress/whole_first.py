@@ -18,9 +18,11 @@ class WholeFirstUplink(Shifted):
     """A shifted uplink that sends v uncompressed while the shift is zero, and then C(v - h)."""
 
     def encode(self, v: Tensor, state: ShiftState, noise: Tensor) -> tuple[Tree, ShiftState]:
-        first, missing = (state.shift == 0).all(), state.per_step(v) - state.shift
+        first = (state.shift == 0).all()
+        missing = state.per_step(v) - state.shift
         body, inner = self.compressor.encode(missing, state.inner, noise)
-        body, flag = select(first, tree_map(torch.zeros_like, body), body), first.long()[None]
+        body = select(first, tree_map(torch.zeros_like, body), body)
+        flag = first.long()[None]
         whole = OptionalField(flag, torch.where(first, missing, 0.0))
         message = whole, OptionalField(1 - flag, body)
         shift = state.shift + self.decode(message, noise, len(v))

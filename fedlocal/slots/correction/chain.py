@@ -215,7 +215,8 @@ def _apply_correction(
     part: Correction, grad: Tensor, x: Tensor, state: Tree, view: View
 ) -> tuple[Tensor, Tree]:
     """Return the direction of a part, [P], and its next state."""
-    corrected, updates_state = part.correct(grad, x, state, view), ours(part).updates_state
+    corrected = part.correct(grad, x, state, view)
+    updates_state = ours(part).updates_state
     if isinstance(corrected, tuple) != updates_state:
         raise ValueError(
             f"{type(part).__name__}.correct returned {type(corrected).__name__}, and its"

@@ -71,7 +71,8 @@ class AdaptivelySharpnessAware(SharpnessAware):
         return replace(self, spec=spec)
 
     def correct(self, grad: Tensor, x: Tensor, state: Tree, view: View) -> Tensor:
-        scale, grad = self._scale(x), add_weight_decay(grad, x, view.weight_decay)
+        scale = self._scale(x)
+        grad = add_weight_decay(grad, x, view.weight_decay)
         return compute_perturbed_gradient(view, x, self.rho * scale * unit(scale * grad))
 
     def _scale(self, x: Tensor) -> Tensor:

@@ -15,7 +15,9 @@ from fedlocal.vectors.lengths import length
 from fedlocal.vectors.trees import ParamSpec, Tree
 
 # Coefficients and number of the Newton-Schulz steps, and the smallest norm that is divided by.
-A, B, C = 3.4445, -4.775, 2.0315
+A = 3.4445
+B = -4.775
+C = 2.0315
 ITERATIONS = 5
 SMALLEST = 1e-7
 
@@ -92,7 +94,8 @@ class Muon(LayeredAdamW):
 
     def step(self, x: Tensor, direction: Tensor, state: Tree, lr: Tensor) -> tuple[Tensor, Tree]:
         assert self.spec is not None, "bind the optimizer to the model's layers"
-        sizes, taken = list(self.spec.sizes), state.taken + 1
+        sizes = list(self.spec.sizes)
+        taken = state.taken + 1
         parts = zip(*(v.split(sizes) for v in (direction, state.mean, state.square)), strict=True)
         moved = [
             self._of_matrix(shape, g, m, v, lr) if chosen else adam_move(self, g, m, v, taken, lr)
@@ -107,7 +110,8 @@ class Muon(LayeredAdamW):
         """Return a matrix's Muon update, its new momentum, and its unchanged second moment."""
         mean = self.momentum * mean + (1 - self.momentum) * grad
         ahead = self.momentum * mean + (1 - self.momentum) * grad if self.nesterov else mean
-        rows, columns = shape[0], len(grad) // shape[0]
+        rows = shape[0]
+        columns = len(grad) // shape[0]
         original = self.adjust_lr == "original"
         factor = sqrt(max(1, rows / columns)) if original else 0.2 * sqrt(max(rows, columns))
         unit = ahead / length(ahead).clamp(min=SMALLEST)

@@ -42,7 +42,8 @@ class SafeStep(ABC):
 
     def gamma_on(self, graph: Graph, num_clients: int) -> float:
         """Return gamma for `num_clients` clients on `graph`."""
-        gap, beta = spectral_gap(graph, num_clients), spread(graph, num_clients)
+        gap = spectral_gap(graph, num_clients)
+        beta = spread(graph, num_clients)
         return self.of(gap, beta, contraction(self.compressor, self.size))
 
     @staticmethod

@@ -231,7 +231,8 @@ def describe(graph: Graph, num_clients: int) -> str:
     """
     turns = graph.rounds(num_clients)
     counts = np.stack([build_adjacency(graph, t, num_clients).sum(1) for t in range(turns)])
-    few, many = counts.min(), counts.max()
+    few = counts.min()
+    many = counts.max()
     others = f"{few}" if few == many else f"{few} to {many}"
     over = "" if turns == 1 else f" in a round, the same again after {turns} rounds"
     if isinstance(graph, RandomPairs):

@@ -21,7 +21,9 @@ from fedlocal.vectors.running_sums import Rows, RunningSums
 from fedlocal.vectors.trees import Tree
 
 # Streams of random numbers: noise of changes, of counts, and of the first level of a tree.
-CHANGES, COUNTS, TREE = 0, 1, 2
+CHANGES = 0
+COUNTS = 1
+TREE = 2
 
 
 @dataclass(frozen=True)
@@ -211,7 +213,8 @@ class TreeMean(PrivateMean, ReadsClippedSum):
                 total += standard_normal(changes, info.seed, TREE + level, start + first)
             return total
 
-        before, after = nodes(done), nodes(done + 1)
+        before = nodes(done)
+        after = nodes(done + 1)
         return drawn(after - before) - drawn(before - after)
 
 
@@ -238,7 +241,8 @@ def sum_clipped_rows(rows: Rows, clip: float, factor: float = 1.0) -> Tensor:
         return rows.weighted(torch.full_like(norms, factor))
     finite = norms.isfinite()
     if not bool(finite.all()):
-        rows, norms = rows[finite], norms[finite]
+        rows = rows[finite]
+        norms = norms[finite]
     # Exactly 1 for a row that is short enough.
     scales = clip / norms.clamp(min=clip)
     return torch.tensordot(factor * scales, rows, dims=1)

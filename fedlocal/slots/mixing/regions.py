@@ -53,7 +53,8 @@ class InRegions(Mixing):
         Raises:
             ValueError: There are too few clients.
         """
-        regions, clients = self.regions, np.arange(num_clients)
+        regions = self.regions
+        clients = np.arange(num_clients)
         if isinstance(regions, tuple) and len(regions) <= num_clients:
             return np.array(regions)[clients % len(regions)]
         if not isinstance(regions, tuple) and regions <= num_clients:

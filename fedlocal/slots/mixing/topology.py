@@ -78,7 +78,8 @@ def torus(nodes: int) -> "csr_array":
     height, width = sides(nodes)
     every = np.arange(nodes)
     row, column = np.divmod(every, width)
-    beside, below = row * width + (column + 1) % width, (row + 1) % height * width + column
+    beside = row * width + (column + 1) % width
+    below = (row + 1) % height * width + column
     return linked(nodes, np.tile(every, 2), np.concatenate([beside, below]), both_ways=True)
 
 

@@ -86,7 +86,8 @@ class AdaComm(Period):
         return np.full(len(epoch), state.period)
 
     def observe(self, state: Block, metrics: dict[str, float | None]) -> Block:
-        loss, lr = metrics[self.loss], metrics["lr"]
+        loss = metrics[self.loss]
+        lr = metrics["lr"]
         now = metrics["round" if self.unit == "rounds" else "sim_seconds"]
         if loss is None or lr is None or now is None or not isfinite(loss):
             return state

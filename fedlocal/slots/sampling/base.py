@@ -156,7 +156,8 @@ class Choice(Sampling):
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
         """Return the initial selection, assuming that all clients are available and identical."""
-        everyone, ones = np.arange(num_clients), np.ones(num_clients)
+        everyone = np.arange(num_clients)
+        ones = np.ones(num_clients)
         candidates = Candidates(
             *(everyone, num_clients, participation, seed, round_index, ones),
             *(_equal_weights, everyone, ones),
@@ -181,7 +182,8 @@ class UniformSampling(Sampling):
     def cohort(
         self, num_clients: int, participation: float, seed: int, round_index: int
     ) -> NDArray[np.int64]:
-        clients, wanted = np.arange(num_clients), cohort_size(num_clients, participation)
+        clients = np.arange(num_clients)
+        wanted = cohort_size(num_clients, participation)
         return _sample_uniformly(clients, wanted, seed, round_index)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:

@@ -46,7 +46,8 @@ class Importance(Choice, IgnoresSeconds):
         return np.full(num_clients, np.nan)
 
     def chances(self, state: Tree, candidates: Candidates) -> FloatArray | None:
-        clients, wanted = candidates.clients, candidates.wanted
+        clients = candidates.clients
+        wanted = candidates.wanted
         if wanted == len(clients):
             return None
         norms = state[clients]
@@ -56,7 +57,8 @@ class Importance(Choice, IgnoresSeconds):
         return self.floor * wanted / len(clients) + (1 - self.floor) * best
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        clients, chances = candidates.clients, self.chances(state, candidates)
+        clients = candidates.clients
+        chances = self.chances(state, candidates)
         return (
             clients
             if chances is None
@@ -82,7 +84,8 @@ def optimize_probabilities(lengths: FloatArray, size: int) -> FloatArray:
     if not lengths.any():
         return np.full(len(lengths), size / len(lengths))
     ascending = np.sort(lengths)
-    sums, left = ascending.cumsum(), size - np.arange(len(lengths))[::-1]
+    sums = ascending.cumsum()
+    left = size - np.arange(len(lengths))[::-1]
     # The clients with the largest updates get probability 1; the others share the remainder.
     last = np.flatnonzero((left > 0) & (left * ascending <= sums))[-1]
     return np.minimum(left[last] * lengths / sums[last], 1.0)

@@ -18,7 +18,8 @@ from fedlocal.utils.checks import check_number
 # Quantile at which utilities are clipped.
 CLIP = 0.98
 # If utility changes by at most 10% between windows of WINDOW rounds, `percentile` rises by SLOWER.
-WINDOW, SLOWER = 20, 5.0
+WINDOW = 20
+SLOWER = 5.0
 
 
 class Known(NamedTuple):
@@ -79,9 +80,11 @@ class Oort(Choice):
         return Known(unknown, unknown, never, np.zeros(2 * WINDOW), float(self.percentile))
 
     def choose(self, state: Known, candidates: Candidates) -> IntArray:
-        clients, wanted = candidates.clients, candidates.wanted
+        clients = candidates.clients
+        wanted = candidates.wanted
         is_new = np.isnan(state.utility[clients])
-        new, known = clients[is_new], clients[~is_new]
+        new = clients[is_new]
+        known = clients[~is_new]
         share = self.exploration * self.decay**candidates.round_index
         by_utility = int(wanted * (1 - max(share, self.least_exploration)) + 1e-9)
         # If there are too few new clients or too few known clients, the other group fills up.
@@ -96,8 +99,10 @@ class Oort(Choice):
 
     def scores(self, state: Known, clients: IntArray, number: int) -> FloatArray:
         """Return the scores [S] of clients that have taken part; `number` counts rounds from 1."""
-        utility, seconds = state.utility[clients], state.seconds[clients]
-        least, most = utility.min(), np.quantile(utility, CLIP)
+        utility = state.utility[clients]
+        seconds = state.seconds[clients]
+        least = utility.min()
+        most = np.quantile(utility, CLIP)
         scaled = (np.minimum(utility, most) - least) / max(most - least, 1e-12)
         scores = scaled + np.sqrt(0.1 * np.log(number) / state.last[clients])
         if state.percentile >= 100:
@@ -106,14 +111,18 @@ class Oort(Choice):
         return scores * compute_speed_factor(seconds, preferred, self.penalty)
 
     def observe(self, state: Known, attendance: Attendance) -> Known:
-        who, number = attendance.clients, attendance.round_index + 1
+        who = attendance.clients
+        number = attendance.round_index + 1
         if len(who) == 0:
             return state
-        utility, seconds, last = state.utility.copy(), state.seconds.copy(), state.last.copy()
+        utility = state.utility.copy()
+        seconds = state.seconds.copy()
+        last = state.last.copy()
         utility[who] = compute_statistical_utility(attendance.examples, attendance.losses)
         seconds[who], last[who] = attendance.seconds, number
         means = np.append(state.means[1:], utility[who].mean())
-        before, now = means[:WINDOW].sum(), means[WINDOW:].sum()
+        before = means[:WINDOW].sum()
+        now = means[WINDOW:].sum()
         stalls = number >= 2 * WINDOW and number % WINDOW == 0 and abs(now - before) <= before / 10
         return Known(utility, seconds, last, means, state.percentile + SLOWER * stalls)
 

@@ -75,7 +75,8 @@ class PowerOfChoice(Choice, IgnoresSeconds):
         return smallest(keys, clients, size)
 
     def choose(self, state: Tree, candidates: Candidates) -> IntArray:
-        asked, losses = candidates.asked, candidates.losses
+        asked = candidates.asked
+        losses = candidates.losses
         if not self.polls:
             asked = self.ask(state, candidates)
             losses = state[asked]

@@ -178,10 +178,8 @@ def find_lacking_settings(config: Any) -> dict[str, Any]:
     >>> find_lacking_settings({"dataset": {"_target_": "fedlocal.data.leaf"}})
     {'dataset.reading': 1}
     """
-    stored, completed = (
-        flatten(config),
-        flatten(_add_legacy_settings(config, [*FORMER_SETTINGS.values()])),
-    )
+    stored = flatten(config)
+    completed = flatten(_add_legacy_settings(config, [*FORMER_SETTINGS.values()]))
     return {key: value for key, value in completed.items() if key not in stored}
 
 

@@ -156,7 +156,8 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
 
 
 def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDArray[np.str_]]:
-    found, listed = class_names(folder), list_class_images(folder)
+    found = class_names(folder)
+    listed = list_class_images(folder)
     if not listed:
         raise FileNotFoundError(
             f"{folder}: no images; it should hold one subfolder of images per class, and has the"

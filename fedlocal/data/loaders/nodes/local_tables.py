@@ -122,7 +122,8 @@ def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Pr
 def prepared(path: Path, given: Preparation | Public) -> Dataset:
     """Read a table with the preprocessing that all machines share."""
     made = given.alone() if isinstance(given, Public) else given
-    goal, group = made.target.name, made.group
+    goal = made.target.name
+    group = made.group
     keep = [goal] if any(name in MISSING for name in made.target.classes or ()) else []
     sheet = read_with_header_hint(path, [goal.lower()], texts=made.texts, target=goal, keep=keep)
     sheet = match_column_case(
@@ -139,7 +140,8 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         log.warning("%s: %d rows without %s are left out", path, (~known).sum(), goal)
     frame = sheet.frame[known]
     with locate_cell_errors([sheet]):
-        x, y = made.encoded(frame), torch.from_numpy(made.target.encode(frame[goal]))
+        x = made.encoded(frame)
+        y = torch.from_numpy(made.target.encode(frame[goal]))
     log_schema_warnings(sheet._replace(frame=frame), made)
     if group is None:
         for line in suggest_group_column(frame, [name for name in frame if name != goal], None):

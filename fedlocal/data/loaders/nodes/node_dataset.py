@@ -82,7 +82,8 @@ def get_schema(data: Dataset) -> Schema | None:
 
 def is_plain(data: Dataset) -> bool:
     """Return whether an example is one tensor of floats, with one class or one number."""
-    x, y = data.x_train, data.y_train
+    x = data.x_train
+    y = data.y_train
     return x.is_floating_point() and y.numel() == len(y) and not isinstance(x, CollatedInputs)
 
 
@@ -97,7 +98,8 @@ def create_placeholders(
 
 def add_placeholders(mine: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
     """Return `count` inputs and targets, with a machine's training examples in these rows."""
-    x, y = mine.x_train, mine.y_train
+    x = mine.x_train
+    y = mine.y_train
     if isinstance(x, CollatedInputs) and not x.stream.targets.is_floating_point():
         # A machine may hold a single class, which does not count as labels elsewhere.
         y = x.stream.targets[x.rows].long().clamp(0)

@@ -190,10 +190,12 @@ def on_nodes(
     x_train, y_train = create_placeholders(len(owners), shape, num_classes)
     x_test, y_test = (None, None) if held_out is None else (held_out.x_train, held_out.y_train)
     # Once the sites are known, the server's model converts images only if theirs do.
-    test_owners, read = None, mine or (held_out if sizes is None else None)
+    test_owners = None
+    read = mine or (held_out if sizes is None else None)
     if mine is not None:
         if mine.x_test is not None:
-            x_test, y_test = mine.x_test, mine.y_test
+            x_test = mine.x_test
+            y_test = mine.y_test
             test_owners = np.full(len(x_test), own_client)
         x_train, y_train = add_placeholders(mine, np.flatnonzero(owners == own_client), len(owners))
         shared = mine.preparation
@@ -228,7 +230,8 @@ def _build_ties(
 ) -> Ties | None:
     """Return a machine's groups among placeholders; on the server, two groups per machine."""
     if mine is not None and mine.ties is not None:
-        before, after = sum(counts[:own]), sum(counts[own + 1 :])
+        before = sum(counts[:own])
+        after = sum(counts[own + 1 :])
         others = mine.ties.count + np.arange(before + after)
         return Ties(np.insert(others, before, mine.ties.groups))
     if mine is not None or tested is None:

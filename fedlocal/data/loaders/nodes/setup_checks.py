@@ -23,7 +23,8 @@ class OwnTableError(ValueError):
     @property
     def where(self) -> str:
         """Line and column of the error, as far as they are known."""
-        line, cell = re.search(r", line \d+", str(self)), self.__cause__
+        line = re.search(r", line \d+", str(self))
+        cell = self.__cause__
         while cell is not None and not isinstance(cell, BadCell):
             cell = cell.__cause__
         return (line[0] if line else "") + ("" if cell is None else f", column {cell.column}")
@@ -43,7 +44,8 @@ def check_examples(
     path: str, data: Dataset, shape: tuple[int, ...] | None, num_classes: int | None
 ) -> None:
     """Compare a machine's examples with the run's settings; a `shape` of None allows any form."""
-    x, y = data.x_train, data.y_train
+    x = data.x_train
+    y = data.y_train
     if shape is not None and not is_plain(data):
         raise SetupError(
             f"{path}: the examples are not read as one tensor of floats with one class or number;"

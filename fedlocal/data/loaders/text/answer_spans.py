@@ -17,9 +17,11 @@ Messages = list[dict[str, str]]
 Span = tuple[int, int]
 
 # Around the number of a placeholder; Unicode keeps these characters out of texts.
-_OPEN, _CLOSE = "\ufdd0", "\ufdd1"
+_OPEN = "\ufdd0"
+_CLOSE = "\ufdd1"
 _PLACEHOLDER = re.compile(rf"{_OPEN}(\d+){_CLOSE}")
-_THINK, _END_THINK = "<think>", "</think>"
+_THINK = "<think>"
+_END_THINK = "</think>"
 
 
 def answer_spans(
@@ -48,7 +50,8 @@ def extract_reasoning(message: dict[str, str]) -> str:
 
 def _parts(content: str) -> tuple[str, str, str, str]:
     """Split a text into the opening tag, the reasoning, the closing tag and the final answer."""
-    first, last = content.find(_END_THINK), content.rfind(_END_THINK) + len(_END_THINK)
+    first = content.find(_END_THINK)
+    last = content.rfind(_END_THINK) + len(_END_THINK)
     if first < 0:
         return "", "", "", content
     start = content.index(_THINK) + len(_THINK) if content.lstrip().startswith(_THINK) else 0
@@ -59,16 +62,19 @@ def _find_all_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
     """Locate all answers together; None unless the template copies them, except for trimming."""
-    hidden, owners = list[str](), list[int]()
+    hidden = list[str]()
+    owners = list[int]()
 
     def hide(part: str, at: int) -> str:
-        start, end = len(part) - len(part.lstrip()), len(part.rstrip())
+        start = len(part) - len(part.lstrip())
+        end = len(part.rstrip())
         hidden.append(part.strip())
         owners.append(at)
         return f"{part[:start]}{_OPEN}{len(hidden) - 1}{_CLOSE}{part[max(start, end) :]}"
 
     # `shaped` keeps the spaces and the reasoning of each answer, and `bare` has neither.
-    shaped, bare = [*messages], [*messages]
+    shaped = [*messages]
+    bare = [*messages]
     for at in answers:
         opening, thought, closing, final = _parts(messages[at]["content"])
         content = opening + (hide(thought, at) if thought.strip() else thought) + closing
@@ -85,7 +91,8 @@ def _find_all_spans(
     is_complete = [owners[int(one)] for one in plain[1::2]] == [*answers] == sorted({*order})
     if not (is_in_order and is_complete and "".join(filled) == text):
         return None
-    ends, spans = [*accumulate(map(len, filled))], dict[int, Span]()
+    ends = [*accumulate(map(len, filled))]
+    spans = dict[int, Span]()
     for place, at in enumerate(order):
         if at in spans:
             start = spans[at][0]

@@ -59,7 +59,8 @@ def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
     if _is_npy(path, start, form):
         return open_mapped_stream(path, most, "npy", partial(_map_npy, path))
     stated = _detect_llmc_dtype(start)
-    name, offset = stated or form.token_dtype or "uint16", _LLMC_HEADER_BYTES if stated else 0
+    name = stated or form.token_dtype or "uint16"
+    offset = _LLMC_HEADER_BYTES if stated else 0
     dtype = np.dtype(name).newbyteorder("<")
     advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
     with explain_parse_errors(path, f"tokens of {name}", "download it again" if stated else advice):
@@ -74,7 +75,8 @@ def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
 
 def report_dtypes(paths: Sequence[Path], form: BinaryFormat) -> None:
     """Log the dtype that is assumed for files without a header, and warn about doubtful files."""
-    raw, doubtful = list[str](), defaultdict[str, list[str]](list)
+    raw = list[str]()
+    doubtful = defaultdict[str, list[str]](list)
     for path in paths:
         if path.suffix != ".bin":
             continue

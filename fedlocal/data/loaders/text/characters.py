@@ -212,7 +212,9 @@ def _read(
     said = speeches(content, path, reading) if speakers else {"": content}
     streams = list(said.values())
     alphabet = vocabulary or "".join(sorted(set().union(*streams)))
-    train, test, names = [], [], []
+    train = []
+    test = []
+    names = []
     for owner, codes in enumerate(_codes(streams, alphabet, path)):
         cut = len(codes) - math.ceil(test_fraction * len(codes))
         windows = _windows(codes[:cut], sequence_length, stride)

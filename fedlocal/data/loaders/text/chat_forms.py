@@ -68,7 +68,8 @@ class FormReader:
         if given.keys() & {"instruction", "output"} and "messages" not in given:
             self._keys["messages"] = ()
         self._reading = reading
-        self.unread, self.unread_in_messages = set[str](), set[str]()
+        self.unread = set[str]()
+        self.unread_in_messages = set[str]()
 
     def turns(self, place: str, record: Any) -> list[Turn]:
         """Return the messages of an example, which `place` names in errors.
@@ -96,7 +97,8 @@ class FormReader:
 
     def _of_instruction(self, place: str, record: Any, rest: dict[str, Any]) -> list[Turn]:
         """Convert an instruction/output record to turns, removing the used keys from `rest`."""
-        asked, answered = self._key(rest, "instruction"), self._key(rest, "output")
+        asked = self._key(rest, "instruction")
+        answered = self._key(rest, "output")
         if not answered:
             raise FileRefused(
                 f"{place}: no answer under the key {' or '.join(self._keys['output'])}; this one"
@@ -147,7 +149,8 @@ class FormReader:
 
     def _text(self, place: str, rest: dict[str, Any], field: str) -> str:
         """Remove and return the text of a field; a list of parts is joined."""
-        key, value = self._key(rest, field), self._take(rest, field)
+        key = self._key(rest, field)
+        value = self._take(rest, field)
         if not isinstance(value, list) or not all(isinstance(part, dict) for part in value):
             return as_text(place, key, value)
         for part in value:

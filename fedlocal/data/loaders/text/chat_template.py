@@ -74,7 +74,8 @@ class Chat:
                 text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
             )
         self._check_prompts(example, text)
-        ids, ends = np.array(cut["input_ids"]), np.array([end for _, end in cut["offset_mapping"]])
+        ids = np.array(cut["input_ids"])
+        ends = np.array([end for _, end in cut["offset_mapping"]])
         places = [at for span in spans for at in self._places(example, text, ids, ends, span)]
         dropped = sum(
             extract_reasoning(example.messages[at]) not in text[start:end]
@@ -177,7 +178,8 @@ def _check_roles(chat: Chat) -> None:
         return chat.text([{"role": role, "content": text} for role, text in pairs])
 
     with explain_parse_errors(Path(chat.name), "a template", _OTHER):
-        usual, swapped = said("user", "assistant"), None
+        usual = said("user", "assistant")
+        swapped = None
     # A template that refuses this order knows roles.
     with suppress(Exception):
         swapped = said("assistant", "user")

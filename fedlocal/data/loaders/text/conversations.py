@@ -51,7 +51,8 @@ def read_conversations(
     Raises:
         ValueError: No example, or a malformed one, named by its line.
     """
-    found, reader = list[Conversation](), FormReader(fields or {}, client, reading)
+    found = list[Conversation]()
+    reader = FormReader(fields or {}, client, reading)
     for place, record in read_records(path, _DECODER):
         turns = reader.turns(place, record)
         if not any(turn.message["role"] == "assistant" for turn in turns):

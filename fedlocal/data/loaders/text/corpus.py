@@ -35,7 +35,8 @@ def read_json_texts(path: Path) -> str | None:
     keys = [*dict.fromkeys(key for record in objects for key in record)]
     for key in keys if len(keys) == 1 else _TEXT_KEYS:
         if texts := [record[key] for record in objects if isinstance(record.get(key), str)]:
-            others, lacking = [one for one in keys if one != key], len(records) - len(texts)
+            others = [one for one in keys if one != key]
+            lacking = len(records) - len(texts)
             log.warning(
                 "%s: reading the key %s of %s JSON records%s%s",
                 *(path, key, f"{len(texts):,}"),

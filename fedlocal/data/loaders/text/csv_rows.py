@@ -24,7 +24,8 @@ _CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")
 # Names of columns that give a row's client or split.
 _ABOUT_ROWS = re.compile(r"split|subset|fold|(client|site|user)([ _]?id)?", re.IGNORECASE)
 # Rows that decide which columns are text, and most rows above a table.
-_SAMPLE, _TITLES = 100, 10
+_SAMPLE = 100
+_TITLES = 10
 # Files of other programs by their first bytes.
 _OTHER = {
     b"\xd0\xcf\x11\xe0": "an old Excel file; save it as .xlsx or CSV",
@@ -184,7 +185,8 @@ def _rows(
     """Yield the rows below the header, and log the rows that are skipped."""
     # Strict: an open quote would swallow the rest of the file.
     rows = _cells(content, columns.separator, reading, strict=True)
-    first, odd = list[str](), defaultdict[str, list[int]](list)
+    first = list[str]()
+    odd = defaultdict[str, list[int]](list)
     try:
         for place, (line, row) in enumerate(rows):
             if place < columns.titles:

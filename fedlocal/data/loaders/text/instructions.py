@@ -108,15 +108,14 @@ def instructions(
     if (unknown := chat.tokenizer.unk_token_id) not in (None, chat.tokenizer.eos_token_id):
         answers = {f"the answers of {path}": y[y != NO_TOKEN].numpy()}
         warn_of_unknown_tokens(tokenizer, answers, unknown, "choose another dataset.tokenizer")
-    owners, answered = (
-        _build_client_ids([*train, *tests], names),
-        np.flatnonzero((y != NO_TOKEN).any(1)),
-    )
+    owners = _build_client_ids([*train, *tests], names)
+    answered = np.flatnonzero((y != NO_TOKEN).any(1))
     rows, tested = answered[answered < len(train)], answered[answered >= len(train)]
     _check_examples_remain(path, owners[rows], names, context)
     if test is not None:
         _check_examples_remain(test, np.zeros_like(tested), [""], context)
-    tested, size = tested[select_evenly_spaced(len(tested), test_windows)], len(chat.tokenizer)
+    tested = tested[select_evenly_spaced(len(tested), test_windows)]
+    size = len(chat.tokenizer)
     return _InstructionDataset(
         "instructions",
         *(x[rows], y[rows], x[tested], y[tested]),
@@ -187,11 +186,13 @@ def _rows(
         )
     # No position with a target attends to the padding, so any token serves.
     x = np.full((len(examples), context), chat.tokenizer.eos_token_id or 0, np.int64)
-    y, lengths = np.full_like(x, NO_TOKEN), np.zeros(len(x), np.int64)
+    y = np.full_like(x, NO_TOKEN)
+    lengths = np.zeros(len(x), np.int64)
     dropped = np.zeros_like(lengths)
     for row, example in enumerate(examples):
         ids, places, dropped[row] = chat.encode(example)
-        inputs, places = ids[:-1], places[(places > 0) & (places <= context)]
+        inputs = ids[:-1]
+        places = places[(places > 0) & (places <= context)]
         x[row, : len(inputs)], lengths[row] = inputs[:context], len(inputs)
         y[row, places - 1] = ids[places]
     if dropped.any():
@@ -207,7 +208,8 @@ def _rows(
 def _warn_of_truncation(
     path: str | Path, lengths: IntArray, answered: np.ndarray, context: int
 ) -> None:
-    long, empty = lengths > context, int((lengths == 0).sum())
+    long = lengths > context
+    empty = int((lengths == 0).sum())
     if not long.any() and not empty:
         return
     log.warning(

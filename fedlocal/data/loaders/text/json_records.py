@@ -23,9 +23,12 @@ def read_records(path: Path, decoder: json.JSONDecoder = _PLAIN) -> Iterator[tup
     text = read_text(path).rstrip()
     if text.lstrip().startswith("[") and text.endswith("]"):
         text = text.replace("[", " ", 1)[:-1]
-    line, start, end = 1, 0, 0
+    line = 1
+    start = 0
+    end = 0
     while (gap := _GAP.match(text, end)) and gap.end() < len(text):
-        line, start = line + text.count("\n", start, gap.end()), gap.end()
+        line = line + text.count("\n", start, gap.end())
+        start = gap.end()
         try:
             record, end = decoder.raw_decode(text, start)
         except (json.JSONDecodeError, RecursionError) as error:

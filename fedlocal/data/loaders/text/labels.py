@@ -79,14 +79,13 @@ def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
 
 def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
     """Warn about likely typos: variant spellings, names among numbers, single-example classes."""
-    spelling, lines = (
-        _unify_spellings([row.cell for row in rows]),
-        defaultdict[str, list[int]](list),
-    )
+    spelling = _unify_spellings([row.cell for row in rows])
+    lines = defaultdict[str, list[int]](list)
     for row in rows:
         lines[spelling[row.cell]].append(row.line)
     numbers = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(rows)
-    usual, single = dict[str, str](), list[str]()
+    usual = dict[str, str]()
+    single = list[str]()
     for name in sorted(lines, key=lambda name: -len(lines[name])):
         other = usual.setdefault(name.casefold().rstrip("."), name)
         if other != name:

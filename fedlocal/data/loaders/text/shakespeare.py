@@ -62,16 +62,15 @@ def shakespeare(
     names, owners = split.owners("character_id")
     with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
-        text, targets = (
-            _read_ascii_column(split, "x", _LENGTH, spare=1),
-            _read_ascii_column(split, "y", 1),
-        )
+        text = _read_ascii_column(split, "x", _LENGTH, spare=1)
+        targets = _read_ascii_column(split, "y", 1)
     order = np.argsort(owners, kind="stable")
     _check_order(split.source, text[:-1].reshape(-1, _LENGTH), targets, owners, order)
     train, test = _split(owners, order, test_fraction)
     alphabet = _tokenize_in_place(text[:-1], targets)
     span = Span(split.source, TokenStream(text), 0, len(text))
-    x, y = lazy_examples(WindowSource((span,), _LENGTH))[0], torch.from_numpy(targets).long()
+    x = lazy_examples(WindowSource((span,), _LENGTH))[0]
+    y = torch.from_numpy(targets).long()
     return DatasetWithVocabulary(
         "shakespeare",
         subset_of(x, train),
@@ -117,9 +116,12 @@ def _check_order(
 ) -> None:
     """Refuse shuffled windows, whose last rows are not the end of a role."""
     same = owners[order[:-1]] == owners[order[1:]]
-    before, after, breaks = order[:-1][same], order[1:][same], 0
+    before = order[:-1][same]
+    after = order[1:][same]
+    breaks = 0
     for first in range(0, len(before), _BLOCK):
-        one, other = before[first : first + _BLOCK], after[first : first + _BLOCK]
+        one = before[first : first + _BLOCK]
+        other = after[first : first + _BLOCK]
         breaks += int((np.column_stack([x[one, 1:], y[one]]) != x[other]).any(1).sum())
     if breaks > _BREAKS * len(before):
         raise ValueError(

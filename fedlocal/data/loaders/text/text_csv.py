@@ -115,7 +115,8 @@ def text_csv(
         )
     path = Path(path).expanduser()
     files = (path / "train.csv", path / "test.csv") if path.is_dir() else (path,)
-    rows, sizes = list[Row](), list[int]()
+    rows = list[Row]()
+    sizes = list[int]()
     for file in files:
         file = require_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
         with explain_memory_errors(file):
@@ -123,8 +124,11 @@ def text_csv(
         rows += _examples(file, found, column, reading, first=not sizes)
         sizes.append(len(rows))
     warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
-    contents, splits = [row.text for row in rows], reading > 5
-    given, vectors, stored = None, list[str](), None
+    contents = [row.text for row in rows]
+    splits = reading > 5
+    given = None
+    vectors = list[str]()
+    stored = None
     if word_vectors is not None:
         given = vectors = read_word_vectors(word_vectors, max_words)[0]
         if reading > 4:
@@ -141,7 +145,8 @@ def text_csv(
         texts = Texts(contents, reading, vectors if reading > 3 else (), split)
     y, classes = encode_labels(path, [row.cell for row in rows], first_class, reading)
     if path.is_dir():
-        train, test = np.arange(sizes[0]), np.arange(*sizes)
+        train = np.arange(sizes[0])
+        test = np.arange(*sizes)
     else:
         train, test = stratified_split(y, test_fraction, seed)
     # A run may have taken its vocabulary from private texts.
@@ -149,7 +154,8 @@ def text_csv(
     if stored is not None:
         y, classes = _renumber_labels(y, classes, stored.classes)
     words = given or texts.most_frequent(train, min_count, max_words, path)
-    x, x_test = texts.tokens(train, words, length), texts.tokens(test, words, length)
+    x = texts.tokens(train, words, length)
+    x_test = texts.tokens(test, words, length)
     warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if given else "")
     texts.warn_of_cut_words(path, length)
     return DatasetWithVocabulary(

@@ -19,7 +19,8 @@ from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_text
 
 # Bytes that a character takes while it is cut into tokens: here, and by the package tokenizers.
-_OWN_BYTES, _TOKENIZER_BYTES = 16, 250
+_OWN_BYTES = 16
+_TOKENIZER_BYTES = 250
 
 
 def read_streams(
@@ -46,7 +47,8 @@ def read_streams(
     """
     texts = [path for path in paths if path.suffix not in NUMBERS]
     if tokenizer == "bytes":
-        cut, size = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in texts], 256
+        cut = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in texts]
+        size = 256
         known = Vocabulary.of_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary_file(tokenizer):
         cut, size, known = _encode_characters(texts, most, reads_json, Path(tokenizer))
@@ -60,7 +62,9 @@ def read_streams(
     elif texts:
         cut, size, known = _encode_characters(texts, most, reads_json)
     else:
-        cut, size, known = [], None, Vocabulary()
+        cut = []
+        size = None
+        known = Vocabulary()
     of_text = {path: TokenStream(tokens[:most]) for path, tokens in zip(texts, cut, strict=True)}
     streams = [of_text[path] if path in of_text else map_tokens(path, most, form) for path in paths]
     return streams, size, known

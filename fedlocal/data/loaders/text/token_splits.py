@@ -207,7 +207,8 @@ def _list_unread_folders(folder: Path) -> list[Path]:
 
 def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
     """Warn about token and text files in and around a folder that belong to no split."""
-    used, places = {*chain(*found)}, (folder, *_list_split_folders(folder, *SplitFiles._fields))
+    used = {*chain(*found)}
+    places = (folder, *_list_split_folders(folder, *SplitFiles._fields))
     unused = [file for one in places for file in _list_files(one, _ENDINGS) if file not in used]
     _warn_of_unused_files(
         folder,

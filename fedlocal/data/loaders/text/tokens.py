@@ -228,7 +228,8 @@ def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None
 
 def _split_off_test_spans(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
     """Split each stream into its start, for training, and its end, for testing."""
-    starts, ends = [], []
+    starts = []
+    ends = []
     for name, stream, _, stop in spans:
         cut = stop - math.ceil(fraction * stop)
         starts.append(Span(f"the training part of {name}", stream, 0, cut))
@@ -266,7 +267,8 @@ def select_evenly_spaced(count: int, most: int | None) -> slice | list[int]:
 
 def _check(span: Span, context: int, size: int | None) -> None:
     """Raise ValueError if a span is too short for a window, or has a token out of range."""
-    name, stream = span.name, span.tokens
+    name = span.name
+    stream = span.tokens
     if len(stream) <= context:
         raise ValueError(
             f"{name} has {len(stream)} tokens, and dataset.context={context} needs {context + 1};"

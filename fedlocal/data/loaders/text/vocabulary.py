@@ -27,7 +27,8 @@ from fedlocal.utils.text_encoding import SAMPLE_BYTES, find_encoding
 
 log = get_logger(__name__)
 
-PADDING, UNKNOWN = 0, 1
+PADDING = 0
+UNKNOWN = 1
 # What `Texts.most_frequent` takes from training examples; see `Dataset.learnt`.
 LEARNT = ("the most frequent words",)
 OTHER_VOCABULARY = "give a vocabulary that covers these texts"
@@ -55,7 +56,8 @@ class Texts:
         self._reading = reading if reading < 3 or _has_escapes(texts) else 2
         self._index: defaultdict[str, int] = defaultdict()
         self._index.default_factory = self._index.__len__
-        self._words, self._ends = array("i"), array("q", [0])
+        self._words = array("i")
+        self._ends = array("q", [0])
         whole = {word.lower() for word in known}
 
         @cache
@@ -190,7 +192,8 @@ def parts_of(word: str, known: Collection[str]) -> list[str]:
     """
     endings: list[str] = []
     while word not in known and (found := _ENDING.search(word, 1)) and found[0] in known:
-        word, endings = word[: found.start()], [found[0], *endings]
+        word = word[: found.start()]
+        endings = [found[0], *endings]
     return [word, *endings]
 
 

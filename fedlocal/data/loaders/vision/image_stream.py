@@ -63,7 +63,8 @@ class ImageFiles:
         return StreamedInputs.of(ExampleStream(source, workers, labels, digest_files(self.files)))
 
     def _collate(self, examples: list[Pairs]) -> Pairs:
-        batch, scaling = stack_pairs(examples), self.scaling
+        batch = stack_pairs(examples)
+        scaling = self.scaling
         if scaling is None:
             return batch
         return batch._replace(x=standardize_bytes(batch.x.numpy(), scaling.mean, scaling.std))

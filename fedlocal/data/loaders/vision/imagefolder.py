@@ -166,7 +166,8 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
     check_case_collisions(sorted(found), str(folder))
     owner_of = _names({owner for owner, _ in places}, f"{folder}: clients", reading)
     class_of = _names(found, f"{folder}: classes", reading)
-    owners, classes = sorted({*owner_of.values()}), sorted({*class_of.values()})
+    owners = sorted({*owner_of.values()})
+    classes = sorted({*class_of.values()})
     if not classes:
         raise FileNotFoundError(f"Couldn't find any class folder in {folder}.")
     listed = [

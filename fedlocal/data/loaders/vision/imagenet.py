@@ -113,7 +113,8 @@ def _load(
     )
     parts: list[Tensor] = []
     for listed in (train, val):
-        files, y = [file for file, _ in listed], _indices(name, classes, listed)
+        files = [file for file, _ in listed]
+        y = _indices(name, classes, listed)
         if stream:
             x = ImageFiles([*map(str, files)], y.numpy(), size, crop).stream(name, workers)
         else:

@@ -67,7 +67,8 @@ def normalize_images(data: Dataset, normalize: Normalize) -> Dataset:
     parts = [x if x.dim() == 4 else x[:, None] for x in parts]
     pixels = resolve_mean_std("unit" if normalize is None else normalize, parts[0].shape[1])
     if pixels is None:
-        pixels, data = _measure_mean_std(parts[0]), replace(data, learnt=(*data.learnt, LEARNT))
+        pixels = _measure_mean_std(parts[0])
+        data = replace(data, learnt=(*data.learnt, LEARNT))
     if data.pixels is not None:
         return replace(data, pixels=pixels)
     for x in parts:
@@ -142,7 +143,8 @@ def _parse_normalize(normalize: object) -> Pixels | None:
             f"dataset.normalize must be {', '.join(_NAMED)}, null or a mean and a std as in"
             f" {_EXAMPLE}, got {normalize!r}{near}"
         )
-    mean, std = _numbers("mean", normalize["mean"]), _numbers("std", normalize["std"])
+    mean = _numbers("mean", normalize["mean"])
+    std = _numbers("std", normalize["std"])
     if min(std) <= 0:
         raise ValueError(f"dataset.normalize.std must be above 0, got {[*std]}")
     if not 0 <= min(mean) <= max(mean) <= 1 or max(std) > 1:
@@ -173,7 +175,8 @@ def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
         )
     if data.pixels is not None:
         return ""
-    low, high = min(float(x.amin()) for x in parts), max(float(x.amax()) for x in parts)
+    low = min(float(x.amin()) for x in parts)
+    high = max(float(x.amax()) for x in parts)
     if low < 0 or high > 1:
         return (
             f"{data.name} range from {low:g} to {high:g}; save images as uint8 or as floats from 0"
@@ -187,7 +190,8 @@ def _measure_mean_std(images: Tensor) -> Pixels:
     top = 1 if images.is_floating_point() else 255
     # A float64 copy of all images may not fit into memory.
     blocks = images.split(max(1, 2**20 // images.shape[1:].numel()))
-    count, axes = images.numel() // images.shape[1], (0, 2, 3)
+    count = images.numel() // images.shape[1]
+    axes = (0, 2, 3)
     each = [
         (x.double().sum(axes, keepdim=True), x.amin(axes), x.amax(axes))
         for x in map(load_inputs, blocks)

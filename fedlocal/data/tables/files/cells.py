@@ -158,7 +158,8 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     present = [*filterfalse(is_missing, cells)]
     if not present or not (match := _WITH_UNIT.fullmatch(present[0])):
         return cells, ""
-    before, after = match["before"], match["after"].strip()
+    before = match["before"]
+    after = match["after"].strip()
     month = _MONTHS.fullmatch(after.rstrip(".").lower())
     alike = all(cell.startswith(before) and cell.endswith(after) for cell in present)
     if not before + after or month or not alike:

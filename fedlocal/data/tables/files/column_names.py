@@ -56,7 +56,9 @@ def unique(given: Iterable[str]) -> list[str]:
     """Normalize column names to single-line NFC, and number empty and duplicate names."""
     plain = (" ".join(unicodedata.normalize("NFC", name).split()) for name in given)
     names = [name or f"column {place}" for place, name in enumerate(plain, start=1)]
-    taken, seen, counts = set(names), set[str](), Counter[str]()
+    taken = set(names)
+    seen = set[str]()
+    counts = Counter[str]()
     for place, name in enumerate(names):
         while name in seen and names[place] in taken:
             counts[name] += 1
@@ -76,7 +78,8 @@ def places_of(names: list[str], *wanted: str | int | None, patterns: bool = Fals
     def find(each: str | int) -> list[int]:
         if not isinstance(each, str):
             return [each - 1] * (1 <= each <= len(names))
-        same, alike = [exact[each]] if each in exact else [], folded.get(each.casefold(), [])
+        same = [exact[each]] if each in exact else []
+        alike = folded.get(each.casefold(), [])
         if patterns and re.search(r"[*?[]", each):
             same += [place for name, place in exact.items() if fnmatchcase(name, each)]
             lower = (its for name, its in folded.items() if fnmatchcase(name, each.casefold()))

@@ -22,7 +22,9 @@ def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple
     import numpy as np
     import pandas as pd
 
-    plain, changed, units = {*map(np.dtype, ("float64", "int64", "bool"))}, {}, {}
+    plain = {*map(np.dtype, ("float64", "int64", "bool"))}
+    changed = {}
+    units = {}
     for name, kind in frame.dtypes.to_dict().items():
         if name in texts:
             changed[name] = as_text(frame[name])
@@ -43,7 +45,8 @@ def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple
 
 def iterate_float_blocks(frame: Any) -> Iterator[tuple[Any, Any]]:
     """Yield the float columns' names, [k], and values, [n, k], a million cells at a time."""
-    floats, step = frame.select_dtypes("float64"), 1 + (1 << 20) // (len(frame) + 1)
+    floats = frame.select_dtypes("float64")
+    step = 1 + (1 << 20) // (len(frame) + 1)
     for start in range(0, floats.shape[1] if len(frame) else 0, step):
         some = floats.iloc[:, start : start + step]
         yield some.columns, some.to_numpy()
@@ -106,7 +109,8 @@ def _advice(cell: str) -> str:
 
 
 def _describe_cells(odd: Any, line: int) -> str:
-    cell, advice = odd.iloc[0], "correct it or leave it empty"
+    cell = odd.iloc[0]
+    advice = "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
         word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
         advice = f"if it means a missing value, set 'dataset.missing=[{word}]'"

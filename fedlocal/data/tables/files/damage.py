@@ -50,12 +50,17 @@ def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
         return False
-    usual, pending, quoted, end = max(width, layout.usual) - 1, 0, False, ord("\n")
+    usual = max(width, layout.usual) - 1
+    pending = 0
+    quoted = False
+    end = ord("\n")
     for part in parts_of(source, layout):
-        signs, outside = np.frombuffer(part, np.uint8), True
+        signs = np.frombuffer(part, np.uint8)
+        outside = True
         if quoted or b'"' in part:
             inside = np.logical_xor.accumulate(signs == ord('"')) ^ quoted
-            outside, quoted = ~inside, bool(inside[-1])
+            outside = ~inside
+            quoted = bool(inside[-1])
         places = np.flatnonzero((signs == ord(layout.separator)) & outside)
         before = np.searchsorted(places, np.flatnonzero((signs == ord("\n")) & outside))
         if (np.diff(before, prepend=-pending) != usual).any():
@@ -75,7 +80,8 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
         count = f"{len(row.cells)} cell{'s' * (len(row.cells) > 1)}, and {others} in other lines"
         return source.refused(layout.lines + row.line, f"{count}; {advice}")
 
-    usual, short = max(width, layout.usual), None
+    usual = max(width, layout.usual)
+    short = None
     with open_table_body(source, layout) as text:
         rows = split(text, layout.separator)
         for row in rows:
@@ -95,7 +101,8 @@ def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
 
     Such a file has no final line break, and its last cell is a prefix of other cells of the column.
     """
-    last, others = column.iloc[-1], column.iloc[:-1]
+    last = column.iloc[-1]
+    others = column.iloc[:-1]
     if not isinstance(last, str) or any((some == last).any() for some in (others[:1000], others)):
         return
     alike = others[others.str.startswith(last, na=False)]

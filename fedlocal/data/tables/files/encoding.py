@@ -64,7 +64,10 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
     Spreadsheets write cp1252 in western Europe and in America.
     """
     file.seek(0)
-    where, shown, telling, plainly = 0, b"", False, encoding == "utf-8"
+    where = 0
+    shown = b""
+    telling = False
+    plainly = encoding == "utf-8"
     for number, line in enumerate(file, start=1):
         if line.isascii():
             continue
@@ -75,7 +78,9 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
         plainly = plainly and western
         # A word that reads well in cp1252 does not show that others do not.
         if not where or not (western or telling):
-            where, shown, telling = number, line, not western
+            where = number
+            shown = line
+            telling = not western
     if not where:
         raise FileRefused(f"{path}: not {encoding}; save the file as UTF-8")
     if not plainly:

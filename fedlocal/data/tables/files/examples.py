@@ -50,8 +50,10 @@ def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
 def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Choices, list[str]]:
     """Return the example rows, the given or guessed counts of `below` and `totals`, and notes."""
     others = _drop_repeated_headers(frame, names)
-    rows, ends = drop_empty_rows(others), {"below": list[str](), "totals": list[str]()}
-    repeated, empty = len(frame) - len(others), len(others) - len(rows)
+    rows = drop_empty_rows(others)
+    ends = {"below": list[str](), "totals": list[str]()}
+    repeated = len(frame) - len(others)
+    empty = len(others) - len(rows)
     for (kind, found), guess in zip(ends.items(), (_is_note, _is_totals), strict=True):
         while len(rows) > 1 and len(found) != given.get(kind):
             if kind not in given and not guess(rows, given["decimal"] or "."):
@@ -80,7 +82,8 @@ def _is_totals(frame: Any, decimal: str) -> bool:
 
     That is so if its label is in a numeric column, or if a column is empty in this row only.
     """
-    last, others = frame.iloc[-1], frame.iloc[:-1]
+    last = frame.iloc[-1]
+    others = frame.iloc[:-1]
     place = last.first_valid_index()
     name = last[place]
     if not isinstance(name, str) or not is_total(name.strip()) or (others[place] == name).any():

@@ -59,7 +59,8 @@ def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
     for sheet in load_workbook(path).worksheets:
         values = sheets[sheet.title]
         for merged in sheet.merged_cells.ranges:
-            column, row = merged.min_col - 1, merged.min_row - 1
+            column = merged.min_col - 1
+            row = merged.min_row - 1
             if row < len(values) and column < values.shape[1]:
                 values.iloc[row : merged.max_row, column] = values.iloc[row, column]
 

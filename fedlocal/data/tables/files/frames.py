@@ -101,7 +101,8 @@ def read_sheet(
         codecs.lookup(given.get("encoding", "utf-8"))
     except LookupError:
         raise ValueError(f"there is no encoding {given['encoding']!r}; try 'cp1252'") from None
-    path, given = Path(path), given | {"texts": texts, "target": target, "client": client}
+    path = Path(path)
+    given = given | {"texts": texts, "target": target, "client": client}
     with explain_memory_errors(path):
         if read_magic_bytes(path) == b"PAR1":
             return _read_parquet_sheet(path, given)
@@ -172,7 +173,8 @@ def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, li
     find = partial(places_of, names)
     # A target of numbers is left to pandas.
     named = find(given["client"]) | (find(given["target"]) & {*layout.texts})
-    frame, codes = parse(source, layout, named), []
+    frame = parse(source, layout, named)
+    codes = []
     for place in sorted(named):
         cells = mask_missing_names(
             source.path, names[place], frame[place], place in find(*given["keep"])
@@ -186,7 +188,8 @@ def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, li
 
 def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
     """Infer the sheet's column types; `lines` maps row indices to line numbers."""
-    names, decimal = sheet.frame.columns.tolist(), sheet.layout["decimal"]
+    names = sheet.frame.columns.tolist()
+    decimal = sheet.layout["decimal"]
     kept = codes | {names[place] for place in places_of(names, *given["texts"], patterns=True)}
     frame, units = typed(sheet.path, sheet.frame, decimal, kept)
     words = frame.select_dtypes(exclude=["number", "bool"])

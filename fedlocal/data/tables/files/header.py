@@ -80,7 +80,9 @@ def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
 
 def _has_header(row: Row, rows: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
-    first, count, texts = row.some, _count(row.cells), not any(map(is_numeric, row.some))
+    first = row.some
+    count = _count(row.cells)
+    texts = not any(map(is_numeric, row.some))
     below = [each.some for each in rows[_has_units(rows) :] if each.some != first or not texts]
     names = examples = certain = 0
     for place, cell in enumerate(first):

@@ -23,7 +23,9 @@ from fedlocal.utils.reading import FileRefused
 MAX_COLUMNS = 10_000_000
 # Bytes of a sample, the lines that it has at least, as those of wide tables are long, and the lines
 # of it that count.
-SAMPLE, LINES, MOST_LINES = 1 << 18, 20, 500
+SAMPLE = 1 << 18
+LINES = 20
+MOST_LINES = 500
 
 
 class Layout(NamedTuple):
@@ -95,10 +97,12 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
 def _read_first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], bool]:
     """Read a sample of leading lines; also return whether it covers the whole file."""
     file.seek(mark)
-    sample, whole = b"", False
+    sample = b""
+    whole = False
     while not whole and (len(sample) < SAMPLE or max(map(sample.count, b"\r\n")) < LINES):
         part = file.read(max(SAMPLE, len(sample)))
-        sample, whole = sample + part, not part
+        sample = sample + part
+        whole = not part
     text = codecs.getincrementaldecoder(encoding)().decode(sample, final=whole)
     lines = io.StringIO(text, newline="").readlines()
     return lines[:MOST_LINES], whole and len(lines) <= MOST_LINES

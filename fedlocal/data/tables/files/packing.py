@@ -46,7 +46,8 @@ class _Gzip(gzip.GzipFile):
 
 def read_magic_bytes(path: Path) -> bytes:
     """Return the first bytes, which identify the file type; reject a file larger than free RAM."""
-    size, free = require_regular_file(path).stat().st_size / 1e9, free_memory() / 1e9
+    size = require_regular_file(path).stat().st_size / 1e9
+    free = free_memory() / 1e9
     if size > free:
         raise FileRefused(f"{path} has {size:.1f} GB, and {free:.1f} GB of memory are free")
     with path.open("rb") as file:

@@ -24,7 +24,8 @@ from fedlocal.utils.reading import FileRefused
 _NONE = "\x1f"
 # Columns of a wide table, in which the time for each column counts, and the bytes of one that
 # pandas may hold at once.
-WIDE, AT_ONCE = 1000, 1 << 28
+WIDE = 1000
+AT_ONCE = 1 << 28
 
 
 def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
@@ -34,10 +35,15 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     """
     import pandas as pd
 
-    size, spaces, quotes = 0, False, False
+    size = 0
+    spaces = False
+    quotes = False
     for part in parts_of(source, layout):
-        size, spaces, quotes = size + len(part), spaces or b" " in part, quotes or b'"' in part
-    wide, in_parts = layout.width > WIDE, layout.width <= WIDE or size > AT_ONCE
+        size = size + len(part)
+        spaces = spaces or b" " in part
+        quotes = quotes or b'"' in part
+    wide = layout.width > WIDE
+    in_parts = layout.width <= WIDE or size > AT_ONCE
     # Skipping spaces takes a third more time.
     options: dict[str, Any] = {"skipinitialspace": spaces, "na_values": MISSING}
     if wide:

@@ -11,7 +11,8 @@ from fedlocal.data.tables.files.cells import is_numeric
 # In the order of preference where several would do. A space stands for any run of white space.
 SEPARATORS = {"\t": "tabs", ";": "semicolons", ",": "commas", "|": "bars", " ": "spaces"}
 # Sample sizes for detection: lines, and cells at either end of a long row.
-LINES, ENDS = 100, 100
+LINES = 100
+ENDS = 100
 
 
 class Row(NamedTuple):
@@ -42,7 +43,8 @@ def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterato
         lines = (line.replace("\t", " ").strip(" \r\n") + "\n" for line in lines)
     lines = (line if line.lstrip(blank) else "\n" for line in lines)
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=strict)
-    limit, last = csv.field_size_limit((1 << 31) - 1), 0
+    limit = csv.field_size_limit((1 << 31) - 1)
+    last = 0
     try:
         for cells in reader:
             yield Row(cells, last + 1, last := reader.line_num)

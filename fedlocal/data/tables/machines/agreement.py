@@ -32,7 +32,8 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
     """
     if preparation is None:
         return ""
-    target, columns = preparation.target, preparation.columns
+    target = preparation.target
+    columns = preparation.columns
     classes = list(target.classes or ())
     notation = preparation.notation
     scaling = [*map(_describe_scaling, columns), preparation.marked, sorted(notation.missing)]

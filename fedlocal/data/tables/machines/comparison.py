@@ -32,7 +32,8 @@ def collect_categories(parts: Parts) -> set[str]:
 
 def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
     """Return warnings about disjoint ranges, texts that some machines lack, and rare classes."""
-    ranges, lone = dict[str, str](), dict[str, list[str]]()
+    ranges = dict[str, str]()
+    lone = dict[str, list[str]]()
     for name, parts in columns.items():
         ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
         lone |= {
@@ -98,8 +99,10 @@ def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
 
 def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
     """Return the overview of all machines, as far as their descriptions allow."""
-    told, target = [*descriptions.values()], made.target
-    rows, goals = np.array([each["rows"] for each in told]), [each["target"] for each in told]
+    told = [*descriptions.values()]
+    target = made.target
+    rows = np.array([each["rows"] for each in told])
+    goals = [each["target"] for each in told]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
     if made.group is not None:
         counts[COUNT, GROUPS + made.group] = [e.get("groups") or e["rows"] for e in told]

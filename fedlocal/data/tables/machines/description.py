@@ -34,7 +34,10 @@ PERSONS = re.compile(r"(?i).*(name|patient|person)")
 
 # Kinds of columns, and their fields in addition to name, kind and number of known values. The last
 # one goes with all others.
-NUMBERS, TEXTS, CLASSES, FEW = "numbers", "texts", "classes", "too few values"
+NUMBERS = "numbers"
+TEXTS = "texts"
+CLASSES = "classes"
+FEW = "too few values"
 TOLD = {
     NUMBERS: ("mean", "std", "median", "truth", "unique"),
     TEXTS: ("values", "unnamed"),
@@ -79,7 +82,9 @@ def described(
     rows = read_rows(
         path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
     )
-    frame, goal, ties = rows.frame, rows.frame[rows.target], build_split_constraints(rows)
+    frame = rows.frame
+    goal = rows.frame[rows.target]
+    ties = build_split_constraints(rows)
     unsure = [name for name in rows.inputs if name not in rows.roles.keep]
     left_out = rows.left_out | {
         name: why for name in unsure if (why := _explain_private_column(frame[name]))
@@ -117,7 +122,8 @@ def _explain_private_column(column: Column) -> str:
 
     if pd.api.types.is_numeric_dtype(column):
         return ""
-    name, different = str(column.name), column.nunique()
+    name = str(column.name)
+    different = column.nunique()
     if different == len(column) > 2:
         return "has a different text in each row"
     if different > MOST_CATEGORIES:
@@ -132,7 +138,8 @@ def _describe_column(
 
     A constant column gets the same description, or withholding would show that somebody differs.
     """
-    known, holders = column.dropna(), who[column.notna()]
+    known = column.dropna()
+    holders = who[column.notna()]
     is_common = _mark_most_common(known, holders)
     if least <= 1 or holders[~is_common].nunique() >= least:
         return _compute_statistics(column, who, least, classes)
@@ -161,7 +168,8 @@ def _mark_most_common(known: Column, who: Column) -> NDArray[np.bool_]:
 def _compute_statistics(column: Column, who: Column, least: int, classes: bool) -> dict[str, Any]:
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
-    known, who = column.dropna(), who[column.notna()]
+    known = column.dropna()
+    who = who[column.notna()]
     about: dict[str, Any] = {"name": str(column.name), "known": len(known)}
     if not classes and known.empty:
         return {**about, "kind": FEW}

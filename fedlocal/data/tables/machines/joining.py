@@ -86,7 +86,8 @@ def join(
 
 def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
     """Return the target's name and each column's parts, spelled as in the first description."""
-    columns, goals = dict[str, dict[str, Any]](), dict[str, str]()
+    columns = dict[str, dict[str, Any]]()
+    goals = dict[str, str]()
     for file, each in descriptions.items():
         parts: dict[str, Any] = {one["name"]: one for one in (each["target"], *each["columns"])}
         names = match_ignoring_case(parts, columns)

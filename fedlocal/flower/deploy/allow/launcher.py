@@ -28,7 +28,8 @@ from fedlocal.flower.deploy.allow.reply import reply_to
 from fedlocal.flower.deploy.allow.runtime_api import RuntimeApi, wait_for_messages
 from fedlocal.utils.memory import keep_one_heap
 
-_IDLE_SECONDS, _BUSY_SECONDS = 0.5, 0.1
+_IDLE_SECONDS = 0.5
+_BUSY_SECONDS = 0.1
 
 
 def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
@@ -45,7 +46,8 @@ def launch_tasks(node_folder: Path, address: str, parent: int) -> None:
 
 def launch_programs(address: str, parent: int) -> None:
     """Run Flower's program for each task, concurrently since a task may wait for another one."""
-    api, children = RuntimeApi(address), list[int]()
+    api = RuntimeApi(address)
+    children = list[int]()
     client_main = distribution("flwr").entry_points[CLIENT_TASK].load()
     while os.getppid() == parent:
         if claim := api.acquire():

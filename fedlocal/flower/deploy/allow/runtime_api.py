@@ -53,7 +53,8 @@ class RuntimeApi:
 
         Call this in a process of the task's own, which gets SIGINT if the node revokes the task.
         """
-        token, retry = RuntimeTokenHttpInterceptor(claim.token), make_simple_http_retry_invoker()
+        token = RuntimeTokenHttpInterceptor(claim.token)
+        retry = make_simple_http_retry_invoker()
         client = RuntimeHttpClient.from_server_address(
             self._address, True, None, [token], retry_invoker=retry
         )

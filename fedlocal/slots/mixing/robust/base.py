@@ -59,7 +59,8 @@ class RobustRule(Screening):
         """
         most = clients
         for blend in self.before:
-            most, clients = min(most, blend.most(clients)), blend.rows(clients)
+            most = min(most, blend.most(clients))
+            clients = blend.rows(clients)
         return max(0, min(most, self.most(clients)))
 
     def combines(self, clients: int) -> bool:

@@ -57,7 +57,8 @@ class Bulyan(RobustRule):
         Among the last rows, two often have the same score, namely the distance between them. The
         row with the smaller score among all rows is then selected first.
         """
-        apart, chosen = squared_distances(changes), list[int]()
+        apart = squared_distances(changes)
+        chosen = list[int]()
         left: list[int] = compute_krum_scores(apart, f).argsort(stable=True).tolist()
         while len(chosen) < len(changes) - 2 * f:
             scores = compute_krum_scores(apart[left][:, left], f)

@@ -59,7 +59,8 @@ class FLTrust(RobustRule):
         return rows - 1
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        own, lengths = info.own, length(changes)
+        own = info.own
+        lengths = length(changes)
         # Avoid division by zero if a client's or the server's update has norm 0.
         whole = torch.where(lengths > 0, lengths, 1.0)
         cosines = changes @ own / whole / length(own).clamp(min=torch.finfo(own.dtype).tiny)

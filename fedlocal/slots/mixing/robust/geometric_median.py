@@ -65,7 +65,8 @@ class GeometricMedian(RobustRule):
         return (rows - 1) // 2
 
     def rule(self, state: Tree, changes: Tensor, info: Round) -> tuple[Tensor, Tree]:
-        start, weights = weighted_median(changes, info.weights), info.weights
+        start = weighted_median(changes, info.weights)
+        weights = info.weights
         if self.iterations is None:
             return compute_geometric_median(start, changes, weights, self.smoothing), state
         return self.approach(start, changes, weights), state
@@ -75,9 +76,11 @@ class GeometricMedian(RobustRule):
         smallest = self.smoothing or SMALLEST
         for _ in range(self.iterations or 1):
             apart = compute_distances(point, rows)
-            spread, pulls = apart @ weights, weights / apart.clamp(min=smallest)
+            spread = apart @ weights
+            pulls = weights / apart.clamp(min=smallest)
             at = apart < (NEAR * spread).clamp(min=smallest)
-            before, point = point, weighted_mean(rows, pulls / pulls.sum())
+            before = point
+            point = weighted_mean(rows, pulls / pulls.sum())
             if at.any() and not at.all():
                 point = _take_vardi_zhang_step(
                     before, point, rows, torch.where(at, 0, pulls), weights[at].sum()
@@ -120,7 +123,9 @@ def compute_geometric_median(
     apart = places.norm(dim=1)
     known = apart.isfinite()
     if not known.all():
-        rows, places, apart = rows[known.to(rows.device)], places[known], apart[known]
+        rows = rows[known.to(rows.device)]
+        places = places[known]
+        apart = apart[known]
     if not apart.any():
         return start
     usual = float(apart[apart > 0].median())
@@ -152,7 +157,8 @@ class _Total:
             least, following = min(trials, key=itemgetter(0))
             if not least < smallest:
                 break
-            point, smallest = following, least
+            point = following
+            smallest = least
         return point
 
     def excess(self, point: Tensor) -> float:
@@ -172,7 +178,8 @@ class _Total:
         apart = away.norm(dim=1)
         pulls = self.weights / apart.clamp(min=self.least)
         bent = torch.where(apart > self.least, pulls / apart.square(), 0.0)
-        pull, most = pulls @ away, pulls.sum()
+        pull = pulls @ away
+        most = pulls.sum()
         curvature = (away.T * -bent) @ away
         curvature.diagonal().add_((1 + FLAT) * most)
         newton = torch.linalg.solve(curvature, pull)
