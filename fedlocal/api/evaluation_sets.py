@@ -73,7 +73,8 @@ def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dic
             log.warning(
                 "%s: the targets are rounded to the model's %s, also for losses and scores; keep"
                 " the model in float32, and use torch.autocast",
-                *(name, like.dtype),
+                name,
+                like.dtype,
             )
         with explain_full_device(x.nbytes + y.nbytes):
             x, y = place_like(x, like, f"{name}: x"), place_like(y, like, f"{name}: y")

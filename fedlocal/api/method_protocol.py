@@ -116,7 +116,8 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
 
 def _compose_fedavg(protocol: RunProtocol) -> Strategy:
     return Strategy(
-        *(protocol.inner, ConstantPeriod(1)),
+        protocol.inner,
+        ConstantPeriod(1),
         uplink=protocol.uplink,
         mixing=WeightedMean(protocol.weights),
         sampling=protocol.sampling,

@@ -244,7 +244,14 @@ def simulate(
         network = describe_network(model)
         saving = _configure_model_memory(model, frozen, frozen_dtype, gradient_checkpointing)
         algorithm = Algorithm(
-            *(strategy, rounds, batch_size, participation, seed, steps, mixing, sampling),
+            strategy,
+            rounds,
+            batch_size,
+            participation,
+            seed,
+            steps,
+            mixing,
+            sampling,
             privacy=privacy,
             batch_order=batch_order,
             companion=companion,
@@ -252,7 +259,13 @@ def simulate(
         )
         sim = prepare_any(
             Problem(
-                *(saving, clients, loss, test, options, validation, client_test),
+                saving,
+                clients,
+                loss,
+                test,
+                options,
+                validation,
+                client_test,
                 public=public,
                 stream=stream,
                 workers=workers,
@@ -261,7 +274,15 @@ def simulate(
             ),
             apply_components(algorithm, inner, uplink),
             Environment(
-                *(runtime, device, dtype, clock, faults, deadline, spill, guard, attack),
+                runtime,
+                device,
+                dtype,
+                clock,
+                faults,
+                deadline,
+                spill,
+                guard,
+                attack,
                 availability=availability,
                 extensions=extensions,
             ),

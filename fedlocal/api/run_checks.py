@@ -135,7 +135,9 @@ def _warn_of_identical_batches(sim: Simulation) -> None:
         log.warning(
             "%d of %d clients train on fewer than %d examples: the two mini-batches of each of"
             " their steps are identical, and the global model may overfit to them",
-            *(few, len(sim.clients), least),
+            few,
+            len(sim.clients),
+            least,
         )
 
 

@@ -30,7 +30,9 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
             log.warning(
                 "%s has no %s next to it, so fedlocal cannot check that its %s have the same"
                 " indices as in this run",
-                *(weights, VOCABULARY, _kind(now)),
+                weights,
+                VOCABULARY,
+                _kind(now),
             )
         return
     setting = _SETTINGS.get(dataset.name)

@@ -57,7 +57,8 @@ def check_source_run(weights: Path, cfg: DictConfig, images: ImageFormat | None)
         log.warning(
             "%s holds only the shared layers of its run; the personal layers start from their"
             " untrained values, because %s is not loaded",
-            *(weights, weights.name.replace("model", "personal", 1)),
+            weights,
+            weights.name.replace("model", "personal", 1),
         )
 
 
@@ -82,7 +83,9 @@ def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resi
         advice = f"model.pretrained={str(stored.pretrained).lower()}, as in that run"
     log.warning(
         "%s was trained on another image format, so its weights do not fit this run: %s; use %s",
-        *(weights, "; ".join(differences), advice),
+        weights,
+        "; ".join(differences),
+        advice,
     )
 
 
@@ -139,7 +142,9 @@ def _check_settings(
         log.warning(
             "%s was trained with %s, but this run has %s, so the same weights may give other"
             " outputs; use the settings of that run",
-            *(weights, before, after),
+            weights,
+            before,
+            after,
         )
 
 

@@ -121,7 +121,8 @@ class Loader(ConfigLoaderImpl):
             log.warning(
                 "the run uses experiment=legacy/%s, not the published protocol, because only the"
                 " network of that earlier recipe has the layer %s",
-                *(cfg[PUBLISHED].recipe, layer),
+                cfg[PUBLISHED].recipe,
+                layer,
             )
             return self._compose_run(config_name, [*overrides, LEGACY], run_mode, *more, **named)
         # These overrides include the strategy's `per_strategy` settings.

@@ -41,7 +41,8 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
         log.warning(
             "the partition mixes DataLoaders that differ in %s, and the options of one loader then"
             " apply to examples of the others; %s",
-            *(", ".join(sorted(differing)), advice),
+            ", ".join(sorted(differing)),
+            advice,
         )
 
 

@@ -156,7 +156,8 @@ def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
         log.warning(
             "dataset.word_vectors=%s only defines the vocabulary, and the embedding starts from"
             " random values; model=text_cnn model.word_vectors=%s loads the vectors",
-            *(of_data, of_data),
+            of_data,
+            of_data,
         )
         return
     words = [*vocabulary.words] if (vocabulary := get_vocabulary(dataset)) else []
@@ -164,7 +165,8 @@ def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
         log.warning(
             "model.word_vectors=%s lists other words than the dataset's vocabulary, so words get"
             " the vectors of other words; set dataset.word_vectors=%s",
-            *(of_model, of_model),
+            of_model,
+            of_model,
         )
 
 
@@ -177,7 +179,10 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
         log.warning(
             "the scaling of the images of %s is unknown, so %s gets them unchanged; its weights"
             " expect values from 0 to 1, minus the mean %s and divided by the std %s",
-            *(dataset.name, cfg.model.name, conversion.expected.mean, conversion.expected.std),
+            dataset.name,
+            cfg.model.name,
+            conversion.expected.mean,
+            conversion.expected.std,
         )
     loaded = cfg.dataset.get("size")
     side = conversion.size[0]
@@ -185,7 +190,10 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
         log.warning(
             "images are loaded at dataset.size=%d and enlarged to %d pixels for %s; if the files"
             " are larger, dataset.size=%d keeps their detail",
-            *(loaded, side, cfg.model.name, side),
+            loaded,
+            side,
+            cfg.model.name,
+            side,
         )
 
 
@@ -205,7 +213,8 @@ def check_weights(cfg: DictConfig, dataset: Dataset) -> None:
             "%s was trained on a table with different preprocessing, so the same row gives"
             " different inputs in this run; set dataset.preparation=%s to use the same scaling"
             " and encoding",
-            *(weights, stored),
+            weights,
+            stored,
         )
 
 

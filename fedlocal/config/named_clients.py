@@ -152,7 +152,10 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
         log.warning(
             "the run does not use the clients of %s; to use them, set partition=natural and K=%d."
             " This run pools their examples and splits them by %s over %s",
-            *(source, count, cfg.partition._target_, format_count(cfg.K, "client")),
+            source,
+            count,
+            cfg.partition._target_,
+            format_count(cfg.K, "client"),
         )
     elif count > cfg.K:
         log.warning(

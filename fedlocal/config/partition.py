@@ -56,7 +56,8 @@ def warn_of_other_labels(dataset: Dataset, task: Task | None) -> None:
         log.warning(
             "the targets of a batch differ from the labels by which dataset %s is partitioned and"
             " its %d outputs are counted; list the classes in the Dataset's attribute `targets`",
-            *(dataset.name, dataset.num_outputs),
+            dataset.name,
+            dataset.num_outputs,
         )
 
 

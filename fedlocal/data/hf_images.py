@@ -43,7 +43,8 @@ def order_channels(x: Tensor, channels_last: bool | None, label: str) -> Tensor:
         log.warning(
             "%s is %s, like channels-last images, but image models take [C, H, W]; set"
             " dataset.channels_last=true to convert it, or false to keep it",
-            *(label, list(x.shape[1:])),
+            label,
+            list(x.shape[1:]),
         )
     return x.permute(0, 3, 1, 2).contiguous() if channels_last else x
 

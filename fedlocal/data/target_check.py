@@ -42,7 +42,11 @@ def count_classes(labels: ArrayLike, where: str) -> int:
     if low >= 0 and len(found) <= high:
         log.warning(
             "%s: labels run from %d to %d and %d of the classes 0 to %d have no examples",
-            *(where, low, high, 1 + high - len(found), high),
+            where,
+            low,
+            high,
+            1 + high - len(found),
+            high,
         )
     return 1 + high
 

@@ -73,7 +73,9 @@ def assign_gpus(
             log.warning(
                 "runtime.gpus=%s puts %d workers on a GPU whose memory may hold only %d;"
                 " runtime.gpus=null starts as many as fit",
-                *(engine.gpus, sharing, most),
+                engine.gpus,
+                sharing,
+                most,
             )
     environment = {MEMORY_SHARE: str(own * memory)} | (ALL_VISIBLE if is_pinned else {})
     if is_assigned:
@@ -93,7 +95,10 @@ def _fit_actors(wanted: int, total: int, needs: GpuNeeds | None) -> int:
     log.warning(
         "Flower's engine starts %s on each GPU instead of %d: a worker needs about %.1f GB of"
         " the %.1f GB; runtime.gpus sets another share",
-        *(format_count(most, "worker"), wanted, needs.worker / 1e9, total / 1e9),
+        format_count(most, "worker"),
+        wanted,
+        needs.worker / 1e9,
+        total / 1e9,
     )
     return most
 
@@ -121,7 +126,9 @@ def _check_without_gpus(gpus: float | None, setting: str, device: torch.device) 
     if gpus:
         log.warning(
             "runtime.gpus=%s has no effect: with device=%s the nodes train on %s",
-            *(gpus, setting, device.type),
+            gpus,
+            setting,
+            device.type,
         )
     elif count_gpus(device) and setting == "auto":
         log.warning(

@@ -133,7 +133,8 @@ def _warn_of_mixed_jobs(cfg: DictConfig, earlier: Mapping[str, Any], sweep: Path
             "the configuration has changed since jobs in %s began (%s). Jobs that start now get"
             " the new values; for equal settings, restore the configuration files or run the sweep"
             " in a new folder",
-            *(sweep, "; ".join(changes)),
+            sweep,
+            "; ".join(changes),
         )
 
 

@@ -211,8 +211,16 @@ class ClientRunner:
         client_id = call.client or 0
         size = int(sim.clients.sizes[client_id])
         return Client(
-            *(client_id, call.round, model, sim.client_loss, size, state, sim.device, sim.public),
-            *(sim.new_model, schedule),
+            client_id,
+            call.round,
+            model,
+            sim.client_loss,
+            size,
+            state,
+            sim.device,
+            sim.public,
+            sim.new_model,
+            schedule,
         )
 
     @cached_property

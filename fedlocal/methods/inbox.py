@@ -105,8 +105,13 @@ class Inbox:
         weights = sim.weights[members]
         is_bad = torch.from_numpy(bad).to(rows.device)
         known = Overheard(
-            *(rows[~is_bad], rows[is_bad], members[~bad], members[bad]),
-            *(float(weights[bad].sum() / weights.sum()), index, sim.seed),
+            rows[~is_bad],
+            rows[is_bad],
+            members[~bad],
+            members[bad],
+            float(weights[bad].sum() / weights.sum()),
+            index,
+            sim.seed,
         )
         forged, after = attack.forge(self.attack_state or attack.init(link.start), known)
         if forged is known.own:

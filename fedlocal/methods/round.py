@@ -175,8 +175,13 @@ def _load_protocol_state(sim: MethodSimulation, state: MethodState) -> _Carried:
 
 def _select_clients(sim: MethodSimulation, available: IntArray, round_index: int) -> list[int]:
     candidates = Candidates(
-        *(available, len(sim.clients), sim.participation, sim.seed, round_index),
-        *(sim.clients.counts, lambda ids: sim.weights[ids] / sim.weights[ids].sum()),
+        available,
+        len(sim.clients),
+        sim.participation,
+        sim.seed,
+        round_index,
+        sim.clients.counts,
+        lambda ids: sim.weights[ids] / sim.weights[ids].sum(),
     )
     return ours(sim.protocol.sampling).choose((), candidates).tolist() if len(available) else []
 

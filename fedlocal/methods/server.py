@@ -127,8 +127,16 @@ class ServerRunner:
         if model is not None:
             enter_train_mode(model, self._eval_layers)
         return Server(
-            *(model, number, self._state, [*selected], self._sizes, sim.device, sim.public),
-            *(sim.new_model, sim.weights, self._logs),
+            model,
+            number,
+            self._state,
+            [*selected],
+            self._sizes,
+            sim.device,
+            sim.public,
+            sim.new_model,
+            sim.weights,
+            self._logs,
         )
 
 

@@ -120,7 +120,8 @@ def warn_of_unloaded_weights(name: str, architecture: str) -> None:
     log.warning(
         "model.name=%s names pretrained weights, which are not loaded without"
         " model.pretrained=true; if that is intended, model.name=%s names only the architecture",
-        *(name, architecture),
+        name,
+        architecture,
     )
 
 

@@ -179,7 +179,10 @@ def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
         log.warning(
             "model.name=%s has a vocabulary of %d tokens, and the data have %d: if the data's"
             " tokens are characters, or come from another tokenizer, give dataset.tokenizer=%s",
-            *(name, known, num_tokens, name),
+            name,
+            known,
+            num_tokens,
+            name,
         )
 
 

@@ -166,7 +166,12 @@ def objective_of(
         changed = () if options.buffers == "frozen" else list_running_statistics(model)
         layout = Layout(shared, personal, BufferSpec.from_names(changed, model))
         untried = Objective(
-            *(model, share_tensors(model).eval(), placed, x, y, layout),
+            model,
+            share_tensors(model).eval(),
+            placed,
+            x,
+            y,
+            layout,
             l2=options.l2 or _read_l2_attribute(model),
             augment=steps.augment,
             precision=steps.precision,

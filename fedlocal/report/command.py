@@ -109,8 +109,14 @@ def main(arguments: list[str] | None = None) -> None:
                 f" --against {options.against}"
             )
         chosen = ReportOptions(
-            *(options.heat, options.metric, options.target, clock),
-            *(options.best, options.by, options.label, options.compare),
+            options.heat,
+            options.metric,
+            options.target,
+            clock,
+            options.best,
+            options.by,
+            options.label,
+            options.compare,
         )
         report = build_report(runs, chosen, options.percent)
         # They may explain why a comparison is refused.

@@ -186,7 +186,8 @@ def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> st
         log.warning(
             "%s: the model of the last round predicts; best=True uses the best model, of round %d,"
             " and best=False silences this warning",
-            *(folder, best_round),
+            folder,
+            best_round,
         )
     return ".best" if best else ""
 

@@ -45,7 +45,12 @@ class MethodTrainer(Trainer):
         # The first round after those of a version whose column lr ignored schedulers.
         self._first_exact_rate: int | None = None
         self.settings = RunSettings(
-            *(sim.rounds, sim.device, sim.evaluate, sim.goal, sim.keep_best, sim.guard),
+            sim.rounds,
+            sim.device,
+            sim.evaluate,
+            sim.goal,
+            sim.keep_best,
+            sim.guard,
             max_steps=sim.max_steps,
             model_nbytes=sim.trained_size * sim.like.element_size(),
         )

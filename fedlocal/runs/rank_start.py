@@ -164,7 +164,8 @@ def _compare_inputs(sim: Simulation, rank: int) -> None:
             log.warning(
                 "rank %d has other %s than rank 0, so the results mix different runs; give all"
                 " processes the same files, and the same seed before they build data and model",
-                *(others[0], name),
+                others[0],
+                name,
             )
 
 

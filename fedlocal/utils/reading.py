@@ -230,7 +230,8 @@ def read_text(path: Path, zeros_are_text: bool = False) -> str:
     if zeros_are_text and (likely := find_encoding(content).name) != encoding:
         log.warning(
             "%s: its zero bytes are read as characters; if it is text in %s, save it as UTF-8",
-            *(path, likely),
+            path,
+            likely,
         )
     return text.replace("\r\n", "\n").replace("\r", "\n")
 

@@ -115,7 +115,8 @@ def apply_loader_options(
             log.warning(
                 "local steps have batch_size=%s, and not the DataLoader's; give batch_size=%d for"
                 " that",
-                *(batch_size or 0, max(sizes.values())),
+                batch_size or 0,
+                max(sizes.values()),
             )
         options = [
             one and replace(one, batch_size=get_client_size(batch_size, k) or len(clients.x))

@@ -104,7 +104,8 @@ def warn_of_full_pass(name: str, count: int) -> None:
         log.warning(
             "%s: reading all %d examples once for their targets; a Dataset that lists its class"
             " labels in an attribute `targets` starts at once",
-            *(name, count),
+            name,
+            count,
         )
 
 

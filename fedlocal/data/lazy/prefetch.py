@@ -137,7 +137,8 @@ class Prefetcher:
             log.warning(
                 "%s: a worker could not deliver a batch, so the main process reads it, which is"
                 " slower; if shared memory is full, raise Docker's --shm-size: %s",
-                *(self.examples.name, failure),
+                self.examples.name,
+                failure,
             )
         return batch
 

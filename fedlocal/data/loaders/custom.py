@@ -199,7 +199,9 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
         log.warning(
             "dataset %s: %d test examples have classes without training examples, the first such"
             " class is %d",
-            *(dataset.name, len(unseen), int(unseen[0])),
+            dataset.name,
+            len(unseen),
+            int(unseen[0]),
         )
 
 

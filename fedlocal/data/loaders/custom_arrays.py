@@ -64,7 +64,8 @@ def _targets(name: str, y: Tensor, expects_floats: Callable[[Tensor], bool]) -> 
             log.warning(
                 "dataset %s: the targets are %s and are read for regression, though all are whole"
                 " numbers; class indices are integers: y.long(), or for one-hot rows y.argmax(1)",
-                *(name, short(y.dtype)),
+                name,
+                short(y.dtype),
             )
         return y.unsqueeze(1) if y.dim() == 1 else y
     if y.dim() != 1:

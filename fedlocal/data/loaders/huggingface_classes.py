@@ -38,7 +38,9 @@ def unify_class_lists(parts: Sequence[Any], source: str) -> list[Any]:
         parts = [_renumber_classes(part, column, names, source) for part in parts]
         log.warning(
             "%s have different class lists for %s, and are joined by class name: %s",
-            *(source, column, listed(names)),
+            source,
+            column,
+            listed(names),
         )
     return parts
 

@@ -123,7 +123,9 @@ def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
         log.warning(
             "%s: %s have different class lists for %s, but are joined by class number; their"
             " labels are probably wrong",
-            *(folder, shards, listed(conflicts)),
+            folder,
+            shards,
+            listed(conflicts),
         )
     with explain_parse_errors(folder, "Parquet files with the same columns"):
         if not (conflicts and by_name):

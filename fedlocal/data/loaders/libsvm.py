@@ -79,7 +79,9 @@ def libsvm(
     elif len(unseen := np.setdiff1d(classes, trained)):
         log.warning(
             "%s has labels that %s lacks, and each becomes a separate class: %s",
-            *(files[1], path, listed([f"{label:g}" for label in unseen])),
+            files[1],
+            path,
+            listed([f"{label:g}" for label in unseen]),
         )
     if test is None:
         train, tested = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
@@ -91,7 +93,10 @@ def libsvm(
     y = torch.from_numpy(column)
     return DatasetWithVocabulary(
         "libsvm",
-        *(inputs[train], y[train], inputs[tested], y[tested]),
+        inputs[train],
+        y[train],
+        inputs[tested],
+        y[tested],
         num_classes=None if numbers else len(classes),
         learnt=(),
         set_aside=("test",) if test is None else (),

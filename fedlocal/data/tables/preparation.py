@@ -150,7 +150,10 @@ class Preparation:
         target = Target(**stored["target"] | {"classes": kept})
         # Format 3 has none of the further keys, and always took from the rows what it could.
         return cls(
-            *(target, columns, stored["left_out"], stored["source"]),
+            target,
+            columns,
+            stored["left_out"],
+            stored["source"],
             tuple(stored.get("learnt", list_fitted_statistics(target, columns))),
             Notation.of(**stored.get("notation") or {"units": _parse_legacy_units(stored)}),
             tuple(stored.get("marked", ())),

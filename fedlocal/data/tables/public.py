@@ -106,7 +106,10 @@ class Public:
         patterns = [each for each in stated if _PATTERN.search(each)]
         marked = [name for name, column in inputs.items() if not isinstance(column, Category)]
         return Preparation(
-            *(self.target_for(), tuple(inputs.values()), left_out, path.name),
+            self.target_for(),
+            tuple(inputs.values()),
+            left_out,
+            path.name,
             self._learnt_from(path),
             self.notation,
             tuple(
@@ -143,7 +146,9 @@ class Public:
             each = [f"{name} by {fill:g} ({n})" for name, (fill, n) in filled.items() if n]
             log.warning(
                 '%s: missing values filled: %s; "fill" in %s sets the fill value',
-                *(path, listed(each), self.name),
+                path,
+                listed(each),
+                self.name,
             )
 
     def _meant(
@@ -166,6 +171,7 @@ class Public:
         log.warning(
             "%s was derived from %s, so it is not public knowledge; if that was another table of"
             ' this name, write "learnt": [] into it',
-            *(self.name, path.name),
+            self.name,
+            path.name,
         )
         return self.learnt

@@ -151,7 +151,9 @@ def find_test_client_ids(
         log.warning(
             "%s: %d rows belong to clients without training examples, and are used to test the"
             " global model: %s",
-            *(path, (codes < 0).sum(), listed(others)),
+            path,
+            (codes < 0).sum(),
+            listed(others),
         )
     return np.where(codes < 0, len(rows.names), codes) if (codes >= 0).any() else None
 

@@ -205,7 +205,9 @@ def csv(
         Path(path).expanduser(),
         Roles(target, client, drop, keep, group, split_by, Notation.of(missing, units)),
         {"header": header, "encoding": encoding, "decimal": decimal},
-        *(task, positive, indicators),
+        task,
+        positive,
+        indicators,
         None if preparation is None else read_public_file(preparation, task),
         None if stored is None else read_preparation(Path(stored)),
         joins_files=reading > 1,
@@ -244,8 +246,10 @@ def csv(
         _warn_of_untrained("clients", rows.names, rows.owners[train])
     data = Unprepared(
         "csv",
-        *(encode_row_numbers(train), torch.from_numpy(y[train])),
-        *(encode_row_numbers(tested), torch.from_numpy(_targets(goal, other)[tested])),
+        encode_row_numbers(train),
+        torch.from_numpy(y[train]),
+        encode_row_numbers(tested),
+        torch.from_numpy(_targets(goal, other)[tested]),
         num_classes=None if goal.classes is None else len(goal.classes),
         client_ids=None if rows.owners is None else rows.owners[train],
         test_client_ids=None if other.owners is None else other.owners[tested],

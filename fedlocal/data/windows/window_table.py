@@ -102,7 +102,9 @@ class WindowTable:
             self._has_warned = True
             log.warning(
                 "%s: %s windows are needed at once and are read into memory, %.3g GB",
-                *(source.spans[0].name, f"{rows:,}", needed / 1e9),
+                source.spans[0].name,
+                f"{rows:,}",
+                needed / 1e9,
             )
 
 

@@ -97,7 +97,9 @@ def add_site_noise(node: Node, client: int, table: Dataset | None, limits: Limit
         reader = replace(reader, x=x, y=y)
         rows = np.arange(len(y))
     private = SiteGradients(
-        *(seeded.clip, site.noise, seeded.has_float64),
+        seeded.clip,
+        site.noise,
+        seeded.has_float64,
         rate=site.rate,
         reader=reader,
         rows=rows,

@@ -42,5 +42,6 @@ def check_continuation(sim: Simulation, registry: SiteRegistry, state: RunState)
     log.warning(
         "the run continues without %s: it skips round %d and resets any control variates. The sums"
         " before and after the loss still approximate the lost update",
-        *(lost, state.round_index + 1),
+        lost,
+        state.round_index + 1,
     )

@@ -122,7 +122,9 @@ class MethodNodes(RemoteSites, MethodPopulation):
                 if key not in written:
                     written[key] = write_payload(messages[client])
             delivery = Delivery(
-                *(request.plan, remote.counted[members], np.array([rows[key] for key in keys])),
+                request.plan,
+                remote.counted[members],
+                np.array([rows[key] for key in keys]),
                 whole=True,
                 payloads=tuple(written[key] for key in rows),
             )

@@ -37,7 +37,8 @@ def adopt_image_sites(job: Job, cfg: DictConfig, registry: SiteRegistry, done: i
             "the images of %s get the scaling that the pretrained weights expect from round %d on,"
             " and in predictions, which versions before 0.7 omitted; run again in a new folder to"
             " correct all rounds",
-            *(named(corrected), done + 1),
+            named(corrected),
+            done + 1,
         )
     if 0 < len(others) < len(registry.greetings):
         log.warning(

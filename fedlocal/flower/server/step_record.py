@@ -87,7 +87,9 @@ class StepRecord:
                 name, own = self._account.sites[client]
                 log.warning(
                     "site %s adds noise %g in place of %.3g, so that the run fits its budget",
-                    *(name, noise, own.noise),
+                    name,
+                    noise,
+                    own.noise,
                 )
         self._account = apply_noises(self._account, self.noises)
 

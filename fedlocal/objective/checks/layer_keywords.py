@@ -69,7 +69,10 @@ def _check_keyword(
     }
     log.warning(
         "%s=[%s] %s; to choose other layers, list their names in model.%s",
-        *(key, word, problems[word], key),
+        key,
+        word,
+        problems[word],
+        key,
     )
 
 

@@ -34,7 +34,9 @@ class Trace(Law):
             log.warning(
                 "clock: the trace has %d rounds (rows) of %d clients (columns) and the run has %d"
                 " clients; the columns are assigned to the clients cyclically",
-                *(len(self.rows), columns, num_clients),
+                len(self.rows),
+                columns,
+                num_clients,
             )
 
     @classmethod

@@ -168,7 +168,8 @@ class OwnMetrics:
         if not sums:
             log.warning(
                 "the metric %s cannot be summed over clients; client_%s_pooled stays empty",
-                *(name, name),
+                name,
+                name,
             )
         if not (sums and alone):
             # Do not cache a pass on one duplicated example: distinct examples may still fail.

@@ -82,7 +82,10 @@ class Trace(Availability):
                 log.warning(
                     "%s has %d client%s and the run has %d; the traces are assigned to the clients"
                     " cyclically",
-                    *(self.name, self.count, "s" * (self.count > 1), num_clients),
+                    self.name,
+                    self.count,
+                    "s" * (self.count > 1),
+                    num_clients,
                 )
             return
         if (last := self.entries[-1]) >= num_clients:
@@ -163,7 +166,12 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
     if repeat_seconds is not None:
         periods = np.full(len(entries), float(repeat_seconds))
     return Trace(
-        *(path, entries[order], starts[order], ends[order], periods[order], count),
+        path,
+        entries[order],
+        starts[order],
+        ends[order],
+        periods[order],
+        count,
         wait_seconds=wait_seconds,
     )
 

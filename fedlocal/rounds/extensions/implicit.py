@@ -102,7 +102,9 @@ class EnoughUpdates(Extension):
             return now
         log.warning(
             "round %d changes nothing: the updates of %d clients are too few for mixing=%s",
-            *(received.info.round_index + 1, len(received.members), mixing),
+            received.info.round_index + 1,
+            len(received.members),
+            mixing,
         )
         clients = sim.population.revert(now.after.clients, now.before.clients, received.members)
         return now._replace(after=now.after._replace(clients=clients), received=None)

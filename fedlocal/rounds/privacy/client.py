@@ -74,7 +74,8 @@ class NoisySum(GaussianNoise):
                 "%.3g clients are expected in a round, so that in each coordinate the noise is"
                 " %.3g times privacy.clip, more than a client's whole update; sample more clients"
                 " in a round, or use a larger epsilon",
-                *(expected, sim.account.noise / expected),
+                expected,
+                sim.account.noise / expected,
             )
 
 

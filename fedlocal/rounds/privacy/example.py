@@ -229,7 +229,10 @@ def _create_site_account(
         " counts and the scores of evaluate.clients are not counted",
     }
     return SiteAccount(
-        *(batches, noise if privacy.epsilon is None else inf, privacy.delta, facts),
+        batches,
+        noise if privacy.epsilon is None else inf,
+        privacy.delta,
+        facts,
         budget=privacy.epsilon,
         rates=batches.rates,
         planned=batches.taken,

@@ -107,6 +107,8 @@ def warn_of_privacy_costs(sim: "Simulation") -> None:
             log.warning(
                 "epsilon is %.3g, and %.3g for the rounds alone: it counts %s, learned from the"
                 " clients' examples; %s",
-                *(account.epsilon(sim.rounds), account.of_rounds(sim.rounds)),
-                *(part.what, part.instead),
+                account.epsilon(sim.rounds),
+                account.of_rounds(sim.rounds),
+                part.what,
+                part.instead,
             )

@@ -82,7 +82,9 @@ def save_pretrained(
         size = sum(path.stat().st_size for path in folder.rglob("adapter_model.safetensors"))
         log.warning(
             "%s holds the change of the base model in %d layers, as adapters of full rank: %.3g MB",
-            *(folder, len(changes), size / 1e6),
+            folder,
+            len(changes),
+            size / 1e6,
         )
 
 
@@ -157,5 +159,7 @@ def _warn_of_unsaved_tensors(model: nn.Module, trained: Collection[str], folder:
             "%s lacks %d tensors that the run has changed (first: %s), and so is not the trained"
             " model; result.save(FOLDER) writes all tensors, and peft also saves the modules listed"
             " in modules_to_save",
-            *(folder, len(lost), lost[0]),
+            folder,
+            len(lost),
+            lost[0],
         )

@@ -22,7 +22,8 @@ def warn_of_earlier_scores(history: Sequence[Row]) -> None:
         log.warning(
             "the saved model is from round %d, but the last scores are from round %d;"
             " evaluate.every=1 evaluates every round",
-            *(history[-1]["round"], last["round"]),
+            history[-1]["round"],
+            last["round"],
         )
 
 
@@ -49,5 +50,6 @@ def warn_of_lost_buffers(trained: Sequence[str], saved: Collection[str], path: P
         log.warning(
             "%s lacks buffers that training changes (%s), and so is not the evaluated model;"
             " register them with persistent=True",
-            *(path.name, lost[0] + ", ..." * (len(lost) > 1)),
+            path.name,
+            lost[0] + ", ..." * (len(lost) > 1),
         )

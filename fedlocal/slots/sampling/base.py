@@ -159,8 +159,15 @@ class Choice(Sampling):
         everyone = np.arange(num_clients)
         ones = np.ones(num_clients)
         candidates = Candidates(
-            *(everyone, num_clients, participation, seed, round_index, ones),
-            *(_equal_weights, everyone, ones),
+            everyone,
+            num_clients,
+            participation,
+            seed,
+            round_index,
+            ones,
+            _equal_weights,
+            everyone,
+            ones,
         )
         return self.choose(self.init(num_clients), candidates)
 

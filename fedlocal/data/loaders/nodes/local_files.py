@@ -118,7 +118,9 @@ def read_local(
         targets, count, found = encode_folder_labels(path, labels, names, num_classes)
         x, *x_test = (_open_images(*listing, size, stream, workers) for listing in listings)
         return FolderDataset(
-            *(str(path), x, targets[: len(x)]),
+            str(path),
+            x,
+            targets[: len(x)],
             *((x_test[0], targets[len(x) :]) if splits else (None, None)),
             num_classes=count,
             preparation=replace(made, target=Target("class", found)),
@@ -167,7 +169,9 @@ def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDA
         log.warning(
             "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
             " subfolders are the classes, give the folder of this machine",
-            *(folder, ", ".join(found), ", ".join(inside)),
+            folder,
+            ", ".join(found),
+            ", ".join(inside),
         )
     return [file for file, _ in listed], np.array([name for _, name in listed])
 

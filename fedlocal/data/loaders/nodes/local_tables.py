@@ -150,8 +150,12 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
         log.warning("%s has no column %s; each row is a group of its own", path, group)
     count = None if made.target.classes is None else len(made.target.classes)
     return Dataset(
-        *(str(path), torch.from_numpy(x), y.float()[:, None] if count is None else y),
-        *(None, None, count),
+        str(path),
+        torch.from_numpy(x),
+        y.float()[:, None] if count is None else y,
+        None,
+        None,
+        count,
         preparation=replace(made, notation=made.notation | Notation(units=sheet.units)),
         learnt=made.learnt,
         set_aside=(),
@@ -244,5 +248,6 @@ def _check_identifiers(path: Path, frame: Frame, inputs: list[str]) -> None:
         log.warning(
             "%s: a model may memorize the examples from %s; `fedlocal-deploy describe` leaves such"
             " columns out",
-            *(path, listed([f"{name} ({reason})" for name, reason in records.items()])),
+            path,
+            listed([f"{name} ({reason})" for name, reason in records.items()]),
         )

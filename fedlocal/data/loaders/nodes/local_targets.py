@@ -78,7 +78,8 @@ def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Ten
         log.warning(
             "%s: the targets are %s and are read for regression, though all are whole numbers;"
             " class indices have no decimal point",
-            *(path, y.dtype),
+            path,
+            y.dtype,
         )
     return torch.from_numpy(y.astype(np.float32))[:, None].flatten(1)
 
@@ -113,6 +114,7 @@ def encode_folder_labels(
         log.warning(
             "%s: the classes are numbered in sorted order; for the order of %s, move that file"
             " into the folder on every machine",
-            *(folder, _CLASSES),
+            folder,
+            _CLASSES,
         )
     return encode_targets(folder, labels, sorted(names), num_classes)

@@ -208,7 +208,11 @@ def on_nodes(
     lazy = {"client_test" if role == "test" else role: one for role, one in origin.lazy.items()}
     local = mine or held_out
     return NodeDataset(
-        *("on_nodes", x_train, y_train, x_test, y_test),
+        "on_nodes",
+        x_train,
+        y_train,
+        x_test,
+        y_test,
         num_classes=num_classes,
         client_ids=owners,
         test_client_ids=test_owners,

@@ -161,7 +161,9 @@ def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
         log.warning(
             "%s has %s tokens, and its header announces %s; it may be incomplete, or several files"
             " joined, whose headers are read as tokens",
-            *(path, f"{count:,}", f"{announced:,}"),
+            path,
+            f"{count:,}",
+            f"{announced:,}",
         )
 
 

@@ -39,7 +39,9 @@ def read_json_texts(path: Path) -> str | None:
             lacking = len(records) - len(texts)
             log.warning(
                 "%s: reading the key %s of %s JSON records%s%s",
-                *(path, key, f"{len(texts):,}"),
+                path,
+                key,
+                f"{len(texts):,}",
                 f"; keys that are not read: {listed(others)}" * bool(others),
                 f"; records without this text are left out: {lacking:,}" * bool(lacking),
             )

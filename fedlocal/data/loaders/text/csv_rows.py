@@ -174,7 +174,8 @@ def _numbers(
         log.warning(
             "%s: %s is read as part of the text, and is not used to assign clients or test rows;"
             " remove the column, and give a folder with train.csv and test.csv for a fixed split",
-            *(path, ", ".join(misread)),
+            path,
+            ", ".join(misread),
         )
     return numbers
 

@@ -118,7 +118,10 @@ def instructions(
     size = len(chat.tokenizer)
     return _InstructionDataset(
         "instructions",
-        *(x[rows], y[rows], x[tested], y[tested]),
+        x[rows],
+        y[rows],
+        x[tested],
+        y[tested],
         num_classes=size,
         num_tokens=size,
         client_ids=None if client is None else owners[rows],
@@ -199,7 +202,9 @@ def _rows(
         log.warning(
             "%s: %s leaves out the reasoning (reasoning_content or <think>) of %s answers, so it is"
             " not trained on; dataset.template=plain keeps a <think> block in the content",
-            *(path, chat.name, f"{dropped.sum():,}"),
+            path,
+            chat.name,
+            f"{dropped.sum():,}",
         )
     _warn_of_truncation(path, lengths, (y != NO_TOKEN).any(1), context)
     return torch.from_numpy(x), torch.from_numpy(y)

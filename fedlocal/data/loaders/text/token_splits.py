@@ -188,7 +188,8 @@ def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
             if reading > 1:
                 log.warning(
                     "%s has only files named as validation or test sets; training on %s",
-                    *(folder, format_file_names(train)),
+                    folder,
+                    format_file_names(train),
                 )
             return SplitFiles(train, [], _find_val_file(train[0]))
     unread = _list_unread_folders(folder)

@@ -115,7 +115,10 @@ class Texts:
         if 2 * (cut := np.maximum(lengths - length, 0).sum()) > lengths.sum():
             log.warning(
                 "%s: dataset.length=%d cuts off %.0f%% of the words; the median text has %d",
-                *(path, length, 100 * cut / lengths.sum(), np.median(lengths)),
+                path,
+                length,
+                100 * cut / lengths.sum(),
+                np.median(lengths),
             )
 
     def _arrays(self) -> tuple[NDArray[np.int32], IntArray]:

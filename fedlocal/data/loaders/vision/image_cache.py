@@ -188,7 +188,9 @@ def _decode(
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"
             " profile",
-            *(name, modes.count("CMYK"), files[modes.index("CMYK")]),
+            name,
+            modes.count("CMYK"),
+            files[modes.index("CMYK")],
         )
 
 

@@ -101,7 +101,10 @@ def imagefolder(
     def assemble(x_train: Tensor, x_test: Tensor) -> Dataset:
         return DatasetWithVocabulary(
             "imagefolder",
-            *(x_train, torch.from_numpy(train.y), x_test, torch.from_numpy(test.y)),
+            x_train,
+            torch.from_numpy(train.y),
+            x_test,
+            torch.from_numpy(test.y),
             num_classes=len(train.classes),
             client_ids=train.client_ids if clients else None,
             test_client_ids=test.client_ids if clients else None,
@@ -190,7 +193,8 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
             "dataset imagefolder: the folders %s are treated as the classes, but share the"
             " subfolders %s; if the folders are clients and the subfolders are the classes, set"
             " dataset.clients=true, otherwise false",
-            *(", ".join(classes), ", ".join(inside)),
+            ", ".join(classes),
+            ", ".join(inside),
         )
     files = [str(file) for file, _ in labeled]
     client_ids = _places([owner for owner, _ in listed], owners)
@@ -285,7 +289,10 @@ def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
         endings = sorted({file.suffix.lower() or "without ending" for file in left})
         log.warning(
             "%s: %d files are left out (%s), the first is %s; convert images to PNG",
-            *(folder, len(left), ", ".join(endings), left[0].relative_to(folder)),
+            folder,
+            len(left),
+            ", ".join(endings),
+            left[0].relative_to(folder),
         )
     return [(file, name) for file, name in files if _is_image(file)]
 

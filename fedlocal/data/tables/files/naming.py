@@ -21,7 +21,12 @@ def mask_missing_names(path: Path, name: str, column: Any, kept: bool) -> Any:
     log.warning(
         "%s, column %s: %s in %d rows counts as missing; if it is a name, set keep=%s (on the"
         " command line 'dataset.keep=[%s]')",
-        *(path, name, " and ".join(sorted(column[words].unique())), words.sum(), name, name),
+        path,
+        name,
+        " and ".join(sorted(column[words].unique())),
+        words.sum(),
+        name,
+        name,
     )
     return column.mask(words)
 

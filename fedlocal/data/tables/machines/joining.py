@@ -77,8 +77,12 @@ def join(
     inputs, left_out = select_fitted_inputs(fitted, goal, left_out)
     marks = indicators or any(each.get("indicators") for each in told)
     return Preparation(
-        *(target, inputs, left_out, ", ".join(dict.fromkeys(each["source"] for each in told))),
-        *(list_fitted_statistics(target, inputs), notation),
+        target,
+        inputs,
+        left_out,
+        ", ".join(dict.fromkeys(each["source"] for each in told)),
+        list_fitted_statistics(target, inputs),
+        notation,
         tuple(each.name for each in inputs if marks and isinstance(each, Number) and each.missing),
         _merge_setting("group", (each.get("group") for each in told)),
     )
