@@ -282,7 +282,7 @@ def read_state(records: RecordDict, run: str, like: NodeState) -> NodeState:
     if rounds is None or rounds["run"] != run:
         return like
     arrays = records.array_records["kept"]
-    tensors = (torch.from_numpy(arrays[key].numpy()) for key in sorted(arrays))
+    tensors = (torch.from_numpy(arrays[key].numpy()) for key in sorted(arrays, key=int))
     states, anchor = tree_map(lambda _: next(tensors), (like.states, like.anchor))
     return NodeState(
         rounds=np.array([rounds["older"], rounds["newer"]], dtype=np.int64),

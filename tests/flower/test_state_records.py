@@ -1,0 +1,18 @@
+"""A node's state survives its records."""
+
+import numpy as np
+import torch
+
+from fedlocal.flower.records import NodeState, read_state, write_state
+
+
+def test_more_than_a_thousand_tensors_keep_their_order():
+    values = torch.arange(1002.0)
+    state = NodeState(
+        rounds=np.zeros((2, 1), np.int64),
+        states=values.split(1),
+        anchor=(),
+        anchor_rounds=np.zeros(1, np.int64),
+    )
+    read = read_state(write_state("run", state), "run", state)
+    assert torch.equal(torch.cat(read.states), values)
