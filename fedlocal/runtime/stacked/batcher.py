@@ -50,6 +50,10 @@ class StackedClient:
         """Gradient functions of the objective, which all runs share."""
         return self.client.gradients
 
+    def keeps_model(self, state: Tree) -> bool:
+        """See `Client.keeps_model`."""
+        return self.client.keeps_model(state[1])
+
     def parts(self, state: Tree, broadcast: Broadcast) -> LocalParts:
         """See `Client.parts`."""
         return self.client.parts(state[1], broadcast)
