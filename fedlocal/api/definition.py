@@ -45,7 +45,7 @@ class Problem:
 
     Attributes:
         learnt: Privacy costs of earlier uses of the clients' examples, apart from preprocessing.
-        set_aside: See `fedlocal.rounds.privacy.leakage.learnt_by_choice`.
+        set_aside: See `fedlocal.rounds.privacy.leakage.list_selection_costs`.
         copies_frozen: Whether the caller may change the model later. The run then copies its frozen
             parameters, unless they are stored in a `frozen_dtype` or the copy does not fit.
         origin: Properties of the datasets, recorded when the command opened them.

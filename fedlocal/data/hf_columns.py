@@ -148,7 +148,7 @@ def read_columns(given: Any, columns: Columns, name: str) -> tuple[Any, Any]:
 
     Raises:
         ValueError: Text, whose indices depend on the examples of all clients; or any cause listed
-            for those two functions.
+            for `read_input_columns` and `column_of`.
     """
     if _kind(given.features[columns.target]) == "text":
         raise ValueError(

@@ -40,7 +40,7 @@ def list_stack_readers(strategy: Strategy) -> list[str]:
 def sum_weights(
     strategy: Strategy, server: ServerState, clients: Tensor, info: Round
 ) -> list[Tensor]:
-    """Return the weights [S] of each sum that a strategy without `list_stack_readers` asks for."""
+    """Return the weights [S] of each sum, for a strategy that reads no single update."""
     if _is_sum_clipped(strategy):
         # All other components read the aggregation rule's result in place of the updates.
         return [torch.ones_like(info.weights)]

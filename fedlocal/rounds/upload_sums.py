@@ -26,7 +26,7 @@ from fedlocal.vectors.trees import Tree, take, tree_map
 
 
 class UploadSums:
-    """Adds up the uploads of a round whose strategy has no `list_stack_readers`."""
+    """Adds up the uploads of a round whose strategy reads no single update."""
 
     def __init__(
         self,

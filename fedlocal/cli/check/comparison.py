@@ -44,8 +44,7 @@ class Outcome(NamedTuple):
 
     Attributes:
         detail: The reason of a failure or a skip; else how the steps were executed.
-        difference: Largest difference from the reference, as a share of the case's
-            `compute_tolerance`.
+        difference: Largest difference from the reference, as a share of the case's tolerance.
     """
 
     case: Case

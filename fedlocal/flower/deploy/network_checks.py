@@ -16,7 +16,7 @@ from fedlocal.flower.deploy.proxy import ABOUT, software
 # Flower refuses a signature of a node whose clock is 5 s ahead of the SuperLink's, or 305 s behind.
 AHEAD_SECONDS = 4.0
 BEHIND_SECONDS = 300.0
-# Flower's programs reach these addresses without an HTTP proxy (`isolation.without_proxy`).
+# Flower's programs reach these addresses without an HTTP proxy (`isolation.build_no_proxy_env`).
 _DIRECT = ("127.0.0.1", "::1")
 _PROXY_ADVICE = "correct HTTPS_PROXY, or add the SuperLink's host to NO_PROXY"
 # Errors of a connection that the other end has closed without an answer.

@@ -86,7 +86,7 @@ def compute_round_weights(sim: Simulation, state: RunState, plan: RoundPlan) -> 
 def build_summed_answers(
     sim: Simulation, members: IntArray, means: Tree, weights: Tensor, failed: NDArray[np.bool_]
 ) -> Answers:
-    """Return the answers of the members [S], given the means of `summands.of_uploads`.
+    """Return the answers of the members [S], given the means of `build_upload_summands`.
 
     `failed` [S] marks the clients of the sites that could not mask their numbers.
     """

@@ -52,7 +52,7 @@ def summarize_sites(
 
 
 def format_attendance(entries: Sequence[dict[str, Any]], rounds: int) -> Iterator[str]:
-    """Yield the lines of the closing message for the `summarize_sites` of a run."""
+    """Yield the lines of the closing message for the result of `summarize_sites`."""
     if all(entry["rounds"] == rounds for entry in entries):
         yield f"every site took part in {f'all {rounds} rounds' if rounds > 1 else 'the round'}"
         return

@@ -192,7 +192,7 @@ def _find_written_argument(function: Any, args: Any, kwargs: dict[str, Any]) -> 
 
 
 def _is_view(function: Any, args: Any) -> bool:
-    """Return whether a function that `_is_accessor` returns the memory of its argument."""
+    """Return whether an accessor (`_is_accessor`) returns the memory of its argument."""
     index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
     return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
 

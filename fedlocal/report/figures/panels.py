@@ -212,7 +212,7 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
 
 
 def add_client_panels(plot: Plot, design: Design) -> Design:
-    """Return a design in which the clients of a `build_classifier_plot` have panels."""
+    """Return a design in which the clients of a classifier plot have panels."""
     several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
     return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
 

@@ -82,7 +82,7 @@ def pack_broadcast(sim: Simulation, state: RunState, row: int, whole: bool) -> b
 def unpack_broadcast(
     sim: Simulation, data: bytes, row: int, round_index: int, held: Tree | None
 ) -> Broadcast:
-    """Unpack a broadcast; its model is `build_receiver_copy` the global model `row`, [P].
+    """Unpack a broadcast; its model is the receiver's copy of the global model `row`, [P].
 
     Args:
         sim: The run.

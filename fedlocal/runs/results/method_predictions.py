@@ -18,7 +18,7 @@ from fedlocal.vectors.global_rng import seed_globals
 
 @torch.no_grad()
 def predict_with_method(sim: MethodSimulation, result: Result, site: str) -> Predictions | None:
-    """Return a method's final predictions, as `predictions_of` does for a strategy.
+    """Return a method's final predictions, as `read_run_predictions` does for a strategy.
 
     A method with its own `evaluate` gets None, because it may derive its classes in another way.
     """
