@@ -5,6 +5,7 @@
 defaults:
   - convex_speedup
   - _self_
+  - override /hydra/launcher: stacked
 
 steps: 1024
 hydra:
