@@ -40,7 +40,7 @@ from fedlocal.slots.outer import SlowMomentum
 from fedlocal.slots.period import period_of
 from fedlocal.slots.strategy import Strategy
 from fedlocal.vectors.quotients import Quotients
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class NormalisedMean(WeightedMean, ReadsSums):
     def _normalized(self, info: Round) -> Quotients:
         """Return the weighted mean of the changes, each divided by its client's length."""
         lengths = info.lengths
-        if lengths == ():
+        if is_absent(lengths):
             rates = info.step_sums / self.reach(info.steps, torch.zeros_like(info.steps))
             lengths = rates * self.reach(info.steps, self.mu * rates)
         # A client whose steps have size 0 has not moved.

@@ -20,6 +20,7 @@ from fedlocal.slots.custom import find_custom_components
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.sampling import cohort_size
 from fedlocal.utils.run_warnings import get_logger
+from fedlocal.vectors.trees import is_absent
 
 log = get_logger(__name__)
 
@@ -72,7 +73,7 @@ def _check_buffers(sim: Simulation) -> None:
             " buffers=personal keeps both on the clients",
             split[0],
         )
-    if sim.averaged_buffers == ():
+    if is_absent(sim.averaged_buffers):
         return
     # Built-in rules take a vector of any length, which saves a model for each client.
     x = sim.start if find_custom_components(sim.strategy.mixing) else sim.start[:1]

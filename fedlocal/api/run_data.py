@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedlocal.api.definition import Algorithm, Observation, Problem
-from fedlocal.data.clients import Clients, PreparedClients
+from fedlocal.data.clients import Clients, PreparedClients, are_all_remote
 from fedlocal.data.clients.batch_sizes import BatchSize, assign_sizes, is_per_client, list_sizes
 from fedlocal.data.clients.loaders import apply_loader_options
 from fedlocal.data.examples import check_single_set, one_each
@@ -58,7 +58,7 @@ class RunData(NamedTuple):
     @property
     def lacks_examples(self) -> bool:
         """True on a server whose placeholders do not have the form of the sites' examples."""
-        return self.origin.is_structured and self.clients.here == ()
+        return self.origin.is_structured and are_all_remote(self.clients.here)
 
 
 def open_data(

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from fedlocal.api.definition import Observation, Problem
 from fedlocal.api.run_data import RunData
 from fedlocal.api.shift_check import check_targets_shifted
+from fedlocal.data.clients import are_all_remote
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.sources import Source
@@ -147,7 +148,9 @@ def _fit_task(
     loss = trial.fit_loss(given, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
-    source = [*trial.sets.values()][-1] if data.clients.here == () else trial.sets["clients"]
+    source = (
+        [*trial.sets.values()][-1] if are_all_remote(data.clients.here) else trial.sets["clients"]
+    )
     task = probe_outputs(trial.task, trial.model, source, min(starts, default=0))
     task = replace(
         task,

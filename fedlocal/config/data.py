@@ -24,7 +24,7 @@ from fedlocal.config.named_clients import assume_client_count, fill_open_setting
 from fedlocal.config.partition import is_split_by_client_id
 from fedlocal.config.partitions_used import Partition, credit
 from fedlocal.config.type_checks import can_take_parameter
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients import Clients, are_all_remote
 from fedlocal.data.clients.batch_sizes import list_sizes
 from fedlocal.data.dataset import Dataset, list_client_ids
 from fedlocal.data.folds import Fold, Site, split_off_test_set
@@ -241,7 +241,7 @@ def _needs_client_ids(cfg: DictConfig) -> bool:
 
 def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:
     """Warn of `stream` and `workers` where they have no effect, unless a user's loader has them."""
-    if isinstance(dataset.x_train, StreamedInputs) or dataset.here == ():
+    if isinstance(dataset.x_train, StreamedInputs) or are_all_remote(dataset.here):
         return
     is_ours = str(group._target_).startswith("fedlocal.")
     given = [key for key in ("stream", "workers") if group.get(key) and (is_ours or key in chosen)]

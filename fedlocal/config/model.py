@@ -20,6 +20,7 @@ from fedlocal.config.initial_vocabulary import check_vocabulary
 from fedlocal.config.initial_weights import check_source_run
 from fedlocal.config.target_lookup import locate_target
 from fedlocal.config.type_checks import can_take_parameter
+from fedlocal.data.clients import are_all_remote
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
 from fedlocal.data.loaders.custom import get_origin
@@ -174,7 +175,7 @@ def _check_pretrained_input(cfg: DictConfig, dataset: Dataset, model: nn.Module)
     """Warn if a pretrained network gets images of unknown scale, or shrunk and enlarged again."""
     conversion = vars(model)["image_input"]
     assert isinstance(conversion, ImageInput) and conversion.size and conversion.expected
-    awaits_sites = dataset.here == () and cfg.dataset.get("sizes") is None
+    awaits_sites = are_all_remote(dataset.here) and cfg.dataset.get("sizes") is None
     if conversion.given is None and not awaits_sites:
         log.warning(
             "the scaling of the images of %s is unknown, so %s gets them unchanged; its weights"

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from fedlocal.objective.precision import Precision
-from fedlocal.vectors.trees import Tree, take
+from fedlocal.vectors.trees import Tree, is_absent, take
 
 
 class LocalParts(NamedTuple):
@@ -55,7 +55,7 @@ class Batch(NamedTuple):
     def half(self, which: int) -> "Batch":
         """Return half of the batch: the examples at even positions for 0, at odd ones for 1."""
         indices, mask, draws = take((self.indices, self.mask, self.draws), slice(which, None, 2))
-        key = self.key if self.key == () else self.key + which
+        key = self.key if is_absent(self.key) else self.key + which
         return self._replace(indices=indices, mask=mask, draws=draws, key=key)
 
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from fedlocal.objective.gradients import LocalParts
 from fedlocal.utils.torch_private import tensor_dicts
-from fedlocal.vectors.trees import BufferSpec, ParamSpec, Tree
+from fedlocal.vectors.trees import BufferSpec, ParamSpec, Tree, is_absent
 
 BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 NORMS = (*BATCH_NORMS, nn.LayerNorm, nn.GroupNorm)
@@ -34,12 +34,12 @@ class Layout(NamedTuple):
         """Return the trained parameters by name."""
         named = self.shared.named(x)
         named |= {name: named[name].detach() for name in self.shared.held}
-        return named if personal == () else named | self.personal.named(personal)
+        return named if is_absent(personal) else named | self.personal.named(personal)
 
     def tensors_by_name(self, x: Tensor, own: LocalParts) -> dict[str, Tensor]:
         """Return a model's tensors by name; buffers are copies, which `forward` may write to."""
         named = self.trained(x, own.personal)
-        return named if own.buffers == () else named | self.buffers.named(own.buffers)
+        return named if is_absent(own.buffers) else named | self.buffers.named(own.buffers)
 
 
 class ModelTensors:

@@ -16,7 +16,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from fedlocal.utils.checks import did_you_mean
 from fedlocal.utils.torch_private import count_writes
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 # (output [B, ...], target [B, ...], context) -> scalar.
 ContextLoss = Callable[[Tensor, Tensor, "LossContext | None"], Tensor]
@@ -198,7 +198,7 @@ class LossContext:
             ValueError: The targets are not class indices.
         """
         counts = self._known.label_counts
-        if counts == ():
+        if is_absent(counts):
             raise ValueError("context.label_counts needs classes, but the targets are numbers")
         # Pad for classes that no client has, and drop the counts of larger, ignored targets.
         wanted = num_classes(self._own.output, self._target, len(counts))

@@ -6,7 +6,7 @@ from fedlocal.objective.gradients import NO_PARTS, LocalParts
 from fedlocal.rounds.run_state import ClientState, CompanionState, PersonalState
 from fedlocal.slots import Companion
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 def init_client(
@@ -44,5 +44,5 @@ def _init_companion(companion: Companion | None, x: Tensor, parts: LocalParts) -
 
 
 def _init_personal_state(strategy: Strategy, parts: LocalParts, kept: bool) -> PersonalState:
-    inner = () if parts.personal == () else strategy.inner.init(parts.personal)
+    inner = () if is_absent(parts.personal) else strategy.inner.init(parts.personal)
     return PersonalState(parts.personal, inner, parts.buffers if kept else ())

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts
 from fedlocal.objective.widening import widen_to_float32
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 def compute_full_gradient(
@@ -36,16 +36,16 @@ def _average_over_examples(
     value: Callable[[Batch], Tensor], full_batch: Tree, dtype: torch.dtype
 ) -> Tree:
     """Return the mean of a value over all of a client's examples; () where none are given."""
-    if full_batch == ():
+    if is_absent(full_batch):
         return ()
     indices, real, key = full_batch
 
     def at(part: int) -> Tensor:
-        keyed = key if key == () else key + part
-        mask = real if real == () else real[part]
+        keyed = key if is_absent(key) else key + part
+        mask = real if is_absent(real) else real[part]
         return widen_to_float32(value(Batch(indices[part], mask, key=keyed)))
 
-    if real == ():
+    if is_absent(real):
         # One part, or parts of equal length: their mean.
         return (sum(map(at, range(1, len(indices))), at(0)) / len(indices)).to(dtype)
     # The sum converts the whole mask to its own type.

@@ -20,7 +20,7 @@ from fedlocal.slots.correction.after_step import has_post_step_shift, shift_mode
 from fedlocal.slots.correction.base import NoCorrection
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import ParamSpec, Tree, select
+from fedlocal.vectors.trees import ParamSpec, Tree, is_absent, is_present, select
 
 
 @dataclass(frozen=True, eq=False)
@@ -36,7 +36,7 @@ class LocalStep:
         self, local: LocalState, at_start: RoundStart, batch: Batch, control: Tree, lr: Tensor
     ) -> LocalState:
         """See `Client.step`."""
-        drawn = batch if at_start.known == () else batch._replace(known=at_start.known)
+        drawn = batch if is_absent(at_start.known) else batch._replace(known=at_start.known)
         batch = drawn.half(0) if self._pairs else drawn
         grad = self.gradients.step(local.x, local.own.parts, batch)
         before = local
@@ -62,10 +62,10 @@ class LocalStep:
         loss_sum = local.loss_sum + loss
         step_sum = local.step_sum + lr
         after = LocalState(x, buffers, loss_sum, step_sum, personal, correction, companion, sent)
-        if batch.shared != ():
+        if is_present(batch.shared):
             after = _select_shared_or_personal(batch.shared, local, after)
         # The state of a client that has finished its steps stays the same.
-        return after if batch.active == () else select(batch.active, after, before)
+        return after if is_absent(batch.active) else select(batch.active, after, before)
 
     def _step_shared(
         self, local: LocalState, grad: StepGradient, direction: Tensor, batch: Batch, lr: Tensor
@@ -90,7 +90,7 @@ class LocalStep:
     def _step_own(self, before: PersonalState, grad: StepGradient, lr: Tensor) -> PersonalState:
         """Take the same step for personal parameters, without a correction; keep new buffers."""
         if self.personal is None:
-            return before if grad.buffers == () else before._replace(buffers=grad.buffers)
+            return before if is_absent(grad.buffers) else before._replace(buffers=grad.buffers)
         inner: InnerOptimiser = self.strategy.inner.bind(self.personal)
         direction = self.hooks.personal_direction(grad.personal, before.personal)
         personal, state = inner.step(before.personal, direction, before.inner, lr)
@@ -143,7 +143,7 @@ class LocalStep:
             seen.append(step.buffers)
             return step.shared
 
-        own_view = view if before.buffers == () else view._replace(gradient=gradient)
+        own_view = view if is_absent(before.buffers) else view._replace(gradient=gradient)
         state = companion.step(grad, local.x, before.state, own_view)
         shared = companion.shared_gradient(grad, local.x, state, view)
         return CompanionState(state, seen[-1]), shared

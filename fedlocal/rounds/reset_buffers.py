@@ -11,7 +11,7 @@ from fedlocal.rounds.run_state import ClientState
 from fedlocal.slots import InnerOptimiser, Strategy
 from fedlocal.slots.inner.base import Buffered
 from fedlocal.vectors.running_sums import is_large
-from fedlocal.vectors.trees import expand, leaves, take, tree_map
+from fedlocal.vectors.trees import expand, is_absent, leaves, take, tree_map
 
 
 def is_optimizer_state_reset(strategy: Strategy) -> bool:
@@ -29,13 +29,13 @@ def drop_optimizer_state(state: ClientState) -> ClientState:
 
 def lacks_optimizer_state(state: ClientState) -> bool:
     """Return whether a client state has no optimizer state; see `drop_optimizer_state`."""
-    return state.inner == () and state.own.inner == ()
+    return is_absent(state.inner) and is_absent(state.own.inner)
 
 
 def add_optimizer_state(state: ClientState, inner: InnerOptimiser, x: Tensor) -> ClientState:
     """Add initial optimizer state to one client's state; x [P] gives shape and dtype."""
     own = state.own
-    own = own if own.personal == () else own._replace(inner=inner.init(own.personal))
+    own = own if is_absent(own.personal) else own._replace(inner=inner.init(own.personal))
     return state._replace(inner=inner.init(x), own=own)
 
 

@@ -24,7 +24,7 @@ from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.hook_error import HookError
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.shared_rows import SharedRows, get_distinct_rows
-from fedlocal.vectors.trees import Tree, map_rows, weighted_mean
+from fedlocal.vectors.trees import Tree, is_absent, map_rows, weighted_mean
 
 
 class ReceivedUpdates(NamedTuple):
@@ -97,7 +97,7 @@ def build_round_info(
         # With a dtype: a Python number would be rounded to float32 first.
         return torch.as_tensor(value, dtype=like.dtype).to(like.device)
 
-    rows = torch.as_tensor(members, device=like.device) if choice == () else choice
+    rows = torch.as_tensor(members, device=like.device) if is_absent(choice) else choice
     read = build_start_models(sim, state.server.anchor, rows, members, plan.round_index, lazy)
     return (_LazyRound if isinstance(read, LazyRows) else Round)(
         round_index=plan.round_index,
@@ -139,7 +139,7 @@ def weigh_by_targets(sim: Simulation, info: Round, uploads: Upload) -> Round:
 
     If the uploads carry no target counts, as with model updates, return `info` unchanged.
     """
-    if uploads.targets == ():
+    if is_absent(uploads.targets):
         return info
     shares = info.weights * uploads.targets
     weights = torch.where(shares.sum() > 0, shares / shares.sum(), info.weights)

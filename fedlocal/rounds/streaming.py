@@ -33,7 +33,7 @@ from fedlocal.utils.buffer_pool import BufferPool
 from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import is_large
 from fedlocal.vectors.stacking import Stack
-from fedlocal.vectors.trees import tree_map
+from fedlocal.vectors.trees import is_present, tree_map
 
 
 def is_streamed(sim: Simulation, plan: RoundPlan) -> bool:
@@ -119,7 +119,7 @@ def sum_stacked_updates(
     if isinstance(uploads.message, SummedMessages) or not is_large(len(members), len(sim.start)):
         return received, now.longest
     # The weights of late updates do not follow from the plan.
-    if now.before.late != () or len(now.plan.late) or list_stack_readers(sim.strategy):
+    if is_present(now.before.late) or len(now.plan.late) or list_stack_readers(sim.strategy):
         return received, now.longest
     sums = UploadSums(sim, now.before, now.plan, members, uploads.choice, now.longest)
     sums.put(np.arange(len(members)), (uploads, received.noise))

@@ -13,7 +13,7 @@ from fedlocal.slots.component import Component
 from fedlocal.slots.hooks import Hooks
 from fedlocal.slots.reads_sums import ReadsClippedSum, ReadsSums
 from fedlocal.utils.opt_in import opted_in
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 def list_stack_readers(strategy: Strategy) -> list[str]:
@@ -45,7 +45,7 @@ def sum_weights(
         # All other components read the aggregation rule's result in place of the updates.
         return [torch.ones_like(info.weights)]
     # Buffers of the model are averaged with the weights of the round.
-    weights = [] if server.buffers == () else [info.weights]
+    weights = [] if is_absent(server.buffers) else [info.weights]
     for slot, part, hook in _list_upload_readers(strategy):
         assert hook is not None
         weights += hook.sum_weights(part, server.mixing if slot == "mixing" else (), clients, info)

@@ -22,7 +22,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lengths import length
 from fedlocal.vectors.running_sums import RunningSums, count_rows_per_block, distinct
 from fedlocal.vectors.stacking import Blocks, add_rows
-from fedlocal.vectors.trees import Tree, take, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, take, tree_map
 
 
 class UploadSums:
@@ -81,7 +81,7 @@ class UploadSums:
     def add_messages(self, places: IntArray, messages: Tree, noise: Tensor) -> None:
         """Decode and add the messages [n, ...] of the members with these indices in the cohort."""
         changes = self._decode(messages, noise)
-        if self._changes == ():
+        if is_absent(self._changes):
             self._changes = self._create_sums()
         # The guard and adaptive clipping read the norms from before the clipping.
         norms = length(changes.to(self._sim.start.dtype))
@@ -135,7 +135,7 @@ class UploadSums:
             self._finite.index_copy_(0, ids, has_finite_reports(uploads))
         if is_reported:
             self._reweigh()
-        if self._reports == ():
+        if is_absent(self._reports):
             self._reports = tree_map(lambda _: self._create_sums(), reports)
         tree_map(lambda sums, rows: add_rows(sums, ids, rows), self._reports, reports)
         if not self._separates_messages:

@@ -11,7 +11,7 @@ from math import ceil, sqrt
 import torch
 from torch import Tensor
 
-from fedlocal.vectors.trees import Tree, concatenate, take, tree_map
+from fedlocal.vectors.trees import Tree, concatenate, is_absent, take, tree_map
 
 # Maximum ratio of computed steps, including padding, to useful steps.
 MOST_WASTE = 1.125
@@ -45,7 +45,7 @@ def build_fixed_width_scan(taken: _Scan, widest: int) -> _Scan:
     def scan(state: Tree, each: Tree, shared: Tree) -> Tree:
         batches, rates = each
         steps, clients = rates.shape
-        counts = [steps] * clients if batches.active == () else batches.active.sum(0).tolist()
+        counts = [steps] * clients if is_absent(batches.active) else batches.active.sum(0).tolist()
         each = (batches._replace(active=()), rates)
         finished = []
         first = 0

@@ -4,7 +4,7 @@
 `batches.py`, `sequences.py` and `poisson.py` draw its mini-batches.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -227,6 +227,15 @@ def _zip_with_generators(
     return zip(
         ids, steps.tolist(), generators(seed, Purpose.BATCHES, ids, round_index), strict=True
     )
+
+
+def are_all_remote(local_clients: Sequence[int] | None) -> bool:
+    """Return whether no client's examples are in this process, as on a deployment's server.
+
+    Args:
+        local_clients: The field `here` of a `Dataset` or of `Clients`.
+    """
+    return local_clients == ()
 
 
 def held_mask(clients: Clients) -> NDArray[np.bool_]:

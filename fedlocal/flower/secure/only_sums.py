@@ -14,7 +14,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.rounds.sum_readers import sum_weights
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.running_sums import RunningSums, distinct
-from fedlocal.vectors.trees import Tree, leaves, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, leaves, tree_map
 
 TWO_WEIGHTINGS = (
     "the method sums the updates under two weightings, whose difference can reveal a site; give"
@@ -43,7 +43,7 @@ class OnlySum(RunningSums):
 
     @property
     def lengths(self) -> Tensor:  # type: ignore[override]
-        if self._square == ():
+        if is_absent(self._square):
             raise refusal("the method reads the norm of each client's update")
         return self._square.sqrt().expand(len(self))
 

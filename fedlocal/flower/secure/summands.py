@@ -16,7 +16,7 @@ from fedlocal.slots.reads_sums import ReadsMeanSquare
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.opt_in import opted_in
 from fedlocal.vectors.lengths import length
-from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+from fedlocal.vectors.trees import Tree, is_present, leaves, like, tree_map
 
 # Rows of `Terms.weights`.
 OF_METHOD = 0
@@ -65,7 +65,7 @@ class Summands:
             OverflowError: A number is not finite, or too large.
         """
         counts = np.ones(weights.shape[1])
-        if targets != ():
+        if is_present(targets):
             counts = np.maximum(_values(targets), NO_TARGETS)
         check_range(counts, 2)
         numbers = []

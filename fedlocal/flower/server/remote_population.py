@@ -52,7 +52,7 @@ from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.results.sites import OnSites
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.trees import expand, stack, tree_map
+from fedlocal.vectors.trees import expand, is_absent, stack, tree_map
 
 
 @dataclass(frozen=True, eq=False)
@@ -207,7 +207,7 @@ class FlowerNodes(RemoteSites):
         if sim.has_personal:
             return None
         buffers = state.server.buffers
-        return LocalParts((), buffers if buffers == () else expand(buffers, len(sim.clients)))
+        return LocalParts((), buffers if is_absent(buffers) else expand(buffers, len(sim.clients)))
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """See `Population.scores`. The clients' test examples stay on their nodes."""

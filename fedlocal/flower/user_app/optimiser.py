@@ -21,7 +21,7 @@ from fedlocal.slots.mixing.batch_weights import is_batch_weighted
 from fedlocal.slots.mixing.own_controls import has_per_client_part
 from fedlocal.slots.period import ConstantPeriod, Epochs, SwitchPeriod
 from fedlocal.slots.strategy import Strategy
-from fedlocal.vectors.trees import leaves
+from fedlocal.vectors.trees import is_absent, is_present, leaves
 
 # Stands for the optimizer of the user's loop before its first step.
 PLAIN = SGD(1.0, "reset")
@@ -133,7 +133,7 @@ def check_states(method: Strategy, x: Tensor) -> None:
             " (fedlocal.flower.server_app, .client_app)"
         )
     named = type(method.mixing).consensus is not Mixing.consensus
-    if method.mixing.memory(x) != () and not named:
+    if is_present(method.mixing.memory(x)) and not named:
         raise ValueError(
             f"with {method.mixing} the result is the mean of models that clients keep, and the"
             " server of your app does not have them; use fedlocal's ClientApp"
@@ -153,7 +153,7 @@ def can_send_state_dict(method: Strategy, x: Tensor) -> bool:
     Clients may do so if the model is sent without compression, and only the server needs the
     reference from which the update is computed.
     """
-    return type(method.uplink) is Identity and method.mixing.memory(x) == ()
+    return type(method.uplink) is Identity and is_absent(method.mixing.memory(x))
 
 
 def requires(method: Strategy, guarantee: Guarantee) -> bool:

@@ -25,7 +25,7 @@ from fedlocal.objective.precision import comparable
 from fedlocal.objective.steps.accumulation import split_evenly
 from fedlocal.objective.steps.micro_batches import REMEDY
 from fedlocal.objective.steps.target_weights import target_weights
-from fedlocal.vectors.trees import leaves
+from fedlocal.vectors.trees import is_present, leaves
 
 
 def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
@@ -50,7 +50,7 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
 
 def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
     """Return why micro-batches would change the gradient on `rows`; "" if they would not."""
-    if own.buffers != ():
+    if is_present(own.buffers):
         return (
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
             " place of BatchNorm, or buffers=frozen"

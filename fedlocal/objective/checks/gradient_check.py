@@ -23,7 +23,7 @@ from fedlocal.objective.network.frozen import split_into_blocks
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.widening import call_widened
-from fedlocal.vectors.trees import Tree, load_flat_vector, tree_map
+from fedlocal.vectors.trees import Tree, is_present, load_flat_vector, tree_map
 from fedlocal.vectors.trial_noise import draw_noise
 
 # Standard deviations of the parameter noise, tried in turn, since large noise may overflow.
@@ -48,12 +48,12 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         generator = torch.Generator().manual_seed(KEY)
         at = draw_noise(x, generator).mul_(move).add_(x)
         personal = other_parts.personal
-        if personal != ():
+        if is_present(personal):
             personal = personal + move * draw_noise(personal, generator)
         parts = LocalParts(personal, other_parts.buffers)
         with _explain_in_place_error():
             ours = objective.gradient(at, parts, Batch(rows, key=key))
-        if parts.buffers != () and ours.buffers.shape != parts.buffers.shape:
+        if is_present(parts.buffers) and ours.buffers.shape != parts.buffers.shape:
             raise ValueError(
                 "forward changes the size of one of the buffers"
                 f" {', '.join(objective.layout.buffers.names)}; register it with its final shape"
@@ -64,7 +64,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         theirs = _compute_reference_gradients(objective, model, rows, key)
         del model
         found = objective.layout.shared.named(ours.shared)
-        if personal != ():
+        if is_present(personal):
             found |= objective.layout.personal.named(ours.personal)
         grads = *theirs.values(), *found.values()
         # A finite sum proves that all entries are finite, without a temporary copy.
@@ -121,7 +121,7 @@ def _copy_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.
     layout = objective.layout
     load_flat_vector(model, x, layout.shared)
     for spec, part in ((layout.personal, parts.personal), (layout.buffers, parts.buffers)):
-        if part != ():
+        if is_present(part):
             load_flat_vector(model, part, spec)
     return model
 

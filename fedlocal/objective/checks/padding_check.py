@@ -34,7 +34,7 @@ from fedlocal.objective.network.writes import get_writes
 from fedlocal.objective.objective import Objective
 from fedlocal.objective.precision import comparable
 from fedlocal.utils.arrays import IntArray
-from fedlocal.vectors.trees import leaves
+from fedlocal.vectors.trees import is_present, leaves
 
 # Losses that are means over examples, provided that they have no weights and ignore no target.
 FUNCTIONS = {
@@ -99,7 +99,7 @@ def padding_is_exact(
             more; None for all.
     """
     if (
-        own.buffers != ()
+        is_present(own.buffers)
         or objective.in_context is not None
         or objective.task
         or get_writes(objective.model).reason

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedlocal.data.clients import Clients
+from fedlocal.data.clients import Clients, are_all_remote
 from fedlocal.objective.checks.rowwise_check import WIDTHS
 from fedlocal.objective.checks.trial_memory import limit_forward_trial, limit_gradient_trial
 from fedlocal.objective.network.evaluation_state import has_only_known_code
@@ -113,7 +113,7 @@ def iterate_probes(
     """Yield inputs that show whether batches of a size may be split; random without examples."""
     count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(WIDTHS)
     size = min(count, limit_forward_trial(batch))
-    if clients.here == ():
+    if are_all_remote(clients.here):
         yield draw_stand_ins(*pool(np.zeros(size, int)))[0]
         return
     rows = np.arange(min(len(clients.x), count))

@@ -7,7 +7,7 @@ from torch import Tensor
 from fedlocal.objective.randomness.keyed_random import Keyed
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.trimming import Trimming
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 def select_random_source(
@@ -22,7 +22,7 @@ def select_random_source(
         unkeyed: See `Objective.unkeyed`.
         trimming: See `Objective.trimming`.
     """
-    if key == ():
+    if is_absent(key):
         return nullcontext()
     if trimming is None or inputs is None or inputs.shape[1] not in trimming.lengths:
         return seed_generators(key) if unkeyed else Keyed(key)

@@ -9,7 +9,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import Batch, StepGradient
 from fedlocal.objective.randomness.random_stream import Stream
 from fedlocal.objective.widening import widen_to_float32
-from fedlocal.vectors.trees import Tree, leaves, like, take, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, leaves, like, take, tree_map
 
 # With gradient accumulation, a batch of more tokens than this is read one micro-batch at a time.
 _TOKENS_AT_ONCE = 1 << 20
@@ -71,7 +71,7 @@ def accumulate_gradients(
     """
     parts = min(parts, examples.size)
     # With a single key, dropout would drop the same units in every micro-batch.
-    keys = () if batch.key == () else Stream(batch.key).bits((parts,))
+    keys = () if is_absent(batch.key) else Stream(batch.key).bits((parts,))
 
     total_count = examples.weight(slice(None))
     dtypes = list[torch.dtype]()

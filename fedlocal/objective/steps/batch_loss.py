@@ -42,7 +42,7 @@ from fedlocal.objective.steps.micro_batches import backward_in_micro_batches
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.torch_private import in_transform
-from fedlocal.vectors.trees import Tree, leaves, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, is_present, leaves, tree_map
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -142,7 +142,7 @@ class BatchLoss:
         self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> tuple[Tensor, tuple[Tensor, Tree]]:
         """Compute `_penalized_loss` with the random numbers of the batch."""
-        if batch.key == () or self.seeds_generators:
+        if is_absent(batch.key) or self.seeds_generators:
             return self._penalized_loss(point, buffers, inputs, targets, batch)
         with select_random_source(batch.key, inputs, self.unkeyed, self.trimming):
             return self._penalized_loss(point, buffers, inputs, targets, batch)
@@ -154,10 +154,10 @@ class BatchLoss:
         x, personal = point
         own = LocalParts(personal, buffers)
         done, targets = self._forward(
-            x, own, read_batch(inputs, targets), observed=batch.known != ()
+            x, own, read_batch(inputs, targets), observed=is_present(batch.known)
         )
-        after = () if buffers == () else self.layout.buffers.flat(self._tensors.now(), x)
-        if batch.known == ():
+        after = () if is_absent(buffers) else self.layout.buffers.flat(self._tensors.now(), x)
+        if is_absent(batch.known):
             loss = call_widened(self._masked_loss, done.output, targets, batch.mask)
         else:
             loss = self._loss_in_context(done, point, inputs, targets, batch)
@@ -201,7 +201,7 @@ class BatchLoss:
         return call_widened(self.in_context, done.output, targets, context)
 
     def _masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
-        if mask == ():
+        if is_absent(mask):
             return self.loss(output, targets)
         # Masks are used only where the loss is known to be the mean over single examples.
         each = torch.vmap(lambda o, t: self.loss(o.unsqueeze(0), t.unsqueeze(0)))(output, targets)

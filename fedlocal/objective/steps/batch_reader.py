@@ -22,7 +22,7 @@ from fedlocal.objective.steps.accumulation import (
 )
 from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.objective.steps.trimming import Trimming
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -66,7 +66,7 @@ class BatchReader:
     def read_augmented(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the inputs and targets of a local step's batch after augmentation."""
         inputs, targets = self.read(batch)
-        if batch.draws == () or self.augment == NoAugment():
+        if is_absent(batch.draws) or self.augment == NoAugment():
             return inputs, targets
         draws = batch.draws[:, :-1] if isinstance(self.x, StreamedInputs) else batch.draws
         return augment_batch(self.augment, self.dense, inputs, targets, draws)
@@ -74,10 +74,16 @@ class BatchReader:
     def _read_inputs(self, batch: Batch) -> Tensor:
         if not isinstance(self.x, StreamedInputs):
             return self.x[batch.indices]
-        return self.x.read_batch(batch.indices, None if batch.draws == () else batch.draws[:, -1])
+        return self.x.read_batch(
+            batch.indices, None if is_absent(batch.draws) else batch.draws[:, -1]
+        )
 
     def _read_targets(self, batch: Batch) -> Tensor:
-        if batch.draws == () or not isinstance(self.x, StreamedInputs) or self.x.stream.has_labels:
+        if (
+            is_absent(batch.draws)
+            or not isinstance(self.x, StreamedInputs)
+            or self.x.stream.has_labels
+        ):
             return self.y[batch.indices]
         return self.x.read_batch(batch.indices, batch.draws[:, -1], targets=self.y)
 
@@ -122,7 +128,7 @@ class BatchReader:
     def _count_per_example(self, targets: Tensor, mask: Tree) -> Tensor:
         """Return the share of each example in `count_targets`, [B]."""
         each = target_weights(self.loss, targets).reshape(len(targets), -1).sum(1)
-        return each if mask == () else each * mask
+        return each if is_absent(mask) else each * mask
 
 
 def augment_batch(

@@ -10,7 +10,7 @@ from torch.func import debug_unwrap, grad_and_value
 from fedlocal.objective.gradients import StepGradient
 from fedlocal.utils.torch_private import is_fake_tensor
 from fedlocal.vectors.lengths import length
-from fedlocal.vectors.trees import Tree, leaves, like, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, leaves, like, tree_map
 
 # Parameters with respect to which a gradient is taken: shared [P], and personal [Q] or ().
 Point = tuple[Tensor, Tree]
@@ -49,7 +49,7 @@ def differentiate_by_autograd(
     """
     with torch.enable_grad():
         x, own = point
-        at = x.detach().requires_grad_(), own if own == () else own.detach().requires_grad_()
+        at = x.detach().requires_grad_(), own if is_absent(own) else own.detach().requires_grad_()
         objective, (loss, buffers) = value(at, *rest)
         if not objective.requires_grad:
             shared, personal = tree_map(torch.zeros_like, point)
@@ -71,7 +71,7 @@ def add_l2_gradient(grad: StepGradient, l2: float, point: Point) -> StepGradient
 
 def clip_joint_norm(grad: StepGradient, norm: float) -> dict[str, Tree]:
     """Clip the shared and the personal gradient so that their joint norm is at most `norm`."""
-    if grad.personal == ():
+    if is_absent(grad.personal):
         return {"shared": clip_to_norm(grad.shared, norm)}
     whole = clip_to_norm(torch.cat([grad.shared, grad.personal]), norm)
     shared, personal = whole.split([len(grad.shared), len(grad.personal)])

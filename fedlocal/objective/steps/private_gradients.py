@@ -13,7 +13,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import Batch, LocalParts, StepGradient
 from fedlocal.objective.randomness.random_stream import Stream
 from fedlocal.vectors.lengths import length
-from fedlocal.vectors.trees import Tree, leaves, map_rows
+from fedlocal.vectors.trees import Tree, is_absent, leaves, map_rows
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class PrivateGradients:
         # A loss that is not finite counts as zero, as its gradient does.
         loss = torch.where(is_in_batch(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
         shared = whole[: len(x)]
-        personal = () if own.personal == () else whole[len(x) :]
+        personal = () if is_absent(own.personal) else whole[len(x) :]
         return StepGradient(
             shared, personal, loss / get_expected_batch_size(batch.drawn), own.buffers
         )

@@ -15,6 +15,7 @@ from fedlocal.objective.steps.batch_reader import BatchReader, augment_batch
 from fedlocal.objective.steps.private_gradients import PrivateGradients, join_vectors, map_examples
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.run_warnings import warn
+from fedlocal.vectors.trees import is_absent
 
 
 class Allowance:
@@ -82,7 +83,7 @@ class SiteGradients(PrivateGradients):
             total += (scale * gradient).nan_to_num(0.0)
         total += self.noise * self.clip * secret.draw_normal(len(point)).to(total.device)
         whole = (total / (self.rate * len(self.rows))).to(x.dtype).to(x.device) + l2 * point
-        personal = () if own.personal == () else whole[len(x) :]
+        personal = () if is_absent(own.personal) else whole[len(x) :]
         return StepGradient(whole[: len(x)], personal, x.new_zeros(()), own.buffers)
 
     def _compute_each(

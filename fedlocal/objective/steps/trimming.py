@@ -14,6 +14,7 @@ from torch import Tensor
 from fedlocal.objective.gradients import Batch, Gradients, LocalParts, StepGradient
 from fedlocal.objective.steps.differentiation import is_transformed
 from fedlocal.utils.torch_private import is_fake_tensor
+from fedlocal.vectors.trees import is_absent, is_present
 
 # Number of examples whose targets are scanned at once.
 _BLOCK = 1024
@@ -60,7 +61,7 @@ class Trimming:
             sizes: Batch sizes for which the model draws random numbers. A length that divides one
                 is skipped, because `TrimmedStream` would take the batch axis for positions.
         """
-        if batch.draws != ():
+        if is_present(batch.draws):
             least = batch.draws.shape[-1]
         elif is_transformed(targets) or is_fake_tensor(targets):
             return self.context
@@ -116,7 +117,7 @@ class TrimmedGradient:
 
     def __call__(self, x: Tensor, own: LocalParts, batch: Batch) -> StepGradient:
         """See `Objective.step`."""
-        sized = encode_length(batch, self.longest) if batch.draws == () else batch
+        sized = encode_length(batch, self.longest) if is_absent(batch.draws) else batch
         return self.function(x, own, sized)
 
     def length_of(self, indices: Tensor) -> int:

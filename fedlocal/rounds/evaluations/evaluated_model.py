@@ -19,7 +19,7 @@ from fedlocal.vectors.lazy_rows import LazyRows
 from fedlocal.vectors.running_sums import is_large, split_row_indices
 from fedlocal.vectors.shared_rows import SharedRows
 from fedlocal.vectors.stacking import summed
-from fedlocal.vectors.trees import Tree, take, tree_map
+from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 
 
 def consensus(sim: Simulation, state: RunState) -> Tensor:
@@ -140,7 +140,7 @@ def derive_personalized_models(
         return None
     models = torch.vmap(companion.model)(states.companion.state, received)
     buffers = states.companion.buffers
-    return models, parts if buffers == () else parts._replace(buffers=buffers)
+    return models, parts if is_absent(buffers) else parts._replace(buffers=buffers)
 
 
 def can_client_models_differ(sim: Simulation, state: RunState) -> bool:
@@ -153,4 +153,4 @@ def has_per_client_models(sim: Simulation) -> bool:
     """Return whether clients evaluate per-client models instead of the broadcast model."""
     mixing = sim.strategy.mixing
     inner = sim.strategy.inner
-    return sim.hooks.clients_choose or mixing.memory(sim.start) != () or inner.averages
+    return sim.hooks.clients_choose or is_present(mixing.memory(sim.start)) or inner.averages

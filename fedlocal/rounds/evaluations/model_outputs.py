@@ -24,7 +24,7 @@ from fedlocal.rounds.evaluations.batching import warn_of_whole_set
 from fedlocal.utils.memory import is_out_of_memory
 from fedlocal.utils.run_warnings import get_logger, log_once
 from fedlocal.utils.threads import run_in_threads
-from fedlocal.vectors.trees import Tree, leaves
+from fedlocal.vectors.trees import Tree, is_absent, leaves
 
 log = get_logger(__name__)
 
@@ -53,10 +53,10 @@ def outputs(
     draws_per_batch = objective.random[1] and objective.separable and len(inputs) > batch_size
     if has_own_batches(inputs) or draws_per_batch:
         batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.separable)
-        keys = (key if key == () else key + number for number in range(len(batches)))
+        keys = (key if is_absent(key) else key + number for number in range(len(batches)))
         return torch.cat([output(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
-    if objective.rowwise and key == () and _is_cpu_convolution(objective, inputs):
+    if objective.rowwise and is_absent(key) and _is_cpu_convolution(objective, inputs):
         # Cores that share a batch wait for one another at every operation, and for long where other
         # programs run. So each takes batches of its own, unless the model has code of the user,
         # which may keep state.

@@ -8,7 +8,7 @@ from fedlocal.rounds.extensions.base import Outcome
 from fedlocal.rounds.server import LateUpdates, ReceivedUpdates, staleness, weigh_by_targets
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots import Round
-from fedlocal.vectors.trees import Tree, concatenate, take
+from fedlocal.vectors.trees import Tree, concatenate, is_absent, take
 
 
 def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
@@ -16,7 +16,7 @@ def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
     before = now.before.late
     plan = now.plan
     received = now.received
-    counted = [] if before == () else [before.received]
+    counted = [] if is_absent(before) else [before.received]
     kept = ()
     if received is not None:
         is_late = np.isin(received.members, plan.late)

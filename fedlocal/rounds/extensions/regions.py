@@ -21,6 +21,7 @@ from fedlocal.slots.period.around import layer_of
 from fedlocal.utils.arrays import FloatArray, IntArray
 from fedlocal.utils.run_warnings import get_logger
 from fedlocal.utils.stable_repr import get_stored_name
+from fedlocal.vectors.trees import is_present
 
 log = get_logger(__name__)
 
@@ -63,7 +64,7 @@ class RegionLinks(Extension):
         if isinstance(strategy.mixing, AsynchronousRegions) and has_cohorts(sim):
             raise ValueError(f"{name} acts on arrivals, got timing={timing}; use asynchronous")
         for slot, part in (("inner", strategy.inner), ("correction", strategy.correction)):
-            if part.control(x) != ():
+            if is_present(part.control(x)):
                 raise ValueError(
                     f"{slot}={part} needs one server that receives the updates of all clients in"
                     f" every round, and {name} has one for each region; leave one of the two out"

@@ -13,7 +13,7 @@ from fedlocal.rounds.ranks.group import SpansRanks
 from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.vectors.rng import Purpose, generator
-from fedlocal.vectors.trees import repeat
+from fedlocal.vectors.trees import is_present, repeat
 
 
 def split_root_dataset(
@@ -104,7 +104,7 @@ def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> 
         current=np.zeros(1, dtype=bool),
     )
     client = alone.fresh_client()
-    if state.server.buffers != ():
+    if is_present(state.server.buffers):
         client = client._replace(own=client.own._replace(buffers=state.server.buffers))
     broadcast = Broadcast(state.server.anchor, alone.strategy.inner.control(sim.start), ())
     _, uploads = train_cohort(

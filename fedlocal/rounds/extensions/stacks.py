@@ -9,7 +9,7 @@ from fedlocal.rounds.messages.packing import count_bytes_per_message, nbytes
 from fedlocal.rounds.run_state import RunState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.capabilities import ForwardsUpdates
-from fedlocal.vectors.trees import repeat
+from fedlocal.vectors.trees import is_absent, repeat
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class SentStacks(Extension):
         return state._replace(broadcast=repeat(empty, 1))
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
-        if now.before.broadcast == ():
+        if is_absent(now.before.broadcast):
             return now
         layout = sim.strategy.downlink.layout(len(sim.start))
         dtype = sim.start.dtype

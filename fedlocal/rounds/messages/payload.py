@@ -18,7 +18,7 @@ from fedlocal.rounds.run_state import Broadcast, RoundPlan, RunState, Upload, br
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.slots.compress.shifted import build_receiver_copy, update_receiver_copy
 from fedlocal.vectors.rng import Purpose
-from fedlocal.vectors.trees import Tree, take, tree_map
+from fedlocal.vectors.trees import Tree, is_present, take, tree_map
 
 
 def check_flower_messages(sim: Simulation) -> None:
@@ -37,7 +37,7 @@ def check_flower_messages(sim: Simulation) -> None:
             f"{strategy.sampling} asks clients for a loss before the round, which is not supported"
             " on Flower; use sampling.losses=last, or runtime=vmapped"
         )
-    if strategy.correction.needs_gradient_exchange and sim.averaged_buffers != ():
+    if strategy.correction.needs_gradient_exchange and is_present(sim.averaged_buffers):
         raise ValueError(
             f"{strategy.correction} asks for gradients before the round, in messages without the"
             " model's buffers; on Flower use buffers=personal, buffers=frozen, or GroupNorm"

@@ -10,7 +10,7 @@ from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.client_table import ClientTable
 from fedlocal.rounds.run_state import ClientState, RunState
 from fedlocal.rounds.simulation import Simulation
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 
 def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
@@ -23,9 +23,9 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
         )
         table = replace(table, fresh=_extend_client_buffers(sim, table.fresh), blocks=tuple(blocks))
         state = state._replace(clients=table)
-    if sim.averaged_buffers == ():
+    if is_absent(sim.averaged_buffers):
         return state
-    if (late := state.late) != ():
+    if is_present(late := state.late):
         uploads = _extend_buffers(sim, late.received.uploads, len(late.received.members))
         late = late._replace(received=late.received._replace(uploads=uploads))
     return state._replace(server=_extend_buffers(sim, state.server), late=late)
@@ -33,9 +33,13 @@ def add_late_buffers(sim: Simulation, state: RunState) -> RunState:
 
 def _extend_client_buffers(sim: Simulation, states: ClientState, *rows: int) -> ClientState:
     fresh = sim.fresh_client()
-    if fresh.own.buffers != ():
+    if is_present(fresh.own.buffers):
         states = states._replace(own=_extend_buffers(sim, states.own, *rows))
-    if fresh.companion != () and fresh.companion.buffers != () and states.companion != ():
+    if (
+        is_present(fresh.companion)
+        and is_present(fresh.companion.buffers)
+        and is_present(states.companion)
+    ):
         states = states._replace(companion=_extend_buffers(sim, states.companion, *rows))
     return states
 

@@ -30,7 +30,7 @@ from fedlocal.slots.period import ConstantPeriod
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer, check_number
 from fedlocal.utils.run_warnings import warn
-from fedlocal.vectors.trees import ParamSpec, Tree, load_flat_vector, take
+from fedlocal.vectors.trees import ParamSpec, Tree, is_present, load_flat_vector, take
 
 # Number of finished rounds, and of local steps.
 When = tuple[int, int]
@@ -159,7 +159,7 @@ def zip_parts_with_specs(
 ) -> Iterator[tuple[ParamSpec, Tensor]]:
     """Yield the parts of a user's model that are given, with their layouts."""
     for spec, values in zip(layout, (x, *parts), strict=True):
-        if values != () and spec.names != (CLASS_MEANS,):
+        if is_present(values) and spec.names != (CLASS_MEANS,):
             yield spec, values
 
 

@@ -46,7 +46,7 @@ from fedlocal.utils.run_warnings import WarningLog, collect_warnings, get_logger
 from fedlocal.utils.warnings_file import write_warnings
 from fedlocal.vectors.lazy_rows import LazyAttribute, all_rows
 from fedlocal.vectors.shared_rows import unshared
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent, is_present
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -338,7 +338,7 @@ class Result:
             return table.everyone()
         stored = table.everyone()
         states = fill_optimizer_states(stored, self.sim.strategy, self.sim.start, len(table))
-        if states.inner != () and stored.inner == ():
+        if is_present(states.inner) and is_absent(stored.inner):
             log.warning(
                 "client_states.inner is zero: buffers that rounds reset are not stored if the"
                 " clients have more than 2^22 parameters in total, or if version 0.5 began the run"

@@ -28,7 +28,7 @@ from fedlocal.runs.results.trained_models import Separate
 from fedlocal.runs.results.training_protocol import attach_protocol
 from fedlocal.runs.results.workload import summarize_workload
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.trees import load_flat_vector
+from fedlocal.vectors.trees import is_present, load_flat_vector
 
 
 def build_run_result(sim: Simulation, progress: Progress, evaluate: bool = True) -> Result:
@@ -98,7 +98,7 @@ def build_consensus_model(sim: Simulation, state: RunState) -> nn.Module:
     with training_mode(model):
         if sim.hooks.exchanges is None:
             load_flat_vector(model, consensus(sim, state), sim.objective.spec)
-        if sim.averaged_buffers != ():
+        if is_present(sim.averaged_buffers):
             load_flat_vector(model, state.server.buffers, sim.objective.layout.buffers)
     return model
 

@@ -23,7 +23,7 @@ from fedlocal.runs.results.own_models import (
 from fedlocal.slots import Companion
 from fedlocal.utils.arrays import IntArray
 from fedlocal.vectors.lazy_rows import LazyRows
-from fedlocal.vectors.trees import Tree, expand, take
+from fedlocal.vectors.trees import Tree, expand, is_absent, is_present, take
 
 Separate = Literal["", "beside", "instead"]
 
@@ -54,7 +54,7 @@ class TrainedModels:
     @property
     def keeps_parts(self) -> bool:
         """True if parameters or buffers of the global model stay on the clients."""
-        averaged = self.averaged_buffers != () or not self.layout.buffers.names
+        averaged = is_present(self.averaged_buffers) or not self.layout.buffers.names
         return bool(self.layout.personal.names) or not averaged
 
     @property
@@ -82,7 +82,7 @@ class TrainedModels:
     def parts_of(self, client: int) -> tuple[Tensor, LocalParts]:
         """Return the shared parameters [P] and the other parts of one client's model."""
         models, kept = self._gather_unshared(np.array([client]))
-        return self.rows[client] if models == () else models[0], take(kept, 0)
+        return self.rows[client] if is_absent(models) else models[0], take(kept, 0)
 
     def personal_tensors(self, clients: IntArray) -> dict[str, Tensor]:
         """Return these clients' personal parameters and buffers by name, each [S, ...]."""
@@ -98,8 +98,8 @@ class TrainedModels:
         if not self.kind:
             return expand(self.params, len(clients)), LocalParts((), averaged)
         models, kept = self._gather_unshared(clients)
-        parts = kept._replace(buffers=averaged) if kept.buffers == () else kept
-        return self.rows[clients] if models == () else models, parts
+        parts = kept._replace(buffers=averaged) if is_absent(kept.buffers) else kept
+        return self.rows[clients] if is_absent(models) else models, parts
 
     def load_each(self) -> Iterator[nn.Module]:
         """Yield one module loaded with each client's model in turn, if they `are_local`."""

@@ -14,7 +14,7 @@ from fedlocal.slots.compress.sparse import RandomK
 from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_integer
 from fedlocal.vectors.rng import Purpose, generator
-from fedlocal.vectors.trees import ParamSpec, Tree
+from fedlocal.vectors.trees import ParamSpec, Tree, is_present
 
 # Integers below this bound are exact in float32.
 EXACT = 1 << 24
@@ -144,7 +144,7 @@ class Masked(Compressor, SharesNoise):
         """Bind the compressor; raise ValueError if it is stateful, since the mask varies."""
         kept = self.mask.kept(spec.size)
         compressor = self.compressor.bind(ParamSpec(("masked",), ((kept,),)))
-        if compressor.init(torch.zeros(kept)) != ():
+        if is_present(compressor.init(torch.zeros(kept))):
             raise ValueError(
                 f"{self.compressor} remembers its last message, and {self.mask} sends other"
                 " coordinates in each round; take a compressor without error feedback, such as fp4"

@@ -23,7 +23,7 @@ from fedlocal.slots.compress.wrappers import (
 )
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.utils.checks import check_number
-from fedlocal.vectors.trees import Tree
+from fedlocal.vectors.trees import Tree, is_absent
 
 
 class ShiftState(NamedTuple):
@@ -41,7 +41,7 @@ class ShiftState(NamedTuple):
     def per_step(self, change: Tensor) -> Tensor:
         """Return a change [P] divided by the summed learning rates, or h if that sum is 0."""
         return torch.where(
-            self.step_sum > 0, change / self.step_sum, 0.0 if self.shift == () else self.shift
+            self.step_sum > 0, change / self.step_sum, 0.0 if is_absent(self.shift) else self.shift
         )
 
 
