@@ -9,7 +9,7 @@ from tests.released import stored_lazy_sets
 from tests.released.stored_lazy_sets import SETS, train
 
 WARNINGS = {
-    "method_drop_last": "an epoch ignored drop_last",
+    "method_drop_last": "may change after round 2",
     "method_loaded_random_test": "the seed did not fix the transforms",
     "fedavg_loaded": "the seed did not fix the transforms",
     "fedavg_stream_twins": "equal generators",

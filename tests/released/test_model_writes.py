@@ -7,24 +7,14 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from fedlocal.config.build import build
+from fedlocal.config.compose import compose
+from fedlocal.rounds.progress import initial_progress
 from fedlocal.runs.checkpoints.checkpoint import load_checkpoint
+from fedlocal.runs.checkpoints.model_corrections import correct_progress
 from tests.released.stored_model_writes import MODELS, count_stored_rounds, train
 from tests.support.usercode import plain
 from tests.support.usercode.writers import make_clients
-
-FAULTS = {
-    "more_buffers": "the buffer 1.running_mean was treated as constant",
-    "more_buffers_personal": "the buffer 1.running_mean was treated as constant",
-    "more_buffers_late": "the buffer 1.running_mean was treated as constant",
-    "first_buffer": "the buffer shift was treated as constant",
-    "first_buffer_ditto": "the buffer shift was treated as constant",
-    "parameter": "writes to the parameter weight could be lost",
-    "attribute": "the attribute calls did not change in every step",
-    "bfloat16": "losses, metrics and sums were computed in 16 bits",
-    "assigned": "traced steps lost assignments to count.data",
-    "unused": "traced steps skipped unused or repeated BatchNorm calls that update norm.",
-    "repeated": "traced steps skipped unused or repeated BatchNorm calls that update norm.",
-}
 
 
 @pytest.fixture
@@ -34,14 +24,20 @@ def folder(tmp_path):
 
 @pytest.mark.filterwarnings("ignore:forward changes the attribute")
 @pytest.mark.parametrize("name", MODELS)
-def test_only_the_first_resume_of_an_affected_run_warns(name, folder, caplog):
+def test_only_the_first_resume_of_a_custom_model_warns(name, folder, caplog):
     for rounds in (3, 4):
         assert len(train(name, folder, rounds).history) == rounds
-    warned = [line for line in caplog.messages if "before 0.7" in line]
-    assert len(warned) == (name in FAULTS)
-    assert all(
-        f"from round {count_stored_rounds(name) + 1} on: {FAULTS[name]}" in line for line in warned
-    )
+    (warning,) = [line for line in caplog.messages if "before 0.7" in line]
+    assert f"may change after round {count_stored_rounds(name)}," in warning
+
+
+@pytest.mark.parametrize("name", ["logistic", "mlp", "mlp model.batch_norm=true"])
+def test_a_built_in_model_warns_only_with_16_bits(name):
+    sim = build(compose(f"model={name} K=2 rounds=1 runtime=loop").cfg).slots
+    assert correct_progress(sim, initial_progress(sim), "0.6.0")[1] == []
+    sim.objective.model.bfloat16()
+    (warning,) = correct_progress(sim, initial_progress(sim), "0.6.0")[1]
+    assert warning.startswith("may differ from earlier jobs")
 
 
 @pytest.mark.parametrize("name", ["more_buffers", "first_buffer"])

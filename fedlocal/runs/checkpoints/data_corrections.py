@@ -13,14 +13,13 @@ from fedlocal.data.lazy.prefetch import Prefetcher
 from fedlocal.methods.simulation import AnySimulation, MethodSimulation
 from fedlocal.runs.checkpoints.fingerprint import Identity
 from fedlocal.runs.checkpoints.legacy_digests import describe_value
+from fedlocal.runs.checkpoints.model_corrections import CORRECTED_IN
 from fedlocal.utils.formats import parse_release
-
-_CORRECTED_IN = (0, 7)
 
 
 def is_before_corrections(saved: Identity | None) -> bool:
     """Return whether a version before 0.7 has written a checkpoint."""
-    return saved is not None and parse_release(saved.version) < _CORRECTED_IN
+    return saved is not None and parse_release(saved.version) < CORRECTED_IN
 
 
 def list_changed_draws(sim: AnySimulation, saved: Identity, now: Identity) -> list[str]:
@@ -42,15 +41,18 @@ def list_changed_draws(sim: AnySimulation, saved: Identity, now: Identity) -> li
     return [fault for fault, applies in faults.items() if applies]
 
 
-def list_changed_batches(sim: MethodSimulation) -> Iterator[str]:
-    """Yield the faults whose correction changes the batches of a `fedlocal.Method`."""
+def has_corrected_batches(sim: MethodSimulation) -> bool:
+    """Return whether a `fedlocal.Method` got other batches before version 0.7.
+
+    An epoch ignored `drop_last=True`, and evaluations cut a set into batches even if the model's
+    outputs depend on their batch.
+    """
     epochs = sim.clients.sizes / sim.data.widths
     if sim.method.epochs is not None and (sim.clients.epochs(sim.data.batch_size) != epochs).any():
-        yield "an epoch ignored drop_last=True"
+        return True
     roles = ["clients", *(role for role in ("test", "validation") if getattr(sim, role))]
     has_loaders = all(role in sim.origin.lazy and sim.origin.lazy[role].loaders for role in roles)
-    if not (sim.data.task.is_rowwise or has_loaders):
-        yield "evaluations cut a set into batches although the outputs depend on their batch"
+    return not (sim.data.task.is_rowwise or has_loaders)
 
 
 def digest_first_examples(examples: LazyExamples) -> str:

@@ -1,30 +1,25 @@
-"""Name the corrections that may change a stored run of a `fedlocal.Method` when it resumes."""
+"""Warn if corrections may change a stored run of a `fedlocal.Method` when it resumes."""
 
-from collections.abc import Iterator
-from inspect import getsource
 from math import isfinite
-from typing import Any
 
 from fedlocal._compat.later_fields import list_restored_fields
 from fedlocal.methods.method import overrides
 from fedlocal.methods.simulation import MethodSimulation
 from fedlocal.rounds.progress import Progress
-from fedlocal.runs.checkpoints.data_corrections import list_changed_batches
+from fedlocal.runs.checkpoints.data_corrections import has_corrected_batches
+from fedlocal.runs.checkpoints.model_corrections import (
+    CORRECTED_IN,
+    describe_possible_change,
+    may_be_affected,
+)
 from fedlocal.utils.formats import parse_release
-
-_CORRECTED_IN = (0, 7)
 
 
 def describe_corrections(sim: MethodSimulation, version: str | None, done: int) -> list[str]:
-    """Return the warnings about bugs that may have affected `done` rounds under `version`."""
-    if version is None or parse_release(version) >= _CORRECTED_IN or done >= sim.rounds:
+    """Return a warning if faults of `version` may have affected the first `done` rounds."""
+    if version is None or parse_release(version) >= CORRECTED_IN or done >= sim.rounds:
         return []
-    faults = "; ".join(_list_faults(sim))
-    warning = (
-        f"may change after round {done}, because versions before 0.7 had these faults: {faults}. If"
-        " one applies to your method, run it again in a new folder"
-    )
-    return [warning] if faults else []
+    return [describe_possible_change(done)] if _may_change(sim) else []
 
 
 def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
@@ -41,26 +36,10 @@ def describe_lost_best(sim: MethodSimulation, stored: Progress) -> list[str]:
     ]
 
 
-def _list_faults(sim: MethodSimulation) -> Iterator[str]:
-    yield from list_changed_batches(sim)
-    yield from (f"the field {name} was ignored" for name in list_restored_fields(sim.data.augment))
-    model = sim.create_model(0) if sim.model is None else sim.model
-    classes = {kind for layer in model.modules() for kind in type(layer).__mro__}
-    if overrides(sim.method, "train") or any(map(_mentions_autocast, classes)):
-        yield "steps under torch.autocast used the weights of the round's start"
-    if any(one.is_floating_point() and one.itemsize < 4 for one in model.parameters()):
-        yield "means and losses of a 16-bit model were computed in 16 bits"
-    if overrides(sim.method, "setup_client", "setup_server"):
-        yield "changes that a setup hook made to the model were undone"
+def _may_change(sim: MethodSimulation) -> bool:
+    """Return whether the run has hooks, a model or batches that version 0.7 may have corrected."""
     if overrides(sim.method, "setup_client", "setup_server", "train", "aggregate"):
-        yield "a state lost shared tensors, gradients and all that a state_dict omits"
-
-
-def _mentions_autocast(kind: Any) -> bool:
-    """Return whether a class of layers may use autocast; True if its source is unavailable."""
-    if "forward" not in vars(kind) or kind.__module__.startswith("torch.nn."):
-        return False
-    try:
-        return "autocast" in getsource(kind)
-    except (OSError, TypeError):
         return True
+    if has_corrected_batches(sim) or list_restored_fields(sim.data.augment):
+        return True
+    return may_be_affected(sim.create_model(0) if sim.model is None else sim.model)

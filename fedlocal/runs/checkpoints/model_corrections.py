@@ -1,130 +1,70 @@
-"""Resume a run whose model versions before 0.7 computed wrongly: correct it, and warn."""
+"""Resume a run that a version before 0.7 may have computed wrongly: correct it, and warn."""
 
-from collections.abc import Iterator
-from contextlib import nullcontext
-from typing import Any
-from weakref import WeakKeyDictionary
-
-import torch
-from torch import Tensor
+from torch import nn
 
 from fedlocal._compat.later_fields import list_restored_fields
-from fedlocal.objective.checks.access_log import find_storage, list_storages, updates_statistics
-from fedlocal.objective.checks.dry_run import DryRun, deep_copy
-from fedlocal.objective.checks.trial_examples import choose_trial_sizes
-from fedlocal.objective.checks.trial_memory import run_check
-from fedlocal.objective.gradients import Batch
-from fedlocal.objective.network.writes import are_identical, get_writes
-from fedlocal.objective.widening import widen_to_float32
+from fedlocal.objective.network.writes import get_writes
 from fedlocal.rounds.progress import Progress
 from fedlocal.rounds.run_state import ServerState
 from fedlocal.rounds.simulation import Simulation
 from fedlocal.runs.checkpoints.late_buffers import add_late_buffers
 from fedlocal.utils.formats import parse_release
-from fedlocal.utils.torch_private import OperationMode
+from fedlocal.utils.torch_private import has_forward_hook
+from fedlocal.utils.user_code import get_package
 
-_CORRECTED_IN = (0, 7)
+CORRECTED_IN = (0, 7)
+# The packages that define the layers of the built-in models.
+_MODEL_PACKAGES = ("fedlocal", "timm", "torch", "torchvision", "transformers")
 
 
 def correct_progress(
     sim: Simulation, progress: Progress, version: str | None
 ) -> tuple[Progress, list[str]]:
-    """Return the progress in the present layout, and a warning for each fault that affected it.
+    """Return the progress in the present layout, and a warning if the run's results may change.
 
     Args:
         sim: The run.
         progress: Progress of its checkpoint, or its start.
         version: Version that wrote the checkpoint or began the run's sweep, or None.
     """
-    state = progress.state
-    best = progress.best
-    if version is None or parse_release(version) >= _CORRECTED_IN:
+    if version is None or parse_release(version) >= CORRECTED_IN:
         return progress, []
-    done = state.round_index
-    change = f"changes after round {done}" if done else "differs from earlier jobs"
-    is_eager = any(one in progress.executor for one in ("run eagerly", "one client after another"))
-    faults = list[str]()
-    if parse_release(version) != (0, 5) and "legacy fields" not in state.extensions:
-        ignored = list_restored_fields((sim.strategy, sim.objective.augment))
-        faults += [f"the field {name} was ignored" for name in ignored]
+    state = progress.state
+    keeps_fields = parse_release(version) == (0, 5) or "legacy fields" in state.extensions
+    components = (sim.strategy, sim.objective.augment)
+    may_change = not keeps_fields and bool(list_restored_fields(components))
     if not sim.objective.task and isinstance(state.server, ServerState):
-        objective = sim.objective
-        batch = int(sim.widths.max())
-        sizes = choose_trial_sizes(
-            objective.model, objective.loss, batch, objective.accumulate, False
-        )
-        faults += run_check(
-            "for faults of versions before 0.7",
-            lambda size: [*_find_faults(sim, size, was_traced=not is_eager)],
-            sizes.gradient,
-            sizes.least,
-            fallback=(),
-        )
-        best = best and best._replace(state=add_late_buffers(sim, best.state))
+        may_change |= may_be_affected(sim.objective.model)
+        best = progress.best
+        if best is not None:
+            best = best._replace(state=add_late_buffers(sim, best.state))
         progress = progress._replace(state=add_late_buffers(sim, state), best=best)
-    return progress, [
-        f"{change}, because a fault of versions before 0.7 is corrected from round {done + 1} on:"
-        f" {fault}; run again in a new folder to correct all rounds"
-        for fault in faults
-    ]
+    warnings = [describe_possible_change(state.round_index)] if may_change else []
+    return progress, warnings
 
 
-def _find_faults(sim: Simulation, size: int, was_traced: bool) -> Iterator[str]:
-    objective = sim.objective
-    writes = get_writes(sim.objective.model)
-    model = deep_copy(objective.model)
-    count = min(len(objective.x), size)
-    examples = objective.examples(Batch(torch.arange(count, device=sim.start.device)))
-    buffers = {name: model.get_buffer(name) for name in writes.buffers}
-    storages = {name: find_storage(one) for name, one in buffers.items()}
-    log = _NormalizationLog()
-    with log if was_traced and buffers else nullcontext():
-        output, loss, _ = DryRun(model, objective.loss, *examples).trial()
-    faults = {
-        "the buffer {} was treated as constant": writes.late_buffers,
-        "writes of the backward pass to the buffer {} were lost": writes.backward_buffers,
-        "writes to the parameter {} could be lost": writes.parameters,
-        "the attribute {} did not change in every step of every client": writes.attributes,
-    }
-    if was_traced:
-        lost = log.list_lost(loss)
-        faults["traced steps lost assignments to {}.data"] = tuple(
-            name for name, one in buffers.items() if find_storage(one) is not storages[name]
-        )
-        faults["traced steps skipped unused or repeated BatchNorm calls that update {}"] = tuple(
-            name for name, one in buffers.items() if any(one is mean for mean in lost)
-        )
-    yield from (text.format(names[0]) for text, names in faults.items() if names)
-    if widen_to_float32(output) is not output or widen_to_float32(sim.start) is not sim.start:
-        yield "losses, metrics and sums were computed in 16 bits"
+def may_be_affected(model: nn.Module) -> bool:
+    """Return whether versions before 0.7 may have trained or scored a model wrongly."""
+    writes = get_writes(model)
+    if writes.late_buffers or writes.parameters or writes.reason:
+        return True
+    has_16_bits = any(one.is_floating_point() and one.itemsize < 4 for one in model.parameters())
+    return has_16_bits or any(map(_runs_custom_code, model.modules()))
 
 
-class _NormalizationLog(OperationMode):
-    """Follows the outputs of the BatchNorm calls that update running statistics."""
+def _runs_custom_code(layer: nn.Module) -> bool:
+    """Return whether a layer has a class, a `forward` or a hook that no built-in model has."""
+    is_known = get_package(type(layer).__module__) in _MODEL_PACKAGES
+    return not is_known or "forward" in vars(layer) or has_forward_hook(layer)
 
-    def __init__(self) -> None:
-        super().__init__()
-        # The input and the running mean of each call.
-        self._calls: list[tuple[Tensor, Tensor]] = []
-        # Indices of the calls from which the values of each storage derive.
-        self._sources = WeakKeyDictionary[Any, set[int]]()
 
-    def __torch_dispatch__(
-        self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        sources = {call for one in list_storages(args) for call in self._sources.get(one, ())}
-        if updates_statistics(operation, args):
-            sources.add(len(self._calls))
-            self._calls.append((args[0], args[3]))
-        result = operation(*args, **(kwargs or {}))
-        self._sources.update(dict.fromkeys(list_storages(result), sources))
-        return result
-
-    def list_lost(self, loss: Tensor) -> list[Tensor]:
-        """Return the running means of calls that the loss does not use, or that repeat a call."""
-        return [
-            mean
-            for at, (inputs, mean) in enumerate(self._calls)
-            if at not in self._sources[find_storage(loss)]
-            or any(m is mean and are_identical(x, inputs) for x, m in self._calls[:at])
-        ]
+def describe_possible_change(completed_rounds: int) -> str:
+    """Return the warning for a run that the corrections of version 0.7 may affect."""
+    change = "may differ from earlier jobs"
+    if completed_rounds:
+        change = f"may change after round {completed_rounds}"
+    return (
+        f"{change}, because versions before 0.7 computed some custom models, custom methods and"
+        " 16-bit models wrongly; the changelog lists the cases. Run again in a new folder to"
+        " correct all rounds"
+    )
