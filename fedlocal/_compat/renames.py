@@ -384,6 +384,35 @@ NAMES = {
     ),
     "fedlocal.slots.compress.Optional": "fedlocal.slots.compress.OptionalField",
     "fedlocal.slots.compress.wrappers.Around": "fedlocal.slots.compress.wrappers.CompressorWrapper",
+    "fedlocal.slots.compress.wrappers.DecayedFeedback": (
+        "fedlocal.slots.compress.feedback.DecayedFeedback"
+    ),
+    "fedlocal.slots.compress.wrappers.ErrorFeedback": (
+        "fedlocal.slots.compress.feedback.ErrorFeedback"
+    ),
+    "fedlocal.slots.compress.wrappers.FeedbackState": (
+        "fedlocal.slots.compress.feedback.FeedbackState"
+    ),
+    "fedlocal.slots.compress.wrappers.PerLayer": "fedlocal.slots.compress.per_layer.PerLayer",
+    "fedlocal.slots.compress.wrappers.QuantisedTopK": (
+        "fedlocal.slots.compress.quantized_topk.QuantisedTopK"
+    ),
+    "fedlocal.slots.compress.wrappers.SparseCodes": (
+        "fedlocal.slots.compress.quantized_topk.SparseCodes"
+    ),
+    "fedlocal.slots.compress.wrappers.contraction": (
+        "fedlocal.slots.compress.error_bounds.contraction"
+    ),
+    "fedlocal.slots.compress.wrappers.decayed_feedback": (
+        "fedlocal.slots.compress.feedback.decayed_feedback"
+    ),
+    "fedlocal.slots.compress.wrappers.error_feedback": (
+        "fedlocal.slots.compress.feedback.error_feedback"
+    ),
+    "fedlocal.slots.compress.wrappers.has_error_feedback": (
+        "fedlocal.slots.compress.feedback.has_error_feedback"
+    ),
+    "fedlocal.slots.compress.wrappers.link": "fedlocal.slots.compress.link_options.link",
     "fedlocal.slots.inner.around.Around": "fedlocal.slots.inner.around.OptimizerWrapper",
     "fedlocal.slots.mixing.own_controls.Own": "fedlocal.slots.mixing.own_controls.PerClient",
     "fedlocal.slots.period.around.Around": "fedlocal.slots.period.around.PeriodWrapper",

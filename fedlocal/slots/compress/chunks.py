@@ -8,8 +8,10 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field, Identity
+from fedlocal.slots.compress.feedback import has_error_feedback
+from fedlocal.slots.compress.quantized_topk import QuantisedTopK
 from fedlocal.slots.compress.sparse import Sparse, TopK, break_ties
-from fedlocal.slots.compress.wrappers import CompressorWrapper, QuantisedTopK, has_error_feedback
+from fedlocal.slots.compress.wrappers import CompressorWrapper
 from fedlocal.utils.checks import check_integer
 from fedlocal.utils.spelling import accept_field_aliases
 from fedlocal.vectors.trees import ParamSpec, Tree

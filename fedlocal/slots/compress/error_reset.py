@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from fedlocal.slots.compress.base import Compressor, Field, OptionalField
-from fedlocal.slots.compress.wrappers import has_error_feedback
+from fedlocal.slots.compress.feedback import has_error_feedback
 from fedlocal.slots.guarantees import Guarantee
 from fedlocal.vectors.trees import ParamSpec, Tree, select, tree_map
 

@@ -1,0 +1,159 @@
+"""Error feedback: what a compressor drops is added to the next message."""
+
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from fedlocal.slots.compress.base import Compressor
+from fedlocal.slots.compress.per_layer import PerLayer
+from fedlocal.slots.compress.wrappers import decode_scaled
+from fedlocal.slots.guarantees import Guarantee
+from fedlocal.utils.checks import check_number
+from fedlocal.vectors.trees import ParamSpec, Tree
+
+
+class FeedbackState(NamedTuple):
+    """State of `ErrorFeedback`.
+
+    residual: e_i, the unsent change in model units, [P].
+    inner: State of the compressor.
+    """
+
+    residual: Tensor
+    inner: Tree
+
+
+@dataclass(frozen=True)
+class ErrorFeedback(Compressor):
+    """Error feedback around a compressor: a = v + e, send C(a), e <- a - C(a).
+
+    An unbiased compressor is scaled by 1 / (1 + omega). Unscaled, the residual may grow without
+    bound; scaled, the compressor is contractive with delta = 1 / (1 + omega) (Basu et al. 2019,
+    https://arxiv.org/abs/1906.02367, lemma 2's remedy).
+
+    Reference: Karimireddy et al. Error Feedback Fixes SignSGD. 2019.
+    https://arxiv.org/abs/1901.09847
+
+    Attributes:
+        compressor: C, the compressor whose error is kept in the residual e.
+
+    >>> from fedlocal.slots.compress import TopK
+    >>> link = ErrorFeedback(TopK(0.5))
+    >>> v = torch.tensor([1.0, 3.0])
+    >>> _, state = link.encode(v, link.init(v), noise=v)
+    >>> message, state = link.encode(v, state, noise=v)
+    >>> state.residual
+    tensor([2., 0.])
+    """
+
+    compressor: Compressor
+
+    @property
+    def requires(self) -> frozenset[Guarantee]:
+        """`FRESH_PUBLIC_COPY`: with a copy kept across rounds the residual would count twice."""
+        return frozenset({Guarantee.FRESH_PUBLIC_COPY})
+
+    @property
+    def lossless(self) -> bool:
+        """Whether the inner compressor is lossless."""
+        return self.compressor.lossless
+
+    def bind(self, spec: ParamSpec) -> "ErrorFeedback":
+        return replace(self, compressor=self.compressor.bind(spec))
+
+    def init(self, x: Tensor) -> FeedbackState:
+        return FeedbackState(torch.zeros_like(x), self.compressor.init(x))
+
+    def observe(self, state: FeedbackState, steps: Tensor, step_sum: Tensor) -> FeedbackState:
+        return state._replace(inner=self.compressor.observe(state.inner, steps, step_sum))
+
+    def noise_size(self, size: int) -> int:
+        return self.compressor.noise_size(size)
+
+    def encode(self, v: Tensor, state: FeedbackState, noise: Tensor) -> tuple[Tree, FeedbackState]:
+        owed = v + state.residual
+        message, inner = self.compressor.encode(owed, state.inner, noise)
+        sent = self.decode(message, noise, v.shape[0])
+        return message, FeedbackState(owed - sent, inner)
+
+    def decode(self, message: Tree, noise: Tensor, size: int) -> Tensor:
+        return decode_scaled(self.compressor, message, noise, size)
+
+    def layout(self, size: int) -> Tree:
+        return self.compressor.layout(size)
+
+
+@dataclass(frozen=True)
+class DecayedFeedback(ErrorFeedback):
+    """Error feedback with a decaying residual, a = v + decay e, which then acts as momentum.
+
+    Reference: Peng et al. DeMo. 2024. https://arxiv.org/abs/2411.19870
+
+    Attributes:
+        compressor: Compressor that is applied to a.
+        decay: Factor of the residual e at each message, in [0, 1]; 1 is plain error feedback.
+    """
+
+    decay: float
+
+    def __post_init__(self) -> None:
+        """Raise ValueError unless 0 <= decay <= 1."""
+        check_number("the decay of the error", self.decay)
+        if not 0 <= self.decay <= 1:
+            raise ValueError(
+                f"the decay of the error must be in [0, 1], got {self.decay}; 1 means no decay"
+            )
+
+    def encode(self, v: Tensor, state: FeedbackState, noise: Tensor) -> tuple[Tree, FeedbackState]:
+        return super().encode(v, state._replace(residual=self.decay * state.residual), noise)
+
+
+def error_feedback(compressor: Compressor) -> Compressor:
+    """Wrap a compressor in error feedback, unless it has it already.
+
+    Args:
+        compressor: The compressor to wrap.
+
+    >>> from fedlocal.slots.compress import TopK
+    >>> error_feedback(TopK(0.1))
+    ErrorFeedback(compressor=TopK(ratio=0.1))
+    """
+    inside = compressor.compressor if isinstance(compressor, PerLayer) else compressor
+    return compressor if isinstance(inside, ErrorFeedback) else ErrorFeedback(compressor)
+
+
+def decayed_feedback(compressor: Compressor, decay: float) -> DecayedFeedback:
+    """Wrap a compressor in error feedback with a decay, replacing plain error feedback.
+
+    Args:
+        compressor: The compressor to wrap. An outer `ErrorFeedback` is replaced.
+        decay: Factor by which the residual is multiplied before each message, in [0, 1].
+
+    >>> from fedlocal.slots.compress import TopK
+    >>> decayed_feedback(ErrorFeedback(TopK(0.1)), 0.9)
+    DecayedFeedback(compressor=TopK(ratio=0.1), decay=0.9)
+
+    Raises:
+        ValueError: The compressor has a decay of its own, or error feedback further inside.
+    """
+    inside = compressor.compressor if type(compressor) is ErrorFeedback else compressor
+    if has_error_feedback(inside):
+        raise ValueError(
+            f"{compressor} has error feedback of its own, and the method adds one with"
+            f" error_decay={decay}; give the compressor alone, and set error_decay"
+        )
+    return DecayedFeedback(inside, decay)
+
+
+def has_error_feedback(compressor: Compressor) -> bool:
+    """Return whether the compressor contains error feedback.
+
+    Args:
+        compressor: The compressor to inspect, including the compressors that it wraps.
+    """
+    inside = getattr(compressor, "compressor", None)
+    return isinstance(compressor, ErrorFeedback) or (
+        inside is not None and has_error_feedback(inside)
+    )
