@@ -8,7 +8,12 @@ from typing import Any
 
 import torch
 
-from fedlocal.utils.torch_private import list_context_settings
+from fedlocal.utils.torch_private import (
+    Accessors,
+    leave_autocast_blocks,
+    list_context_settings,
+    reenter_autocast_blocks,
+)
 
 
 @contextmanager
@@ -22,10 +27,7 @@ def reset_modes(device: torch.device) -> Iterator[None]:
             torch.set_autocast_enabled(kind, False)
             stack.callback(torch.set_autocast_enabled, kind, True)
         # Only the outermost autocast clears the cache of cast weights, even if it is disabled.
-        torch.autocast_increment_nesting()
-        for _ in range(torch.autocast_decrement_nesting()):
-            torch.autocast_decrement_nesting()
-            stack.callback(torch.autocast_increment_nesting)
+        stack.callback(reenter_autocast_blocks, leave_autocast_blocks())
         yield
 
 
@@ -55,7 +57,7 @@ class OuterContext:
         return [get() for get, _ in self._settings]
 
 
-def _list_setting_accessors(device: str) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
+def _list_setting_accessors(device: str) -> list[Accessors]:
     """Return the getter and the setter of each setting that a context of torch changes."""
     cuda = torch.backends.cuda
     cudnn = torch.backends.cudnn
@@ -68,10 +70,6 @@ def _list_setting_accessors(device: str) -> list[tuple[Callable[[], Any], Callab
         (partial(torch.get_autocast_dtype, device), partial(torch.set_autocast_dtype, device)),
         (torch.is_autocast_cache_enabled, torch.set_autocast_cache_enabled),
         (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
-        (
-            lambda: (torch.is_anomaly_enabled(), torch.is_anomaly_check_nan_enabled()),
-            lambda pair: torch.set_anomaly_enabled(*pair),
-        ),
         *((partial(getattr, *flag), partial(setattr, *flag)) for flag in flags),
         *(
             (getattr(cuda, f"{kernel}_sdp_enabled"), getattr(cuda, f"enable_{kernel}_sdp"))

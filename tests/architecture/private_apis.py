@@ -3,7 +3,6 @@
 import importlib
 import inspect
 import re
-import subprocess
 import sys
 import warnings
 from copy import deepcopy
@@ -22,8 +21,10 @@ from fedlocal.flower import flower_internals
 from fedlocal.flower.deploy.manager import RAISED
 from fedlocal.flower.deploy.proxy import FOR_NODES
 from fedlocal.flower.wire_numbers import SUPERLINK_NODE_ID
+from fedlocal.methods.module_structure import list_hooks
 from fedlocal.objective.network import uncompiled
 from fedlocal.objective.randomness import keyed_random
+from fedlocal.runtime.tracing.flop_count import count_flops
 from fedlocal.runtime.tracing.recorder import recorded
 from fedlocal.utils import torch_private
 from fedlocal.vectors.global_rng import seed_globals
@@ -57,27 +58,6 @@ def normalised():
     assert node.args[1:] == (0, False)
 
 
-def does_without_compiler():
-    """In a process of its own, since others have imported the compiler."""
-    program = """
-import sys, torch
-from fedlocal.runtime.tracing.recorder import recorded
-
-def relu(x):
-    return [torch.func.grad(lambda x: torch.relu(x).sum())(x)]
-
-def needs_more(x):
-    return [x + torch._dynamo.config.cache_size_limit * torch._dynamo.is_compiling()]
-
-assert recorded(relu, [torch.ones(2)])(torch.ones(2))[0].tolist() == [1, 1]
-assert "torch._dynamo" not in sys.modules
-assert recorded(needs_more, [torch.ones(2)])(torch.ones(2))[0].tolist() == [1, 1]
-assert "torch._dynamo" in sys.modules
-assert torch.compile(torch.relu, backend="eager")(torch.ones(2)).tolist() == [1, 1]
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)
-
-
 def dispatched():
     class Seen(torch_private.OperationMode):
         def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
@@ -95,14 +75,6 @@ def skipped():
     found = inspect.getattr_static(parent, "_should_skip_dynamo", None)
     # Earlier versions import nothing.
     assert isinstance(found, classmethod) or torch.__version__ < "2.15"
-
-
-def switched_off():
-    assert torch._dynamo.compiled_autograd._disable
-    module = importlib.import_module("torch._dynamo")
-    assert torch._dynamo is module
-    with module.compiled_autograd._disable():
-        assert not module.compiled_autograd.compiled_autograd_enabled
 
 
 def schemas():
@@ -184,6 +156,7 @@ def without_memory():
 
     huge = Sevens.laid_out_like(torch.empty(1 << 40, 2, device="meta"), torch.device("cpu"))
     small = Sevens.laid_out_like(torch.empty(1, 2), torch.device("cpu"))
+    assert not torch.overrides.has_torch_function((small,))
     assert huge.t_().shape == (2, 1 << 40) and (small + 1).tolist() == [[8, 8]]
 
 
@@ -191,7 +164,9 @@ def decomposed():
     aten, x = torch.ops.aten, torch.ones(2, 3)
     assert torch_private.in_simpler_operations(aten.reshape.default, (x, [6]), {}).shape == (6,)
     assert torch_private.in_simpler_operations(aten.amax.default, (x,), {}) is NotImplemented
-    assert torch_private.is_view(aten.slice.Tensor) and not torch_private.is_view(aten.t_.default)
+    assert torch_private.is_view_operation(
+        aten.slice.Tensor
+    ) and not torch_private.is_view_operation(aten.t_.default)
 
 
 def functional():
@@ -445,7 +420,67 @@ def check_filters():
         assert warnings.filters[0] == ("ignore", None, Warning, None, 0)
 
 
+def check_autocast_nesting():
+    with torch.autocast("cpu"), torch.autocast("cpu"):
+        assert torch_private.leave_autocast_blocks() == 2
+        assert torch_private.leave_autocast_blocks() == 0
+        torch_private.reenter_autocast_blocks(2)
+
+
+def check_hooked_step():
+    assert torch.optim.SGD(nn.Linear(1, 1).parameters()).step.hooked
+
+
+def check_weak_dictionary():
+    from torch.utils.weak import WeakIdKeyDictionary
+
+    key = torch.ones(2)
+    table = WeakIdKeyDictionary({key: 1})
+    assert key in table and key.clone() not in table
+    del key
+    assert not table
+
+
+def check_hook_tables():
+    layer = nn.Identity()
+    layer.register_forward_hook(print)
+    assert list_hooks(layer) == [print]
+
+
+def check_flat_weights():
+    assert "_flat_weights" in vars(nn.LSTM(1, 1))
+
+
+def check_flop_count():
+    assert count_flops(lambda: torch.ones(2, 3) @ torch.ones(3, 4)) == 48
+
+
+def check_wandb_record():
+    from wandb.proto.wandb_internal_pb2 import Record
+
+    assert "history" in Record.DESCRIPTOR.fields_by_name
+
+
+def check_loader_methods():
+    from hydra._internal.config_loader_impl import ConfigLoaderImpl
+
+    from fedlocal.config.loader import Loader
+
+    for name in ("_compose_config_from_defaults_list", "_parse_overrides_and_create_caching_repo"):
+        override = inspect.signature(vars(Loader)[name])
+        original = inspect.signature(vars(ConfigLoaderImpl)[name])
+        assert [*override.parameters] == [*original.parameters]
+
+
 CHECKS = {
+    "torch.autocast_increment_nesting": check_autocast_nesting,
+    "Optimizer.step.hooked": check_hooked_step,
+    "torch.utils.weak.WeakIdKeyDictionary": check_weak_dictionary,
+    "_hooks": check_hook_tables,
+    "_flat_weight": check_flat_weights,
+    "torch.utils.flop_counter.FlopCounterMode": check_flop_count,
+    "wandb.proto.wandb_internal_pb2.Record": check_wandb_record,
+    "ConfigLoaderImpl._compose_config_from_defaults_list": check_loader_methods,
     "warnings.filters": check_filters,
     "ModuleSpec._initializing": initializing,
     "torch.manual_seed": seeding,
@@ -455,14 +490,12 @@ CHECKS = {
     "UntypedStorage._cdata": check_shared_storages,
     "torch.utils._python_dispatch.TorchDispatchMode": dispatched,
     "TorchDispatchMode._should_skip_dynamo": skipped,
-    "torch._dynamo.compiled_autograd._disable": switched_off,
     "OpOverload._schema": schemas,
     "Module._parameters": held,
     "RemovableHandle.hooks_dict_ref": hooks,
     "_get_current_function_mode_stack": leave_contexts,
     "Tensor._backward_hooks": removed_hooks,
     "torch._subclasses.FakeTensorMode": traced,
-    "torch._dynamo.config": does_without_compiler,
     "torch.ops.aten._unsafe_view": viewed,
     "torch.ops.aten._to_copy": viewed,
     "torch.ops.aten._log_softmax": normalised,

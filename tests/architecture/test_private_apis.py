@@ -2,15 +2,12 @@
 
 import ast
 import re
-import sys
 import tomllib
 from importlib.metadata import version
 
 import pytest
-import torch
 from packaging.requirements import Requirement
 
-from fedlocal.utils import torch_private
 from tests.architecture.private_apis import CHECKS
 from tests.support.paths import ROOT
 from tests.support.undocumented import OURS, uses
@@ -101,13 +98,6 @@ def test_it_has_not_moved(api, file, _range):
         CHECKS[words_of(api)[0]]()
     except Exception as error:
         raise AssertionError(f"{api} is not what {file} counts on ({DECISION.name})") from error
-
-
-def test_gradients_of_torch_func_do_without_the_compiler(monkeypatch):
-    monkeypatch.setattr(torch, "_dynamo", torch_private.DYNAMO)
-    monkeypatch.delitem(sys.modules, "torch._dynamo", raising=False)
-    assert torch.func.grad(torch.sin)(torch.zeros(())) == 1
-    assert "torch._dynamo" not in sys.modules
 
 
 def test_the_library_of_each_row_has_an_upper_bound_that_holds():

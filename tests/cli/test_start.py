@@ -117,11 +117,3 @@ def test_defaults_finish_and_a_pipe_gets_plain_text(shell, here):
     (line,) = outcome.err.splitlines()
     names = {*line.split()}
     assert "matplotlib" in names and not names & {"pandas", "sklearn", "flwr", "wandb"}
-
-
-@pytest.mark.slow  # tests/architecture/test_private_apis.py takes a gradient without the compiler
-def test_a_short_run_does_without_the_compiler_of_torch(imported):
-    names, code = imported("fedlocal.cli.main", "dataset=quadratic", "rounds=2")
-    assert code == 0
-    # The compiler imports it.
-    assert "torch" in names and "sympy" not in names

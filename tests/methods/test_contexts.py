@@ -123,3 +123,32 @@ def test_a_dispatch_mode_sees_the_clients_only_if_the_caller_entered_it():
     with FlopCounterMode(display=False) as outer:
         assert run(Counting(period=1), rounds=1).history[0]["flops"] == 0
     assert outer.get_total_flops() > 0
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "torch.overrides._get_current_function_mode_stack",
+        "torch.utils._python_dispatch._get_current_dispatch_mode_stack",
+        "torch._C._autograd._top_saved_tensors_default_hooks",
+        "torch._C._autograd._push_saved_tensors_default_hooks",
+        "torch.nn.utils.parametrize._cache_enabled",
+        "torch.autocast_decrement_nesting",
+        "torch.set_anomaly_enabled",
+    ],
+)
+def test_the_default_method_warns_of_a_missing_private_name(name, monkeypatch):
+    expected = run(Method(), rounds=1).model.state_dict()
+    monkeypatch.delattr(name)
+    with pytest.warns(UserWarning, match=f"lacks {name.rpartition('.')[2]}, so"):
+        found = run(Method(), rounds=1).model.state_dict()
+    assert_close(found, expected, atol=0)
+
+
+@pytest.mark.parametrize("name", ["_version", "_post_accumulate_grad_hooks"])
+@pytest.mark.filterwarnings("ignore:torch .* lacks")
+def test_the_default_method_runs_without_a_private_attribute_of_tensors(name, monkeypatch):
+    expected = run(Method()).model.state_dict()
+    missing = property(lambda tensor: tensor.renamed, lambda tensor, value: None)
+    monkeypatch.setattr(torch.Tensor, name, missing)
+    assert_close(run(Method()).model.state_dict(), expected, atol=0)

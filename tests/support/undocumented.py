@@ -32,6 +32,8 @@ DOCUMENTED = {
         "hydra.utils",
     },
 }
+# Modules with public names that their libraries do not document.
+UNDOCUMENTED = ("torch.utils.weak", "torch.utils.flop_counter", "wandb.proto", "wandb.sdk")
 # Private by their name, but methods of every NamedTuple, and an end of every process.
 NAMED_TUPLE = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
 HYDRAS = {"_convert_", "_partial_", "_target_"}
@@ -116,6 +118,7 @@ def is_undocumented(module):
     if of_ours(module) or module in DOCUMENTED.get(first, ()):
         return False
     hidden = any(is_private(part, set()) for part in (first, *rest))
+    hidden |= module.startswith(UNDOCUMENTED)
     return hidden or first in DOCUMENTED or "experimental" in rest
 
 

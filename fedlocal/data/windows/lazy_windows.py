@@ -26,7 +26,7 @@ from fedlocal.utils.torch_private import (
     TensorWithoutMemory,
     change_layout,
     in_simpler_operations,
-    is_view,
+    is_view_operation,
     returns_new,
     writes,
 )
@@ -91,7 +91,7 @@ class LazyWindows(TensorWithoutMemory):
         """Return the result of an operation on this tensor if it has a shortcut."""
         table = self._table
         columns = self._columns()
-        if is_view(func) and func is not aten.view.dtype:
+        if is_view_operation(func) and func is not aten.view.dtype:
             views = func(self._laid_over(_empty(table)), *args, **kwargs)
             if isinstance(views, Tensor):
                 return self._of(table, views)

@@ -8,18 +8,14 @@ from torch.fx import GraphModule, Node
 from torch.utils.flop_counter import FlopCounterMode
 
 from fedlocal.runtime.tracing.graph_passes import infer_result
-from fedlocal.utils.torch_private import call_without_compiler, returns_new
+from fedlocal.utils.torch_private import returns_new
 
 
 def count_flops(function: Callable[[], Any]) -> int:
-    """Call a pure function and return its FLOPs."""
-
-    def count() -> int:
-        with FlopCounterMode(display=False) as counter:
-            function()
-        return counter.get_total_flops()
-
-    return call_without_compiler(count)
+    """Call a function and return its FLOPs."""
+    with FlopCounterMode(display=False) as counter:
+        function()
+    return counter.get_total_flops()
 
 
 def count_graph_flops(graph: GraphModule) -> int:

@@ -5,7 +5,6 @@ it, which takes as long as the import of torch.
 """
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from operator import getitem
 from typing import Any
 
@@ -18,7 +17,6 @@ from fedlocal.runtime.tracing.shape_inference import ShapeInference, empty_like
 from fedlocal.utils.torch_private import (
     TO_COPY,
     OperationMode,
-    call_without_compiler,
     is_fake_tensor,
     use_fake_tensors,
     writes,
@@ -142,11 +140,6 @@ def recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) ->
 
     They are recorded on tensors without values, so that an operation that depends on a value fails.
     """
-    return call_without_compiler(partial(_recorded, function, inputs))
-
-
-def _recorded(function: Callable[..., list[Tensor]], inputs: Sequence[Tensor]) -> GraphModule:
-    """Trace a function on fake tensors; see `recorded`."""
     with use_fake_tensors():
         empty = [empty_like(tensor) for tensor in inputs]
         with Recorder(empty) as recorder:

@@ -176,7 +176,7 @@ def test_a_late_error_in_generated_code_affects_no_round(caplog):
     [
         (torch_private, "UNSAFE_VIEW", torch_private._find_operation("_renamed")),
         (torch_private, "_get_schema", lambda operation: None),
-        (torch_private, "value_free_mode", lambda: torch.Renamed),
+        (torch._subclasses, "FakeTensorMode", lambda: torch.Renamed),
         (backends, "lay_out", None),
         (execution_plan, "peak_bytes", None),
     ],
