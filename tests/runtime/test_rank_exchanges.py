@@ -73,6 +73,9 @@ SLOW_CASES = {
     "early trigger": {"strategy": s.cocod_sgd(0.1, 3, uplink=Triggered(TopK(0.2), 1.0, 0.5))}
     | {"personal": ["2"], "personal_steps": 1},
     "early gossip": {"strategy": replace(s.choco_sgd(0.1, 2), timing=Timing.OVERLAPPED)},
+    "beer on clients": {"strategy": s.beer(0.01, on_clients=True)},
+    "moniqua on clients": {"strategy": s.moniqua(0.01, on_clients=True)},
+    "noloco on clients": {"strategy": s.noloco(0.01, 2, on_clients=True)},
     "early custom": {"strategy": s.cocod_sgd(0.1, 2, uplink=UnderstatedBits()), "inner": Loop()},
     "attack": {"strategy": DOUBLE, "attack": SignFlip(clients=[1])},
     "late": {"strategy": DOUBLE, "clock": fedlocal.Clock(law="exponential")}
@@ -120,6 +123,8 @@ SMALL_MESSAGES = {
     "qsparse_local_sgd": s.qsparse_local_sgd(0.1, 1),
     "choco_sgd": s.choco_sgd(0.1, 1),
     "squarm_sgd": s.squarm_sgd(0.1, 1),
+    "beer": s.beer(0.01, on_clients=True),
+    "moniqua": s.moniqua(0.01, on_clients=True),
     "easgd": s.easgd(0.1, 1),
     "overlap_local_sgd": s.overlap_local_sgd(0.1, 1),
     "top-k": replace(FEDAVG, uplink=TopK(0.01)),
