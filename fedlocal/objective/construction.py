@@ -221,7 +221,7 @@ def objective_of(
     rowwise = separable = task is not None and task.is_rowwise
     if task is None:
         probes = iterate_probes(clients, examples, model, evaluation_size)
-        verdicts = [_probe_batches(model, probe, traits.random[1]) for probe in probes]
+        verdicts = [_probe_batches(model, probe, traits.random.in_eval) for probe in probes]
         rowwise, separable = map(all, zip(*verdicts, strict=True))
     in_context = placed if takes_context(placed) else None
     if exchanged is not None:

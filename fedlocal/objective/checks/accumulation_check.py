@@ -44,8 +44,8 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
         source = Source(objective.x, objective.y, objective.scale)
         read = partial(source.read, rows.numpy(force=True))
         check_micro_batches(objective.model, objective.task, objective.loss, read, parts)
-    elif objective.random[0]:
-        warn_of_different_draws(parts, is_checked=not objective.random[1])
+    elif objective.random.in_train:
+        warn_of_different_draws(parts, is_checked=not objective.random.in_eval)
 
 
 def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
@@ -60,7 +60,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
         return f"the loss reads more than outputs and targets{remedy}"
     if _smooths_zero_weight_targets(objective):
         return f"label_smoothing gives a loss to targets whose class has the weight 0{remedy}"
-    if objective.random[1]:
+    if objective.random.in_eval:
         return ""
     if not objective.rowwise:
         return f"an output depends on the other examples, as with BatchNorm{remedy}"
@@ -84,7 +84,7 @@ def _smooths_zero_weight_targets(objective: Objective) -> bool:
 @torch.no_grad()
 def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> bool:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
-    model = copy_modules(objective.evaluated) if objective.random[0] else objective.model
+    model = copy_modules(objective.evaluated) if objective.random.in_train else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
     at = x + PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     whole, in_parts = (

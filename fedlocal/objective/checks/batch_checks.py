@@ -34,10 +34,13 @@ from fedlocal.objective.network.model import set_train_mode
 from fedlocal.objective.network.writes import Writes
 from fedlocal.objective.objective import Loss, Objective
 from fedlocal.objective.options import Buffers
+from fedlocal.objective.randomness.random_source import Randomness
 from fedlocal.utils.arrays import IntArray
 
 # Eager steps with seeded generators are right whatever a model draws.
-_UNKNOWN_TRAITS = Traits((), (True, True), "forward")
+_UNKNOWN_TRAITS = Traits(
+    changed=(), random=Randomness(in_train=True, in_eval=True), unkeyed="forward"
+)
 
 
 def inspect_training(
@@ -123,7 +126,10 @@ def _find_traits(dry_run: DryRun, size: int) -> Traits:
             raise ValueError(str(error)) from None
     return Traits(
         changed=tuple(dict.fromkeys(name for one in found for name in one.changed)),
-        random=(any(one.random[0] for one in found), any(one.random[1] for one in found)),
+        random=Randomness(
+            in_train=any(one.random.in_train for one in found),
+            in_eval=any(one.random.in_eval for one in found),
+        ),
         unkeyed=next((one.unkeyed for one in found if one.unkeyed), ""),
     )
 
@@ -178,7 +184,10 @@ def inspect_context_loss(
             sizes.least,
             fallback=_UNKNOWN_TRAITS,
         )
-    random = objective.random[0] or traits.random[0], objective.random[1]
+    random = Randomness(
+        in_train=objective.random.in_train or traits.random.in_train,
+        in_eval=objective.random.in_eval,
+    )
     unkeyed = objective.unkeyed or traits.unkeyed
     return replace(objective, random=random, unkeyed=unkeyed)
 

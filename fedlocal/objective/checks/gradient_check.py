@@ -43,7 +43,7 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
         rows: Examples, [B].
     """
     objective = replace(objective, precision="full", l2=0.0)
-    key = torch.tensor(KEY, device=x.device) if objective.random[0] else ()
+    key = torch.tensor(KEY, device=x.device) if objective.random.in_train else ()
     for move in PERTURBATIONS:
         generator = torch.Generator().manual_seed(KEY)
         at = draw_noise(x, generator).mul_(move).add_(x)

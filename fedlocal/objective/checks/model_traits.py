@@ -32,6 +32,7 @@ from fedlocal.objective.network.upcasting import list_computing_dtypes
 from fedlocal.objective.network.writes import are_identical
 from fedlocal.objective.precision import comparable
 from fedlocal.objective.randomness.random_ops import is_keyed
+from fedlocal.objective.randomness.random_source import Randomness
 from fedlocal.objective.randomness.seeded_random import DrawingOperations, seed_generators
 from fedlocal.objective.widening import call_widened
 from fedlocal.utils.determinism import use_cudnn_mode
@@ -46,13 +47,13 @@ class Traits(NamedTuple):
 
     Attributes:
         changed: Names of the buffers that `forward` changes in train mode.
-        random: Whether the model or the loss draws random numbers: (in train mode, in eval mode).
+        random: Whether the model or the loss draws random numbers, in train and in eval mode.
         unkeyed: Name of a random function that they call and that has no keyed implementation in
             `random_ops.py`; "" if there is none.
     """
 
     changed: tuple[str, ...]
-    random: tuple[bool, bool]
+    random: Randomness
     unkeyed: str
 
 
@@ -134,7 +135,7 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     del before  # as large as the model
     if dry_run.task is not None:
         # Other batches may take other branches, and eager steps can draw as a plain loop does.
-        return Traits(changed, (True, True), "forward")
+        return Traits(changed, Randomness(in_train=True, in_eval=True), unkeyed="forward")
     second = _try_evaluation(replace(dry_run, model=deep_copy(model).eval()))
     with (
         torch.no_grad(),
@@ -143,8 +144,8 @@ def _detect_traits(dry_run: DryRun) -> Traits:
         call_widened(loss, second.output.detach().clone(), dry_run.targets.clone())
     others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
     others += ["the backward pass"] if later.found else []
-    random = bool(first.drawn) or later.found, bool(second.drawn)
-    return Traits(changed, random, next(iter(others), ""))
+    random = Randomness(in_train=bool(first.drawn) or later.found, in_eval=bool(second.drawn))
+    return Traits(changed, random, unkeyed=next(iter(others), ""))
 
 
 def _try_evaluation(dry_run: DryRun) -> Trial:

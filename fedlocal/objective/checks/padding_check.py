@@ -118,7 +118,7 @@ def padding_is_exact(
     batch = Batch(
         torch.from_numpy(rows).to(x.device),
         torch.arange(width, device=x.device) < real,
-        key=torch.tensor(KEY, device=x.device) if objective.random[0] else (),
+        key=torch.tensor(KEY, device=x.device) if objective.random.in_train else (),
     )
     # A smaller batch would prove nothing about a model that reads the size of its batch.
     return run_check(

@@ -147,7 +147,7 @@ def _is_stateless(objective: Objective, x: Tensor, own: LocalParts, inputs: Tens
 
     If the check fails to run, the model is treated as stateful: copying it costs only time.
     """
-    key = torch.tensor(KEY, device=x.device) if objective.random[1] else ()
+    key = torch.tensor(KEY, device=x.device) if objective.random.in_eval else ()
     x, own = tree_map(torch.clone, (x, own))
     used = replace(objective, evaluated=copy_modules(objective.evaluated))
     generator = torch.Generator().manual_seed(KEY)

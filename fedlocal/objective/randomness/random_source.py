@@ -1,6 +1,7 @@
 """Choose between keyed random functions and torch's seeded generators."""
 
 from contextlib import AbstractContextManager, nullcontext
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -8,6 +9,18 @@ from fedlocal.objective.randomness.keyed_random import Keyed
 from fedlocal.objective.randomness.seeded_random import seed_generators
 from fedlocal.objective.steps.trimming import Trimming
 from fedlocal.vectors.trees import Tree, is_absent
+
+
+class Randomness(NamedTuple):
+    """The modes in which a model or its loss draws random numbers.
+
+    Attributes:
+        in_train: Whether random numbers are drawn in train mode, as by dropout.
+        in_eval: Whether random numbers are drawn in eval mode.
+    """
+
+    in_train: bool
+    in_eval: bool
 
 
 def select_random_source(
@@ -19,8 +32,9 @@ def select_random_source(
         key: int64, []; with (), the context manager does nothing.
         inputs: The model's inputs, if they may be trimmed. Trimmed inputs get the random numbers
             of the untrimmed batch.
-        unkeyed: See `Objective.unkeyed`.
-        trimming: See `Objective.trimming`.
+        unkeyed: Name of a random function in use that has no keyed implementation, or "". If it is
+            set, torch's generators are seeded from the key instead.
+        trimming: Lengths to which padded sequences are trimmed; None for no trimming.
     """
     if is_absent(key):
         return nullcontext()
