@@ -30,6 +30,7 @@ from fedlocal.utils.arrays import IntArray
 from fedlocal.utils.checks import check_number
 from fedlocal.utils.stable_repr import stable_repr
 
+# Regions that `ResizedCrop` draws for an image before it keeps the whole image.
 _TRIES = 10
 
 
@@ -163,7 +164,8 @@ class CropFlip(Augment, MovesTargets):
         if (mode := _LATER.read(self, "padding_mode")) not in ("constant", "reflect"):
             raise ValueError(f"augment.padding_mode must be constant or reflect, got {mode!r}")
         for key, most in (("rotation", 180), ("crop_probability", 1)):
-            check_number(f"augment.{key}", value := _LATER.read(self, key))
+            value = _LATER.read(self, key)
+            check_number(f"augment.{key}", value)
             if not 0 <= value <= most:
                 raise ValueError(f"augment.{key} must be in [0, {most}], got {value}")
         if _LATER.is_taken(type(self), "fill"):
@@ -278,9 +280,8 @@ class ResizedCrop(Augment, MovesTargets):
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
         top, left, tall, wide, mirrored = draws.unbind(-1)
         height, width = x.shape[-2:]
-        upper, lower, down = _find_lerp_indices(
-            top, tall, torch.arange(height, device=x.device), height, x
-        )
+        rows = torch.arange(height, device=x.device)
+        upper, lower, down = _find_lerp_indices(top, tall, rows, height, x)
         stretched = torch.lerp(take_rows(x, upper), take_rows(x, lower), down[:, None, :, None])
         first, second, across = _find_lerp_indices(left, wide, _order(width, mirrored), width, x)
         return torch.lerp(
@@ -325,7 +326,8 @@ def _find_lerp_indices(
     All are [B, size]. Pixel centers coincide; no pixel outside the crop is used.
     """
     # Padded examples have a length of 0.
-    start, last = start.unsqueeze(1), (start + length - 1).clamp(min=0).unsqueeze(1)
+    last = (start + length - 1).clamp(min=0).unsqueeze(1)
+    start = start.unsqueeze(1)
     place = (target + 0.5).to(like.dtype) * length.unsqueeze(1) / size - 0.5
     place = torch.minimum(torch.clamp(place, min=0) + start, last)
     first = place.floor().long()

@@ -197,7 +197,7 @@ def objective_of(
         compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(few)))
         output = retry_smaller(compute, len(few), sizes.least)
         if placed is None or (placed is cross_entropy and y.dim() > 2):
-            placed = (choose_loss if placed is None else fit_class_axis)(output, y)
+            placed = choose_loss(output, y) if placed is None else fit_class_axis(output, y)
             y = y[:, None] if placed is squared_error and y.dim() == 1 else y
     criterion: Loss = without_context(placed)
     warn_of_unannotated_context(placed)

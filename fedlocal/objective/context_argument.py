@@ -17,8 +17,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Attribute of a loss whose argument `context` always gets the `LossContext`, as before fedlocal
-# 0.4.
+# Attribute of a loss whose argument `context` always gets the `LossContext`, even if optional.
 BY_NAME = "_context_by_name_"
 BY_PLACE = Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 

@@ -39,9 +39,9 @@ def detect_dense_targets(
             " bases",
         )
     else:
-        return DenseTargets(
-            _are_masks(y), None if y.is_floating_point() else _find_ignore_index(loss)
-        )
+        are_masks = _are_masks(y)
+        ignored = None if y.is_floating_point() else _find_ignore_index(loss)
+        return DenseTargets(are_masks, ignored)
     return None
 
 

@@ -194,9 +194,12 @@ class BalancedAccuracy(Metric):
 
     def of(self, evaluated: Evaluated) -> float:
         if (labels := evaluated.each_label()) is not None:
-            return float(
-                np.mean([_compute_balanced_accuracy(*pair) for *pair, _ in labels if len(pair[0])])
-            )
+            accuracies = [
+                _compute_balanced_accuracy(true, predicted)
+                for true, predicted, _ in labels
+                if len(true)
+            ]
+            return float(np.mean(accuracies))
         return _compute_balanced_accuracy(*evaluated.classes())
 
 

@@ -56,15 +56,12 @@ class _Widening(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        kwargs, name = kwargs or {}, getattr(func, "__name__", "")
+        kwargs = kwargs or {}
+        name = getattr(func, "__name__", "")
         dtypes = (one.dtype for one in (*args, *kwargs.values()) if isinstance(one, Tensor))
         is_in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
-        if (
-            is_in_place
-            or "out" in kwargs
-            or name in ("to", "type_as")
-            or torch.float32 not in dtypes
-        ):
+        is_cast = name in ("to", "type_as")
+        if is_in_place or "out" in kwargs or is_cast or torch.float32 not in dtypes:
             return func(*args, **kwargs)
         return func(
             *map(widen_to_float32, args),

@@ -69,11 +69,8 @@ class ConversionLog(TorchFunctionMode):
     ) -> Any:
         if getattr(func, "__name__", "") in _CONVERSIONS:
             frame: Any = inspect.currentframe()
-            while frame.f_code.co_name in (
-                "__torch_function__",
-                "handle_torch_function",
-                func.__name__,
-            ):
+            dispatchers = ("__torch_function__", "handle_torch_function", func.__name__)
+            while frame.f_code.co_name in dispatchers:
                 frame = frame.f_back
             self.found |= not is_library(frame.f_globals.get("__name__", ""))
         return func(*args, **(kwargs or {}))
@@ -90,11 +87,9 @@ def _list_written(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if updates_statistics(operation, args):
         return args[3:5]
     is_in_place = "_." in operation.__name__ and writes(operation)
-    return (
-        args[0]
-        if is_in_place and torch.Tag.inplace_view not in operation.tags
-        else kwargs.get("out")
-    )
+    if is_in_place and torch.Tag.inplace_view not in operation.tags:
+        return args[0]
+    return kwargs.get("out")
 
 
 def list_storages(value: Any) -> list[Any]:

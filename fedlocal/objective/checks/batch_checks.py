@@ -56,11 +56,10 @@ def inspect_training(
     """Return the model's traits and writes, and the names of its modules that stay in eval mode."""
     here = clients.present
     widths = clients.widths(batch_size)[here]
-    rows = (
-        select_first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
-        if len(here)
-        else np.zeros(NUM_TRIAL_EXAMPLES, int)
-    )
+    if len(here):
+        rows = select_first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
+    else:
+        rows = np.zeros(NUM_TRIAL_EXAMPLES, int)
     tried = pool(rows[: sizes.covered])
     dry_run = DryRun(model, loss, *(tried if len(here) else draw_stand_ins(*tried)), task)
     still = ()

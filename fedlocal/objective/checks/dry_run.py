@@ -108,7 +108,9 @@ class DryRun:
         forward = self.task and self.task.forward
         with explain_failure(f"the model fails on {about}", self._advice, forward):
             output, targets = call_model(self.task, self.model, batch)
-        return output if self.task else self._check_output(output), targets
+        if not self.task:
+            output = self._check_output(output)
+        return output, targets
 
     def _check_output(self, output: Any) -> Tensor:
         if not isinstance(output, Tensor):
@@ -147,10 +149,9 @@ class DryRun:
                 return f"; tokens are {low} to {high} here: give the embedding more entries"
             if "no padding token" in reason:
                 return "; set model.config.pad_token_id to the token that pads your texts"
-            is_of_type = re.search("long|float|double|dtype|int64", reason, re.IGNORECASE)
-            return (
-                "; if the model takes numbers and not tokens, pass x.float()" if is_of_type else ""
-            )
+            if re.search("long|float|double|dtype|int64", reason, re.IGNORECASE):
+                return "; if the model takes numbers and not tokens, pass x.float()"
+            return ""
         channels = CHANNELS.search(reason)
         if channels and self.inputs.dim() == 4 and self.inputs.shape[-1] == int(channels[1]):
             return "; if the channels are the last dimension, pass x.permute(0, 3, 1, 2)"

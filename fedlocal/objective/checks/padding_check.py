@@ -109,7 +109,8 @@ def padding_is_exact(
     if adds_ignored or not is_mean_over_examples(objective.loss, objective.y):
         return False
     held = np.arange(len(objective.x)) if examples is None else examples
-    real, width = min(widths), max(widths)
+    real = min(widths)
+    width = max(widths)
     if real == width:
         # No mini-batch is padded, but the chunks of a full gradient may be.
         real = max(1, width // 2)

@@ -26,7 +26,9 @@ WIDTHS = (1, SMALL_BATCH, 128)
 MAX_BYTES = 16 << 20
 MAX_OUTPUT_BYTES = 256 << 20
 KEY = 20_261_129
+# Completes the warning "skipped the check ..." of `run_check`.
 ROWWISE_SUBJECT = "that an output does not depend on the rest of its batch; this is assumed"
+# Attribute of a run's training model that holds the result of `is_separable`.
 _ATTRIBUTE = "_fedlocal_separable"
 
 
@@ -45,7 +47,10 @@ def is_rowwise(
     _perturb_parameters(model)
     few = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
-    call, widths = (model, widths) if call is None else (call, [SMALL_BATCH])
+    if call is None:
+        call = model
+    else:
+        widths = [SMALL_BATCH]
     try:
         halves = few.split(max(1, len(few) // 2))
         apart = torch.cat([call(part.clone()) for part in halves])

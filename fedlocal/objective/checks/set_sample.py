@@ -36,9 +36,10 @@ class SetSample(NamedTuple):
 
     Attributes:
         output: The output on the first batch.
-        first: The targets of that batch.
-        targets: Those of the whole set if `has_labels`, otherwise those of a few batches.
-        tokens: The first input of that batch, if it is a tensor.
+        first: The targets of the first batch.
+        targets: The targets of the whole dataset if `has_labels`, otherwise of a few batches.
+        has_labels: Whether the loss gets the targets that the dataset lists, unchanged.
+        tokens: The first input of the first batch, or its `input_ids` if it is a mapping.
     """
 
     output: Tensor
@@ -67,7 +68,8 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
     batches = _select_batches(task, source, size)
     for rows in (one[part] for one in batches for part in cover_examples(len(one), limit)):
         dry_run = DryRun(model, cross_entropy, source.x[rows], source.y[rows], task)
-        tokens = _find_tokens(batch := source.read(rows))
+        batch = source.read(rows)
+        tokens = _find_tokens(batch)
         try:
             output, targets = dry_run.call(batch)
         except ValueError as error:

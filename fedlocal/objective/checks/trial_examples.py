@@ -33,8 +33,9 @@ class TrialSizes(NamedTuple):
     Attributes:
         forward: Batch size of a trial without gradients.
         gradient: Batch size of a trial with gradients.
-        covered: Examples that the batches of a trial with gradients hold together.
-        least: Smallest batch of a retry. A model may refuse one example if its run has more.
+        covered: Total number of examples in all batches of a trial with gradients.
+        least: Smallest batch size to retry with when out of memory. It is 2 unless the run itself
+            uses single examples, which a model may refuse.
     """
 
     forward: int

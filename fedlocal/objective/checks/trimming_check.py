@@ -115,9 +115,8 @@ def _copy_with_noise(model: nn.Module) -> nn.Module:
     generator = torch.Generator().manual_seed(KEY)
     for parameter in model.parameters():
         if parameter.requires_grad:
-            parameter += _PERTURBATION * torch.randn(parameter.shape, generator=generator).to(
-                parameter
-            )
+            shape = parameter.shape
+            parameter += _PERTURBATION * torch.randn(shape, generator=generator).to(parameter)
     return model
 
 
@@ -130,7 +129,8 @@ def _draw_tokens(model: nn.Module, like: Tensor) -> Tensor:
     layers = sorted(_list_embeddings(model), key=lambda layer: layer.num_embeddings)
     count = max(2, layers[0].num_embeddings) if layers else 2
     tokens = torch.randint(count, (2, like.shape[1]), generator=torch.Generator().manual_seed(KEY))
-    tokens[0, -1], tokens[1, -1] = 0, (layers[-1].padding_idx or 0) if layers else 0
+    tokens[0, -1] = 0
+    tokens[1, -1] = (layers[-1].padding_idx or 0) if layers else 0
     return tokens.to(like.device, like.dtype)
 
 
@@ -179,7 +179,8 @@ def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
 def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
     """Compute the output with the random numbers of sequences of `context` tokens."""
     key = torch.tensor(KEY, device=inputs.device)
-    with seed_generators(key), Keyed(key, None if context is None else (inputs.shape[1], context)):
+    lengths = None if context is None else (inputs.shape[1], context)
+    with seed_generators(key), Keyed(key, lengths):
         return model(inputs.clone())
 
 

@@ -73,7 +73,8 @@ def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> 
     judged = list_assigned(initial, read_attributes(trial.model))
     is_conditional = bool(attributes) or trial.conversions.found
     size = sum(one.numel() for one in trial.model.parameters())
-    for call in range(min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0):
+    extra_calls = min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0
+    for call in range(extra_calls):
         if len(trial.list_buffers()) < num_buffers:
             trial.call(KEY + call)
     buffers = trial.list_buffers()
@@ -97,6 +98,8 @@ class _WriteTrial:
     """Calls a model and collects its writes.
 
     Attributes:
+        model: The model, which the calls may change.
+        conversions: Detects whether the model reads tensor values in Python.
         written: Names of the parameters and buffers that were assigned or changed in place.
         assigned: Subset of `written` whose storage was replaced.
         in_backward: Subset of `written` that a backward pass wrote to.
@@ -163,7 +166,8 @@ class _WriteTrial:
         log = self._log
         state = _list_changes(first, second)
         for path, (storage, value) in held.items():
-            is_same = isinstance(now := second.get(path), Tensor) and are_identical(now, value)
+            now = second.get(path)
+            is_same = isinstance(now, Tensor) and are_identical(now, value)
             if storage in log.read and (storage in log.varying or not is_same):
                 state.append(path)
         numbers = [one for one in _list_changes(initial, first) if isinstance(first[one], float)]

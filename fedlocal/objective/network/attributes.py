@@ -91,8 +91,10 @@ def _refill_container(holder: Any, items: list[Any]) -> None:
     holder.clear()
     if isinstance(holder, dict):
         holder.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
+    elif isinstance(holder, set):
+        holder.update(items)
     else:
-        (holder.update if isinstance(holder, set) else holder.extend)(items)
+        holder.extend(items)
 
 
 def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:

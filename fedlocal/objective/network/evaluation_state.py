@@ -115,7 +115,8 @@ def _evaluate_copy(objective: Objective, x: Tensor, own: LocalParts, *arguments:
     if _overrides_train(model):
         # The model has the tensors only during its call, and its `eval()` may write to them.
         x, own = tree_map(torch.clone, (x, own))
-        (modes := ExitStack()).enter_context(training_mode(model))
+        modes = ExitStack()
+        modes.enter_context(training_mode(model))
         model.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
     return Objective.output(replace(objective, evaluated=model), x, own, *arguments)
 

@@ -25,7 +25,7 @@ class Task:
     """The call of a model on a batch, with the findings of a trial before the first round.
 
     Attributes:
-        forward: The user's function; None takes a batch as (inputs..., targets).
+        forward: The user's `forward(model, batch)`; None takes a batch as (inputs..., targets).
         output: The output on one example, [1, ...], or a scalar loss; None without a trial.
         targets: The targets of all training examples if `has_labels`, otherwise of a few.
         has_labels: Whether the loss gets the targets that the training set lists.

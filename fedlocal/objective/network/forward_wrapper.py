@@ -43,8 +43,10 @@ class ForwardWrapper(ABC):
     def install(self, innermost: bool = False) -> None:
         """Wrap the module's `forward`, as the outermost wrapper unless `innermost` is set."""
         outer = [*_list_wrappers(self.module)] if innermost else []
-        holder, key = (vars(outer[-1]), "inner") if outer else (vars(self.module), "forward")
-        self.inner, holder[key] = holder.get(key), self
+        holder = vars(outer[-1] if outer else self.module)
+        key = "inner" if outer else "forward"
+        self.inner = holder.get(key)
+        holder[key] = self
 
     @classmethod
     def find(cls, module: nn.Module) -> Self | None:

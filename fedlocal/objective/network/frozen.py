@@ -52,8 +52,9 @@ def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
         p.data_ptr() for p in original.parameters() if _can_share(p) and not is_quantized(p)
     }
     shared = [one for one in find_frozen(model).values() if one.data_ptr() in addresses]
-    for parameter in shared if can_copy(shared) else ():
-        parameter.data = parameter.data.clone()
+    if can_copy(shared):
+        for parameter in shared:
+            parameter.data = parameter.data.clone()
 
 
 def can_copy(parameters: Collection[Tensor]) -> bool:
@@ -62,9 +63,8 @@ def can_copy(parameters: Collection[Tensor]) -> bool:
     device = next((p.device for p in parameters), None)
     if device is None:
         return True
-    return 2 * nbytes <= (
-        free_memory() if device.type == "cpu" else get_gpu_memory_budget(device) - nbytes
-    )
+    available = free_memory() if device.type == "cpu" else get_gpu_memory_budget(device) - nbytes
+    return 2 * nbytes <= available
 
 
 def _can_share(parameter: nn.Parameter) -> bool:

@@ -82,8 +82,10 @@ def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
         if any(one.dtype == storage and not one.requires_grad for one in module.parameters()):
             if (wrapper := UpcastingForward.find(module)) is None:
                 # A layer that is recomputed in the backward pass must convert them again.
-                (wrapper := UpcastingForward(module, storage)).install(innermost=True)
-            wrapper.storage, wrapper.dtype = storage, dtype
+                wrapper = UpcastingForward(module, storage)
+                wrapper.install(innermost=True)
+            wrapper.storage = storage
+            wrapper.dtype = dtype
 
 
 def list_upcast_parameters(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:

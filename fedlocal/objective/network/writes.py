@@ -91,8 +91,9 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
     }
     yield
     now = tensors.now()
-    for name in (name for name in sums if sum_bits(now[name].detach()) != sums[name]):
-        raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
+    for name, checksum in sums.items():
+        if sum_bits(now[name].detach()) != checksum:
+            raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
     for name, before in buffers.items():
         after = now.get(name, before)
         if not is_resized(before, after) and not are_identical(after, before):
@@ -135,10 +136,9 @@ def strip_subscripts(path: str) -> str:
 def warn_of_attribute(path: str) -> None:
     """Warn that the model keeps state in a Python attribute."""
     warn(
-        f"forward changes the attribute {strip_subscripts(path)},"
-        " so clients train eagerly and one at a"
-        " time. All clients of a process share this value, and evaluations, checkpoints and the"
-        " returned model do not get it; if results depend on it, keep it in a tensor that"
+        f"forward changes the attribute {strip_subscripts(path)}, so clients train eagerly and one"
+        " at a time. All clients of a process share this value, and evaluations, checkpoints and"
+        " the returned model do not get it; if results depend on it, keep it in a tensor that"
         " __init__ passes to register_buffer",
         stacklevel=2,
     )

@@ -52,9 +52,8 @@ def _alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inp
 
 
 def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
-    return _apply_alpha_dropout(
-        k, input, p, training, inplace, _get_channel_mask_shape(input, input.dim())
-    )
+    shape = _get_channel_mask_shape(input, input.dim())
+    return _apply_alpha_dropout(k, input, p, training, inplace, shape)
 
 
 def _apply_alpha_dropout(
@@ -150,9 +149,8 @@ def _randint(k: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = No
 
 
 def _bernoulli(k: Stream, input: Tensor, p: float | None = None) -> Tensor:
-    return (k.uniform(tuple(input.shape), torch.float32) < (input if p is None else p)).to(
-        input.dtype
-    )
+    probability = input if p is None else p
+    return (k.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
 
 
 def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -183,9 +181,9 @@ def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
     return lambda k, *args, **kwargs: k.zeros_per_client(function(*args, **kwargs))
 
 
-T = torch.Tensor
 # Functions of torch, written in Python, that draw random numbers inside.
 COMPOSED = {F.multi_head_attention_forward, F.gumbel_softmax}
+# The keyed replacement of each function; it takes a `Stream` before the original arguments.
 DRAWS: dict[Any, Callable[..., Any]] = {
     F.dropout: _dropout,
     torch.dropout: _dropout,
@@ -201,15 +199,15 @@ DRAWS: dict[Any, Callable[..., Any]] = {
     torch.randn_like: _randn_like,
     torch.randint: _randint,
     torch.bernoulli: _bernoulli,
-    T.bernoulli: _bernoulli,
-    T.bernoulli_: _make_fill_method(lambda u, k, t, p=0.5: u() < p),
-    T.uniform_: _make_fill_method(_uniform_),
-    T.normal_: _make_fill_method(
-        lambda u, k, t, mean=0.0, std=1.0: k.normal(t.shape, t.dtype) * std + mean
+    Tensor.bernoulli: _bernoulli,
+    Tensor.bernoulli_: _make_fill_method(lambda draw_uniform, stream, t, p=0.5: draw_uniform() < p),
+    Tensor.uniform_: _make_fill_method(_uniform_),
+    Tensor.normal_: _make_fill_method(
+        lambda _, stream, t, mean=0.0, std=1.0: stream.normal(t.shape, t.dtype) * std + mean
     ),
-    T.exponential_: _make_fill_method(_exponential_),
+    Tensor.exponential_: _make_fill_method(_exponential_),
     torch.empty: _make_per_client_factory(torch.empty),
-    T.new_empty: _make_per_client_factory(T.new_empty),
+    Tensor.new_empty: _make_per_client_factory(Tensor.new_empty),
 }
 
 

@@ -5,6 +5,7 @@ import math
 import torch
 from torch import Tensor
 
+# The increment of splitmix64, 2^64 divided by the golden ratio, as a signed int64.
 GOLDEN = 0x9E3779B97F4A7C15 - (1 << 64)
 Shape = tuple[int, ...]
 
@@ -46,10 +47,9 @@ class Stream:
 
     def normal(self, shape: Shape, dtype: torch.dtype) -> Tensor:
         """Draw standard normals, [*shape], by the transform of Box and Muller."""
-        radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, choose_sampling_dtype(dtype))))
-        return (
-            radius * torch.cos(2 * math.pi * self.uniform(shape, choose_sampling_dtype(dtype)))
-        ).to(dtype)
+        sampling_dtype = choose_sampling_dtype(dtype)
+        radius = torch.sqrt(-2 * torch.log1p(-self.uniform(shape, sampling_dtype)))
+        return (radius * torch.cos(2 * math.pi * self.uniform(shape, sampling_dtype))).to(dtype)
 
     def kept(self, like: Tensor, p: float, shape: Shape) -> Tensor:
         """Draw a mask that is 0 with probability p and else 1, [*shape], in the dtype of `like`."""

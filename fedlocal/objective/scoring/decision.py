@@ -16,12 +16,12 @@ class Decision:
     """The stated and the inferred meaning of outputs and targets.
 
     Attributes:
-        scoring: The meaning. Without a task there is neither an accuracy nor an R².
+        scoring: Task, output kind and ignored target. Without a task there is no accuracy or R².
         axis: The output's class axis; None if each target has one output.
         lowest: The smallest label: -1 for binary labels -1 and 1, and otherwise 0.
         is_one_hot: Whether the targets have the class axis too.
         conflicts: A warning for each observation that contradicts the decision.
-        is_open: Whether no output was available, so that `scoring` is only the user's statement.
+        is_open: Whether no output was available, so `scoring` holds only the user's settings.
         corrects_0_7: Whether versions up to 0.7 read such outputs and targets differently.
     """
 
@@ -59,6 +59,7 @@ class Decision:
         return "scoring: no task, so neither accuracy nor R2"
 
 
+# The decision of a run that has seen no output of its model; each evaluation infers the scoring.
 OPEN = Decision(is_open=True)
 
 

@@ -28,9 +28,8 @@ def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
         is_usual = rule.axis == usual and remove_axis(output, usual) == targets
         return are_floats or not is_usual or rule.threshold > 0
     has_columns = len(targets) == 2 and targets[1] > 1
-    if targets not in (output, output[:-1]) or has_columns != (
-        decision.scoring.task == "multilabel"
-    ):
+    is_multilabel = decision.scoring.task == "multilabel"
+    if targets not in (output, output[:-1]) or has_columns != is_multilabel:
         return True
     if are_floats and (
         ignored is not None or rule.lowest < 0 or not has_integer_values(evidence.values)

@@ -29,7 +29,7 @@ class Evidence:
         output: The model's output on the batch.
         targets: The targets of the batch.
         loss: The run's loss.
-        compute_moved: Returns the result of `compute_perturbed_outputs`; none without the model.
+        compute_moved: Returns the result of `compute_perturbed_outputs`; [] without the model.
         read_targets: Returns targets from all sets; most runs never need them.
     """
 

@@ -60,9 +60,9 @@ class LossProbe:
     def _copy_loss(self) -> Callable[..., Tensor]:
         """Return a copy of the loss, which may keep statistics of the batches that it gets."""
         with suppress(Exception):
-            return (
-                deep_copy(self._loss) if isinstance(self._loss, nn.Module) else deepcopy(self._loss)
-            )
+            if isinstance(self._loss, nn.Module):
+                return deep_copy(self._loss)
+            return deepcopy(self._loss)
         return self._loss
 
     def compute_mixed(self, scores: tuple[float, float], labels: tuple[float, float]) -> float:

@@ -62,5 +62,7 @@ class MetricCounts:
         if isinstance(metric, TopK):
             check_top_k(metric.k, len(right))
             return self._in_top[metric.k] / int(right.sum())
-        hits, total = (2 * both, right + predicted) if type(metric) is MacroF1 else (both, right)
+        is_f1 = type(metric) is MacroF1
+        hits = 2 * both if is_f1 else both
+        total = right + predicted if is_f1 else right
         return float(np.mean(hits[total > 0] / total[total > 0]))

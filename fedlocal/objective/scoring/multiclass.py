@@ -37,9 +37,8 @@ def infer_from_labels(stated: Scoring, evidence: Evidence, axes: list[int]) -> D
         return _decline_scoring(stated, evidence)
     axis = rewarded or axes[0]
     ignored = _find_ignored_targets(evidence, axis)
-    decision = _build_decision(
-        stated, evidence, axis, _choose_ignore_index(evidence, axis, ignored, declared)
-    )
+    ignore_index = _choose_ignore_index(evidence, axis, ignored, declared)
+    decision = _build_decision(stated, evidence, axis, ignore_index)
     if rewarded is None and stated.task is None:
         return decision.add_conflict(
             "the largest output counts as the predicted class, but the loss does not ask for the"

@@ -176,7 +176,8 @@ class BatchLoss:
         if lowered or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
             autocast = torch.autocast(device, torch.bfloat16, enabled=lowered, cache_enabled=False)
-        with layers_of(self.model) if observed else nullcontext({}) as layers, autocast:
+        recording = layers_of(self.model) if observed else nullcontext({})
+        with recording as layers, autocast:
             output, targets = call_model(self.task, self.model, batch)
         return ForwardPass(output.to(x.dtype) if lowered else output, layers), targets
 

@@ -74,9 +74,8 @@ class BatchReader:
     def _read_inputs(self, batch: Batch) -> Tensor:
         if not isinstance(self.x, StreamedInputs):
             return self.x[batch.indices]
-        return self.x.read_batch(
-            batch.indices, None if is_absent(batch.draws) else batch.draws[:, -1]
-        )
+        seeds = None if is_absent(batch.draws) else batch.draws[:, -1]
+        return self.x.read_batch(batch.indices, seeds)
 
     def _read_targets(self, batch: Batch) -> Tensor:
         if (
@@ -99,7 +98,9 @@ class BatchReader:
         """Prepare examples that are already in memory for gradient accumulation."""
         counts = self._count_per_example(targets, mask)
         return Divisible(
-            len(inputs), lambda rows: (inputs[rows], targets[rows]), lambda rows: counts[rows].sum()
+            size=len(inputs),
+            read=lambda rows: (inputs[rows], targets[rows]),
+            weight=lambda rows: counts[rows].sum(),
         )
 
     def divide_lazily(self, batch: Batch) -> Divisible:
@@ -121,9 +122,8 @@ class BatchReader:
     def _count_in_blocks(self, batch: Batch, rows: slice) -> Tensor:
         """Return `count_targets` of some rows of a batch, whose targets are read in blocks."""
         blocks = iterate_token_blocks(batch, rows, self.y.shape[1])
-        return reduce(
-            torch.add, (self._count_per_example(self.y[ids], real).sum() for ids, real in blocks)
-        )
+        counts = (self._count_per_example(self.y[ids], mask).sum() for ids, mask in blocks)
+        return reduce(torch.add, counts)
 
     def _count_per_example(self, targets: Tensor, mask: Tree) -> Tensor:
         """Return the share of each example in `count_targets`, [B]."""

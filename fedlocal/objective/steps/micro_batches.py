@@ -22,6 +22,7 @@ from fedlocal.utils.run_warnings import get_logger, log_once
 log = get_logger(__name__)
 
 REMEDY = "; remove accumulate, and lower batch_size to save memory"
+# Python scalars: a list of them is split like a tensor, and a single one is passed on unchanged.
 _PLAIN = str | bytes | int | float | None
 
 
@@ -34,7 +35,7 @@ def backward_in_micro_batches(
         compute_loss: Returns the mean loss of a micro-batch.
         batch: The collated batch.
         parts: Number of micro-batches; capped at the number of examples.
-        trained: The tensors, which must have no gradients yet.
+        trained: The trained tensors, which must have no gradients yet.
 
     Raises:
         HookError: The batch cannot be split, or no weights give the loss of the whole batch.
