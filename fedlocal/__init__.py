@@ -282,7 +282,9 @@ _load, __dir__ = lazy(__name__, HOMES)
 def __getattr__(name: str) -> Any:
     if name in RENAMED:
         return getattr(import_module(f"{__name__}.{HOMES[name]}"), RENAMED[name])
-    return import_module(f"{__name__}.{name}") if name in PACKAGES else _load(name)
+    if name in PACKAGES:
+        return import_module(f"{__name__}.{name}")
+    return _load(name)
 
 
 class _Package(ModuleType):

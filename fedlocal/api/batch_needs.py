@@ -31,7 +31,8 @@ def check_batch_needs(
         return
     attack = environment.attack
     needs = {f"attack={type(attack).__name__}": isinstance(attack, DataAttack)}
-    needs |= _list_pair_only_settings(method, data) if is_built_in else {}
+    if is_built_in:
+        needs |= _list_pair_only_settings(method, data)
     if given := [name for name, is_given in needs.items() if is_given]:
         cause = "forward reads its batches" if problem.forward else "its batches have another form"
         raise ValueError(
@@ -71,7 +72,7 @@ def _check_unequal_sizes(method: Algorithm) -> None:
         "an asynchronous method": strategy.timing is Timing.ASYNCHRONOUS,
         f"training on the server ({mixing})": Hooks(strategy).learns_from is not None,
     }
-    for setting in filter(needs.get, needs):
+    if setting := next(filter(needs.get, needs), None):
         raise ValueError(
             f"{setting} needs one batch size, got batch_size={method.batch_size}; give one number"
         )
@@ -96,16 +97,15 @@ def _check_loader_sampling(
     reads_all = strategy.reads_all_data or strategy.correction.needs_gradient_exchange
     setting = "privacy=example" if is_private else f"this method ({name})"
     for client, options in enumerate(clients.options):
-        if options is not None and options.weights is not None and (draws_itself or reads_all):
+        if options is None:
+            continue
+        if options.weights is not None and (draws_itself or reads_all):
             raise ValueError(
                 f"{setting} reads all examples with equal weights, and cannot follow the sampler of"
                 f" client {client}; give its DataLoader no sampler that weights or repeats examples"
             )
-        if (
-            options is not None
-            and options.batch_size != (get_client_size(batch_size, client) or len(clients.x))
-            and draws_itself
-        ):
+        run_batch_size = get_client_size(batch_size, client) or len(clients.x)
+        if options.batch_size != run_batch_size and draws_itself:
             raise ValueError(
                 f"{setting} needs one batch size, and the DataLoader of client {client} has"
                 f" {options.batch_size}; give all clients the same batch_size"

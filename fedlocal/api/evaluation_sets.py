@@ -48,14 +48,15 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
             name: Examples(one.x, one.y) for name, one in place_sources(data, built.shared).items()
         }
         client_test = held_out and HeldOut(*sets.get("client_test", sets["clients"]), held_out.rows)
-        return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, None)
+        return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, root=None)
     client_test = None if held_out is None else _place_client_test(held_out, pool, built)
     validation = _place_set(data.validation, pool, built, "validation")
     if isinstance(root, int):
         root, validation = split_root_dataset(root, validation, seed)
     else:
         root = _place_set(root, pool, built, "root")
-    return EvaluationSets(_place_set(data.test, pool, built, "test"), validation, client_test, root)
+    test = _place_set(data.test, pool, built, "test")
+    return EvaluationSets(test, validation, client_test, root)
 
 
 def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dict[str, Source]:
@@ -77,7 +78,8 @@ def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dic
                 like.dtype,
             )
         with explain_full_device(x.nbytes + y.nbytes):
-            x, y = place_like(x, like, f"{name}: x"), place_like(y, like, f"{name}: y")
+            x = place_like(x, like, f"{name}: x")
+            y = place_like(y, like, f"{name}: y")
         is_column = has_columns and name not in data.origin.lazy and y.is_floating_point()
         sources[name] = Source(x, y[:, None] if is_column and y.dim() == 1 else y, scale)
     return sources

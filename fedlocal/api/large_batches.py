@@ -98,8 +98,9 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
     measured = diagnostics is not None and not OF_GRADIENTS.isdisjoint(diagnostics.names)
     if not (strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measured):
         return ""
+    is_random_in_training, _ = sim.objective.random
     # The conditions under which `full_batch` makes a single part.
-    is_one_part = isinstance(sim.runtime, Loop) or sim.objective.random[0]
+    is_one_part = isinstance(sim.runtime, Loop) or is_random_in_training
     return "a full gradient" if has_large_chunks or is_one_part or not sim.pads else ""
 
 
@@ -109,8 +110,9 @@ def _find_split_obstacle(sim: Simulation) -> str:
         return "forward gets whole batches"
     if objective.accumulate > 1:
         return ""
+    _, is_random_in_eval = objective.random
     # A trial on a few windows cannot show that a custom loss is a mean: it may skip a rare token.
-    if not has_known_weights(objective.loss) or objective.random[1]:
+    if not has_known_weights(objective.loss) or is_random_in_eval:
         return (
             "if the loss is a mean over targets, set accumulate=2 to allow any number of"
             " micro-batches"

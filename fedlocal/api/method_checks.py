@@ -69,7 +69,8 @@ def check_method(method: Method) -> None:
             f"{name}.__init__ does not set {missing[0]}; take **settings, and call"
             " super().__init__(**settings)"
         )
-    for kind in type(method).__mro__[: type(method).__mro__.index(Method)]:
+    classes = type(method).__mro__
+    for kind in classes[: classes.index(Method)]:
         for key in {"lr", "period", "epochs"} & {*vars(kind)} - {*_list_fields(kind)}:
             if vars(kind)[key] != getattr(method, key):
                 warn(
@@ -85,10 +86,14 @@ def check_method(method: Method) -> None:
 
 
 def check_settings_apply(
-    method: Method, *groups: *tuple[Problem, Algorithm, Environment, Observation]
+    method: Method,
+    problem: Problem,
+    algorithm: Algorithm,
+    environment: Environment,
+    observation: Observation,
 ) -> None:
     """Raise one ValueError for all settings that the method's hooks would ignore."""
-    if keys := [*_list_given_settings(method, *groups)]:
+    if keys := [*_list_given_settings(method, problem, algorithm, environment, observation)]:
         others = "".join(f". Nor can {key}: {_REASONS[key]}" for key in keys[1:])
         raise ValueError(
             f"{keys[0]} cannot apply to the fedlocal.Method {type(method).__name__}:"

@@ -83,12 +83,15 @@ def prepare_method(
     check_settings_apply(method, problem, algorithm, environment, observation)
     if method.epochs is None:
         check_integer("period (H)", method.period, 1)
+
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
     first = create_model(parse_dtype(environment.dtype), 0)
     like = create_template_tensor(first, pick_device(environment.device))
     warn_of_unused_l2(first)
     warn_of_ignored_hooks(first, problem.forward, method)
-    data = open_data(problem, algorithm, observation, isinstance(environment.attack, DataAttack))
+
+    poisons_data = isinstance(environment.attack, DataAttack)
+    data = open_data(problem, algorithm, observation, needs_pairs=poisons_data)
     check_batch_needs(problem, algorithm, environment, data)
     clients = data.clients
     evaluate = data.evaluate
@@ -101,13 +104,24 @@ def prepare_method(
         for name in ("test", "validation")
         if name in sources
     }
+
     is_shared = isinstance(problem.model, nn.Module)
     has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
     if not has_hooks:
         warn_of_lost_eval_mode(first, lambda: create_model(like.dtype, 0).train())
-    task, loss = try_task(first, sources, data, problem, observation, has_hooks, is_method=True)
+    task, loss = try_task(
+        first,
+        sets=sources,
+        data=data,
+        problem=problem,
+        observation=observation,
+        has_hooks=has_hooks,
+        is_method=True,
+    )
     task = replace(task, micro_batches=algorithm.steps.accumulate)
     augment = algorithm.steps.augment
+    scoring_trial = ScoringTrial(model=first, loss=loss, task=task, sources=sources, data=data)
+
     sim = MethodSimulation(
         method=method,
         model=first if is_shared else None,
@@ -123,7 +137,9 @@ def prepare_method(
             augment=augment,
             dense=_check_augment(augment, source, loss),
         ),
-        train=_select_train_set(clients, protocol.attack, source, evaluate, seed),
+        train=_select_train_set(
+            clients, attack=protocol.attack, source=source, evaluate=evaluate, seed=seed
+        ),
         test=sets.get("test"),
         validation=sets.get("validation"),
         client_test=data.client_test,
@@ -146,7 +162,7 @@ def prepare_method(
         protocol=protocol,
         batch_order=algorithm.batch_order,
         link=create_link(protocol, first, like, seed),
-        decision=ScoringTrial(first, loss, task, sources, data).decide(observation.scoring),
+        decision=scoring_trial.decide(observation.scoring),
     )
     _check_accumulation(sim)
     sim.faults.share(len(clients))
@@ -225,9 +241,10 @@ def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets 
             f"augment={augment} needs batches (images, targets) of two tensors; transform other"
             " examples in their Dataset"
         )
-    augment.check(sample[0])
-    targets = sample[1] if isinstance(source.x, CollatedInputs) else source.y
-    return detect_dense_targets(augment, sample[0].shape[1:], targets, loss)
+    images, batch_targets = sample
+    augment.check(images)
+    targets = batch_targets if isinstance(source.x, CollatedInputs) else source.y
+    return detect_dense_targets(augment, images.shape[1:], targets, loss)
 
 
 def _select_train_set(

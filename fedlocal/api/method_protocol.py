@@ -48,12 +48,9 @@ def apply_components(
             f" buffers, got {inner!r:.80}; create another optimizer in a Method's train"
         )
     if isinstance(method, Strategy):
-        is_given = inner is not None or uplink is not None
-        return (
-            replace(algorithm, strategy=_replace_components(method, given, uplink))
-            if is_given
-            else algorithm
-        )
+        if inner is None and uplink is None:
+            return algorithm
+        return replace(algorithm, strategy=_replace_components(method, given, uplink))
     protocol = RunProtocol(uplink=uplink or Identity())
     if type(mean := algorithm.mixing) is WeightedMean and not overrides(method, "aggregate"):
         protocol = replace(protocol, weights=mean.weights)
@@ -104,9 +101,8 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
     if not isinstance(attack, DataAttack):
         return sim
     (x, y), rows = poison_examples(attack, sim.clients, source.x, source.y, sim.seed)
-    sim = replace(
-        sim, data=replace(sim.data, poison=Poison(attack, replace(source, x=x, y=y), rows))
-    )
+    poison = Poison(attack, replace(source, x=x, y=y), rows)
+    sim = replace(sim, data=replace(sim.data, poison=poison))
     test = sim.test and sim.test.source
     if test is None or (wanted := attack.wanted(source.x, test.x, test.y)) is None:
         return sim

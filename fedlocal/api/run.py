@@ -239,64 +239,78 @@ def simulate(
         users_callbacks = check_callbacks(callbacks)
         if on_round is not None:
             users_callbacks = [*users_callbacks, OnRound(on_round)]
-        options = ModelOptions(frozen, personal, buffers, l2, personal_steps)
+        options = ModelOptions(
+            frozen=frozen, personal=personal, buffers=buffers, l2=l2, personal_steps=personal_steps
+        )
         steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
         network = describe_network(model)
         saving = _configure_model_memory(model, frozen, frozen_dtype, gradient_checkpointing)
         algorithm = Algorithm(
-            strategy,
-            rounds,
-            batch_size,
-            participation,
-            seed,
-            steps,
-            mixing,
-            sampling,
+            strategy=strategy,
+            rounds=rounds,
+            batch_size=batch_size,
+            participation=participation,
+            seed=seed,
+            steps=steps,
+            mixing=mixing,
+            sampling=sampling,
             privacy=privacy,
             batch_order=batch_order,
             companion=companion,
             max_steps=max_steps,
         )
-        sim = prepare_any(
-            Problem(
-                saving,
-                clients,
-                loss,
-                test,
-                options,
-                validation,
-                client_test,
-                public=public,
-                stream=stream,
-                workers=workers,
-                copies_frozen=frozen_dtype is None,
-                forward=forward,
-            ),
-            apply_components(algorithm, inner, uplink),
-            Environment(
-                runtime,
-                device,
-                dtype,
-                clock,
-                faults,
-                deadline,
-                spill,
-                guard,
-                attack,
-                availability=availability,
-                extensions=extensions,
-            ),
-            Observation(evaluate, diagnostics, goal, metrics or {}, checkpoint, scoring),
+        problem = Problem(
+            model=saving,
+            clients=clients,
+            loss=loss,
+            test=test,
+            options=options,
+            validation=validation,
+            client_test=client_test,
+            public=public,
+            stream=stream,
+            workers=workers,
+            copies_frozen=frozen_dtype is None,
+            forward=forward,
         )
+        algorithm = apply_components(algorithm, inner, uplink)
+        environment = Environment(
+            runtime=runtime,
+            device=device,
+            dtype=dtype,
+            clock=clock,
+            faults=faults,
+            deadline=deadline,
+            spill=spill,
+            guard=guard,
+            attack=attack,
+            availability=availability,
+            extensions=extensions,
+        )
+        observation = Observation(
+            evaluate=evaluate,
+            diagnostics=diagnostics,
+            goal=goal,
+            metrics=metrics or {},
+            checkpoint=checkpoint,
+            scoring=scoring,
+        )
+        sim = prepare_any(problem, algorithm, environment, observation)
         if users_callbacks and isinstance(sim, Simulation):
             assert isinstance(model, nn.Module)
-            users_callbacks.append(
-                ChangeCheck(Changes(sim, model, sim.objective.loss if loss is None else loss))
-            )
+            watched_loss = sim.objective.loss if loss is None else loss
+            users_callbacks.append(ChangeCheck(Changes(sim, model, watched_loss)))
         if not isinstance(sim, Simulation) and sim.model is None:
             network = describe_network(sim.create_model(0))
             network.definitions.append(model)
-        return run_to_result(sim, users_callbacks, checkpoint, resume, progress, network)
+        return run_to_result(
+            sim,
+            callbacks=users_callbacks,
+            schedule=checkpoint,
+            resume=resume,
+            progress_bar=progress,
+            network=network,
+        )
 
 
 def _configure_model_memory(model: Any, *options: Any) -> Any:

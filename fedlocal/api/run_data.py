@@ -46,8 +46,13 @@ class RunData(NamedTuple):
     @property
     def sets(self) -> dict[str, Examples]:
         """The inputs and targets of the sets that the run has, by their fields' names."""
-        named = zip(self._fields, self[:4], strict=False)
-        return {name: Examples(one.x, one.y) for name, one in named if one is not None}
+        named = {
+            "clients": self.clients,
+            "client_test": self.client_test,
+            "validation": self.validation,
+            "test": self.test,
+        }
+        return {name: Examples(one.x, one.y) for name, one in named.items() if one is not None}
 
     @property
     def is_collated(self) -> bool:
@@ -76,8 +81,10 @@ def open_data(
     with opener.cleanup:
         pool = _open_clients(problem.clients, opener, opened)
         # For a `Method`, the seed determines these draws, so they do not count as redrawn.
-        kept = ["clients"] * (opener.is_eager and opener.has_drawn)
-        opener.has_drawn &= not kept
+        kept = list[str]()
+        if opener.is_eager and opener.has_drawn:
+            kept.append("clients")
+            opener.has_drawn = False
         opener.is_single = evaluate.batch_size == 1
         _warn_of_class_mismatch(problem)
         held_out = _open_client_tests(problem.client_test, len(pool), opener, opened)
@@ -91,24 +98,34 @@ def open_data(
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
         warn("workers has no effect without stream=True", stacklevel=2)
+
     if evaluate.clients is None:
         is_away = pool.here is not None
         evaluate = replace(evaluate, clients=algorithm.evaluates_clients(pool.sizes, is_away))
     if held_out is None and evaluate.clients:
         pool, held_out = hold_out(pool, evaluate.client_fraction, algorithm.seed)
-        if problem.origin.is_random if is_split else opened["clients"].is_random:
+        is_random = problem.origin.is_random if is_split else opened["clients"].is_random
+        if is_random:
             warn_of_random_evaluation("evaluate.clients")
     if held_out is None:
         _check_evaluations(problem, observation)
+
     batch_size = assign_sizes(algorithm.batch_size, len(pool))
     keeps_size = is_split or is_per_client(algorithm.batch_size)
     pool, batch_size = apply_loader_options(pool, batch_size, keeps_size)
+
     loaded = (one for name, one in opened.items() if name not in (*kept, *lazy))
     is_redrawn = problem.origin.is_redrawn or opener.has_drawn or any(s.is_random for s in loaded)
     origin = replace(problem.origin, lazy={**problem.origin.lazy, **lazy}, is_redrawn=is_redrawn)
     sets = {name: Examples(one.x, one.y) for name, one in opened.items()}
     return RunData(
-        pool, held_out, sets.get("validation"), sets.get("test"), batch_size, evaluate, origin
+        clients=pool,
+        client_test=held_out,
+        validation=sets.get("validation"),
+        test=sets.get("test"),
+        batch_sizes=batch_size,
+        evaluate=evaluate,
+        origin=origin,
     )
 
 
@@ -130,7 +147,8 @@ def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) 
     if isinstance(given, Clients):
         return given
     named = {f"client {k}": one for k, one in enumerate(one_each(given))}
-    x, y, sizes, *_ = opened["clients"] = opener.open_sets(named)
+    opened["clients"] = opener.open_sets(named)
+    x, y, sizes, *_ = opened["clients"]
     chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
     known: Any = vars(given) if isinstance(given, PreparedClients) else {}
     counts = np.array(sizes, dtype=np.float64)
@@ -172,10 +190,8 @@ def _check_evaluations(problem: Problem, observation: Observation) -> None:
 
 def _warn_of_class_mismatch(problem: Problem) -> None:
     """Warn if the evaluation sets number their classes differently than the first client."""
-    clients, tests = (
-        each if isinstance(each, list | tuple) else ()
-        for each in (problem.clients, problem.client_test)
-    )
+    clients = problem.clients if isinstance(problem.clients, list | tuple) else ()
+    tests = problem.client_test if isinstance(problem.client_test, list | tuple) else ()
     compare_dataset_classes(
         {"client 0": next(iter(clients), None), "test": problem.test}
         | {"validation": problem.validation}

@@ -112,7 +112,8 @@ class ScoringTrial:
         output, targets = pair
 
         def compute_output() -> Tensor:
-            return (self._run_batch(model, "clients", start, size) or pair)[0]
+            new_output, _ = self._run_batch(model, "clients", start, size) or pair
+            return new_output
 
         return Evidence(
             output=output.clone(),
@@ -160,14 +161,7 @@ class ScoringTrial:
         if self.task is not None and not self.task.has_labels:
             training.append(self.task.targets)
         held_out = [targets for batches in samples.values() for targets in batches]
-        are_soft = all(map(is_in_unit_range, training)) and not all(
-            map(has_integer_values, training)
-        )
-        if (
-            are_soft
-            and all(map(has_integer_values, held_out))
-            and any(one.any() for one in held_out)
-        ):
+        if _are_soft_labels(training) and _are_hard_labels(held_out):
             return held_out
         return training + held_out
 
@@ -180,7 +174,17 @@ class ScoringTrial:
             return [y[torch.from_numpy(_select_spaced_rows(rows, count)).to(y.device)].clone()]
         starts = _select_spaced_rows(rows, _BATCHES).tolist()
         pairs = (self._run_batch(model, name, start, size) for start in starts)
-        return [pair[1] for pair in pairs if pair is not None]
+        return [targets for _, targets in filter(None, pairs)]
+
+
+def _are_soft_labels(batches: list[Tensor]) -> bool:
+    """Return whether all targets lie in [0, 1], and some are fractional."""
+    return all(map(is_in_unit_range, batches)) and not all(map(has_integer_values, batches))
+
+
+def _are_hard_labels(batches: list[Tensor]) -> bool:
+    """Return whether all targets are integers, and some are nonzero."""
+    return all(map(has_integer_values, batches)) and any(targets.any() for targets in batches)
 
 
 def _select_spaced_rows(rows: IntArray | range, count: int) -> IntArray:

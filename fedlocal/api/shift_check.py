@@ -41,15 +41,16 @@ def check_targets_shifted(
         if x.dim() != 2 or x.shape != y.shape or x.is_floating_point() or not len(x):
             continue
         rows = torch.from_numpy(np.unique(np.linspace(0, len(x) - 1, _SAMPLE).astype(int)))
-        sample = x[rows.to(x.device)].cpu(), y[rows.to(y.device)].cpu()
+        inputs = x[rows.to(x.device)].cpu()
+        targets = y[rows.to(y.device)].cpu()
         name = role.replace("clients", "training")
-        copied = _compute_copied_fraction(*sample)
+        copied = _compute_copied_fraction(inputs, targets)
         if copied and is_causal:
             raise ValueError(
                 f"the {name} targets are copies of the input tokens, which the model would learn to"
                 f" repeat; {_ADVICE}"
             )
-        if copied > 0.5 or _are_all_copied(*sample):
+        if copied > 0.5 or _are_all_copied(inputs, targets):
             log.warning(
                 "the %s targets equal the input tokens; for a language model, %s", name, _ADVICE
             )

@@ -94,20 +94,22 @@ def try_task(
         # The sites make this trial, and only they compute the loss.
         y = sets["clients"].y
         default = compute_squared_error if y.is_floating_point() else cross_entropy
-        return replace(task, targets=y, has_labels=True), default if given is None else given
+        loss = default if given is None else given
+        return replace(task, targets=y, has_labels=True), loss
     # Hooks may split a batch that would not fit into memory.
     size = SMALL_BATCH if has_hooks else data.batch_size or data.evaluate.batch_size
+    limit = min(size, limit_forward_trial(data.evaluate.batch_size))
     # Evaluations keep the batches of a loader.
-    limit = max(
-        [min(size, limit_forward_trial(data.evaluate.batch_size)), *_list_loader_sizes(sets)]
-    )
-    untried = _Trial(task, model, sets, size, limit, has_hooks)
-    squares_bits = is_method and not has_hooks and "clients" in data.origin.lazy
+    limit = max([limit, *_list_loader_sizes(sets)])
+    untried = _Trial(task=task, model=model, sets=sets, size=size, limit=limit, has_hooks=has_hooks)
+    uses_legacy_loss = is_method and not has_hooks and "clients" in data.origin.lazy
 
     def run(limit: int) -> tuple[Task, Loss] | None:
         trial = replace(untried, model=deep_copy(model).eval(), limit=limit)
         with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
-            return _fit_task(trial, given, data, observation, squares_bits)
+            return _fit_task(
+                trial, given, data=data, observation=observation, uses_legacy_loss=uses_legacy_loss
+            )
 
     try:
         if has_hooks:
@@ -124,7 +126,8 @@ def try_task(
         return found
     _check_balanced_weights(given, has_labels=False)
     with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
-        return task, untried.guess_loss() if given is None else given
+        loss = untried.guess_loss() if given is None else given
+    return task, loss
 
 
 def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
@@ -133,7 +136,11 @@ def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
 
 
 def _fit_task(
-    trial: "_Trial", given: Loss | None, data: RunData, observation: Observation, squares_bits: bool
+    trial: "_Trial",
+    given: Loss | None,
+    data: RunData,
+    observation: Observation,
+    uses_legacy_loss: bool,
 ) -> tuple[Task, Loss] | None:
     """Return the result of `try_task`; None if only the user's hooks can run the batches."""
     if (train := trial.try_set("clients")) is None:
@@ -143,14 +150,15 @@ def _fit_task(
         trial.check_sets(train, take_scalar_loss)
         task = replace(trial.task, logit_count=trial.logit_count)
         return replace(task, output=train.output, targets=train.targets), take_scalar_loss
-    if given is None and squares_bits:
+    if given is None and uses_legacy_loss:
         given = _choose_binary_float_loss(train)
     loss = trial.fit_loss(given, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
-    source = (
-        [*trial.sets.values()][-1] if are_all_remote(data.clients.here) else trial.sets["clients"]
-    )
+    if are_all_remote(data.clients.here):
+        source = [*trial.sets.values()][-1]
+    else:
+        source = trial.sets["clients"]
     task = probe_outputs(trial.task, trial.model, source, min(starts, default=0))
     task = replace(
         task,
@@ -202,9 +210,9 @@ class _Trial:
             raise_if_out_of_memory(error)
             is_numeric = given is None and loss is cross_entropy and train.first.is_floating_point()
             if not self.has_hooks:
-                advice = "; or choose a loss for such targets with loss=" * is_numeric
+                advice = "; or choose a loss for such targets with loss=" if is_numeric else ""
                 raise ValueError(f"{error}{advice}") from error.__cause__
-            used = "; client.loss is the squared error" * is_numeric
+            used = "; client.loss is the squared error" if is_numeric else ""
             warn(f"unless the method's hooks handle this: {error}{used}", stacklevel=2)
             return compute_squared_error if is_numeric else loss
         return loss
@@ -217,9 +225,8 @@ class _Trial:
         batch = source.read(select_batch(source, self.size))
         if not isinstance(batch, tuple | list) or not isinstance(batch[-1], Tensor):
             return cross_entropy
-        return (
-            compute_squared_error if batch[-1].is_floating_point() else choose_loss(None, batch[-1])
-        )
+        targets = batch[-1]
+        return compute_squared_error if targets.is_floating_point() else choose_loss(None, targets)
 
     def _choose_loss(self, given: Loss | None, train: SetSample) -> Loss:
         output = train.output
@@ -291,7 +298,7 @@ def _check_scalar_forward(loss: Loss | None, observation: Observation) -> None:
         isinstance(one, ModelMetric) for one in metrics.values()
     )
     if loss is not None or not calls_model:
-        advice = "; a fedlocal.ModelMetric can call the model itself" * (loss is None)
+        advice = "; a fedlocal.ModelMetric can call the model itself" if loss is None else ""
         raise ValueError(
             f"{'metrics' if loss is None else 'loss'}= needs outputs and targets, but forward"
             f" returns the loss; leave it out, or return (output, target){advice}"
@@ -307,8 +314,6 @@ def _check_balanced_weights(loss: Any, has_labels: bool) -> None:
 
 
 def _prefix_error_with_set(name: str, error: ValueError) -> ValueError:
-    return (
-        error
-        if name == "clients" or str(error).startswith(name)
-        else ValueError(f"{name}: {error}")
-    )
+    if name == "clients" or str(error).startswith(name):
+        return error
+    return ValueError(f"{name}: {error}")

@@ -10,43 +10,40 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from omegaconf import DictConfig, OmegaConf, open_dict
 from omegaconf.errors import InterpolationResolutionError
-from torch import Tensor
 
-from fedlocal.config.arguments import OF_EVERY_DATASET
 from fedlocal.config.components import build_client_test_sets, has_explicit_loss
 from fedlocal.config.data_function import DataFunction, has_data_function
+from fedlocal.config.dataset_clients import clients_of
 from fedlocal.config.errors import instantiate_group
+from fedlocal.config.held_out_sets import (
+    choose_test_part,
+    has_public_preprocessing,
+    load_with_test_part,
+    select_shared_options,
+    warn_of_overlap,
+)
 from fedlocal.config.model import find_forward
 from fedlocal.config.named_clients import assume_client_count, fill_open_settings
 from fedlocal.config.partition import is_split_by_client_id
-from fedlocal.config.partitions_used import Partition, credit
-from fedlocal.config.type_checks import can_take_parameter
-from fedlocal.data.clients import Clients, are_all_remote
+from fedlocal.config.partitions_used import Partition
+from fedlocal.data.clients import are_all_remote
 from fedlocal.data.clients.batch_sizes import list_sizes
-from fedlocal.data.dataset import Dataset, list_client_ids
-from fedlocal.data.folds import Fold, Site, split_off_test_set
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.folds import Fold, Site
 from fedlocal.data.held_out import hold_out
 from fedlocal.data.lazy.inputs import StreamedInputs
 from fedlocal.data.lazy.opening import warn_of_random_evaluation
 from fedlocal.data.loaders.custom import as_dataset, get_origin, has_optional_ids
 from fedlocal.data.stratified_split import limited, split_validation
 from fedlocal.data.tables.unprepared import Unprepared
-from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.runs.checkpoints.fingerprint import examples_digest
-from fedlocal.utils.plurals import format_count
 from fedlocal.utils.run_warnings import collect_warnings, get_logger, record_warnings
 
 log = get_logger(__name__)
 
 VALIDATION = "validation_fraction"
-PUBLIC = "public_examples"
-# Loader arguments: the test fraction, and explicit test rows that replace it. Loaders that fit
-# their preprocessing are called a second time with these rows.
-FRACTION = "test_fraction"
-ROWS = "test_rows"
 # Datasets by key, each with the warnings of loading it.
 _Cache = dict[str, tuple[Dataset, dict[str, str]]]
 # The last dataset and its configuration, for the next job; None where every job loads its own.
@@ -112,9 +109,9 @@ def load_data_and_fill_settings(
     with assume_client_count(cfg) if before is None else nullcontext():
         dataset = build_dataset(cfg, stored, function)
     advice = fill_open_settings(cfg, open_keys, dataset)
-    return dataset if _format_dataset_settings(cfg) == before else build_dataset(
-        cfg, stored, function
-    ), advice
+    if _format_dataset_settings(cfg) != before:
+        dataset = build_dataset(cfg, stored, function)
+    return dataset, advice
 
 
 def _format_dataset_settings(cfg: DictConfig) -> str | None:
@@ -129,35 +126,13 @@ def _format_dataset_settings(cfg: DictConfig) -> str | None:
     return repr(settings)
 
 
-def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
-    """Return the examples that a run tests on in place of the dataset's own, if any.
-
-    Raises:
-        ValueError: The settings do not name one part.
-    """
-    chosen = _select_shared_options(cfg.dataset)
-    folds, fold, client = (chosen.get(key) for key in ("folds", "fold", "held_out"))
-    if folds is None and fold is None:
-        return None if client is None else Site(client)
-    if client is not None:
-        raise ValueError("dataset.folds and dataset.held_out both choose the test set; give one")
-    seed = cfg.dataset.get("seed")
-    return Fold(folds, fold, seed if isinstance(seed, int) else 0)  # type: ignore[arg-type]
-
-
-def _select_shared_options(group: DictConfig) -> dict[str, Any]:
-    """Return the settings for any dataset that the loader does not take itself."""
-    keys = [key for key in (*OF_EVERY_DATASET, "seed") if key in group.keys()]
-    return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
-
-
 def _loaded(
     cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
 ) -> Dataset:
     """Load the dataset, and apply its test part, size limits and validation split."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
-    chosen = _select_shared_options(cfg.dataset)
+    chosen = select_shared_options(cfg.dataset)
     fraction = group[VALIDATION]
     if stored is not None:
         with open_dict(group):
@@ -166,7 +141,7 @@ def _loaded(
     limit = chosen.get("limit")
     train_limit = chosen.get("train_limit")
     load = partial(_load, cfg, function)
-    dataset = load(group) if part is None else _load_with_test_part(part, group, load)
+    dataset = load(group) if part is None else load_with_test_part(part, group, load)
     _warn_unless_streamed(cfg.dataset, dataset, chosen)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `prepared` computes the inputs once the training examples are known.
@@ -177,25 +152,18 @@ def _loaded(
         dataset = replace(dataset, x_val=None, y_val=None)
     if fraction or isinstance(part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
-        _warn_of_overlap(dataset, key)
+        warn_of_overlap(dataset, key)
         if get_origin(dataset).is_random:
             warn_of_random_evaluation(key)
-    public = _has_public_preprocessing(dataset)
+    public = has_public_preprocessing(dataset)
     cut = partial(limited, by_place=public, by_client=not has_optional_ids(dataset))
-    dataset = dataset if limit is None else cut(dataset, limit)
-    dataset = dataset if fraction == 0 else split_validation(dataset, fraction, public)
-    return dataset if train_limit is None else cut(dataset, train_limit, train_only=True)
-
-
-def _warn_of_overlap(dataset: Dataset, key: str) -> None:
-    """Warn if a setting holds out random examples of a dataset whose examples overlap."""
-    has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
-    if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):
-        log.warning(
-            "%s holds out random windows, which overlap the training windows, so their scores are"
-            " too high; the dataset's own test set with partition=natural has no overlap",
-            key,
-        )
+    if limit is not None:
+        dataset = cut(dataset, limit)
+    if fraction != 0:
+        dataset = split_validation(dataset, fraction, public)
+    if train_limit is not None:
+        dataset = cut(dataset, train_limit, train_only=True)
+    return dataset
 
 
 def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
@@ -220,7 +188,7 @@ def _bind_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
     """Return a group's loader with its arguments, and `as_dataset` with its options."""
-    chosen = _select_shared_options(group)
+    chosen = select_shared_options(group)
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
     if has_data_function(group):
         options |= select_opening_options(cfg)
@@ -255,38 +223,6 @@ def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collectio
         log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
-def _has_public_preprocessing(dataset: Dataset) -> bool:
-    return isinstance(dataset, Unprepared) and dataset.draft.public
-
-
-def _load_with_test_part(
-    part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
-) -> Dataset:
-    """Return the dataset with a part of all its examples as the test set."""
-    if FRACTION in group:
-        group[FRACTION] = 0.0
-    whole = load(group)
-    if whole.here is not None:
-        raise ValueError("folds and held_out cannot be taken from examples on other machines")
-    if isinstance(whole.unprepared, Unprepared):
-        whole = replace(whole.unprepared, tests=None)
-    by_clients = isinstance(part, Fold)
-    ignores_ids = by_clients and has_optional_ids(whole)
-    source = replace(whole, client_ids=None, client_names=None) if ignores_ids else whole
-    rows = part.rows(source, _has_public_preprocessing(whole))
-    if str(group._target_).startswith("fedlocal.") and can_take_parameter("dataset", group, ROWS):
-        with open_dict(group):
-            group[ROWS] = rows.tolist()
-        dataset = load(group)
-        return dataset if by_clients else replace(dataset, test_client_ids=None)
-    if whole.learnt and not isinstance(whole, Unprepared):
-        log.warning(
-            "%s are computed from all examples, including the test examples",
-            ", ".join(whole.learnt),
-        )
-    return split_off_test_set(whole, rows, by_clients)
-
-
 def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset:
     """Return the dataset with its preprocessing fitted on the clients' training examples.
 
@@ -295,7 +231,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     """
     tested = cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
     if tested:
-        _warn_of_overlap(dataset, "evaluate.clients")
+        warn_of_overlap(dataset, "evaluate.clients")
     rows = (dataset.unprepared or dataset) if tested else dataset
     if not isinstance(rows, Unprepared):
         return dataset
@@ -324,78 +260,3 @@ def build_digest_function(dataset: Dataset) -> Callable[[], str]:
         return examples_digest(*(hashed(one, index=False).to_numpy() for one in frames))
 
     return of_rows
-
-
-def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
-    """Return inputs and targets of a set; None if the dataset has none."""
-    return None if x is None or y is None else (x, y)
-
-
-def split_public_inputs(
-    cfg: DictConfig, dataset: Dataset
-) -> tuple[Tensor | None, tuple[Tensor, Tensor] | None]:
-    """Return the public inputs, a fixed random part of the validation set, and the rest of it.
-
-    Raises:
-        ValueError: The validation set has too few examples.
-    """
-    count = _select_shared_options(cfg.dataset).get(PUBLIC)
-    validation = pair(dataset.x_val, dataset.y_val)
-    if not count:
-        return None, validation
-    if dataset.here is not None:
-        raise ValueError(
-            f"dataset.{PUBLIC}={count} needs a validation set, and dataset=on_nodes has none; load"
-            " the public inputs in the method's setup_server or setup_client"
-        )
-    size = 0 if validation is None else len(validation[0])
-    if validation is None or not 0 < count <= size:
-        raise ValueError(
-            f"dataset.{PUBLIC}={count} takes its inputs from the validation set, which has"
-            f" {format_count(size, 'example')}; raise dataset.validation_fraction, or take fewer"
-        )
-    x, y = validation
-    public, rest = map(np.sort, np.split(np.random.default_rng(0).permutation(size), [count]))
-    return subset_of(x, public), (subset_of(x, rest), subset_of(y, rest)) if len(rest) else None
-
-
-def clients_of(dataset: Dataset, partition: Partition) -> Clients:
-    """Return the clients, whose examples are those of the partition.
-
-    Raises:
-        ValueError: A client would hold examples that are on another machine.
-    """
-    x = dataset.x_train
-    y = dataset.y_train
-    here = dataset.here
-    if here is not None:
-        _check_owners(dataset, partition)
-        here = tuple(here)
-    names = _names(dataset, partition)
-    chunks = partition.chunks
-    counts = credit(partition)
-    return Clients(x, y, chunks, counts, dataset.pixels, here, names, ties=dataset.ties)
-
-
-def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
-    """Return each client's name, joined from its client ids; None if unnamed or ids are shared."""
-    names = dataset.client_names
-    ids = dataset.client_ids
-    if names is None or ids is None:
-        return None
-    owners: list[list[int]] = [list_client_ids(ids, own).tolist() for own, *_ in partition.chunks]
-    if len({owner for each in owners for owner in each}) < sum(map(len, owners)):
-        return None
-    return tuple(", ".join(names[owner] for owner in each) for each in owners)
-
-
-def _check_owners(dataset: Dataset, partition: Partition) -> None:
-    """Refuse to give a client examples that another machine holds."""
-    assert dataset.client_ids is not None
-    for client, chunks in enumerate(partition.chunks):
-        others = set(dataset.client_ids[np.concatenate(chunks)].tolist()) - {client}
-        if others:
-            raise ValueError(
-                f"partition: client {client} would hold examples of client {min(others)}, which"
-                f" are on another machine; dataset {dataset.name} needs partition=natural"
-            )

@@ -52,8 +52,8 @@ def _read_shared_keys(file: Path, written: int) -> set[str]:
     # The data may choose a partition, and baselines add methods whose clients are evaluated.
     added = ["partition"]
     if record.get("baselines") is True:
-        added = [*added, "evaluate.clients"]
-        swept = swept | {"strategy"}
+        added.append("evaluate.clients")
+        swept.add("strategy")
     shared = {*(one.get_key_element() for one in parsed), *added} - swept
     # The sweep records its aliases as they were typed.
     return {*shared, *map(respell, shared)} - swept

@@ -70,11 +70,11 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
         first = before or (_load_first_origin(folder.parent) if is_job else None)
         return [] if first is None else _keep_data(cfg, overrides, folder, first, began)
     clients = _keep_clients(cfg, flatten(before.config))
+    restorable = _select_stored_defaults(before, overrides)
+    restorable |= _complete_settings(before, cfg, overrides)
     kept = {
         key: value
-        for key, value in (
-            _select_stored_defaults(before, overrides) | _complete_settings(before, cfg, overrides)
-        ).items()
+        for key, value in restorable.items()
         if not has_value(cfg, key, value) and _is_direct_key(cfg, key)
     }
     own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
@@ -87,9 +87,9 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     for key, value in kept.items():
         OmegaConf.update(cfg, key, value, force_add=True)
     lines = {key: f"{key}={format_override_value(value)}" for key, value in kept.items()}
-    if told := [line for key, line in lines.items() if key not in own]:
-        log.warning("%s keeps %s, as it did at its start", folder, " ".join(told))
-        record_changes(cfg, {key: line for key, line in lines.items() if key not in own})
+    if reported := {key: line for key, line in lines.items() if key not in own}:
+        log.warning("%s keeps %s, as it did at its start", folder, " ".join(reported.values()))
+        record_changes(cfg, reported)
     return [*clients, *lines.values()]
 
 
@@ -154,21 +154,21 @@ def _keep_data(
         return []
     version = began or first.versions["fedlocal"]
     is_former = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
-    kept = [*(_keep_clients(cfg, {}) if is_former else ()), *_keep_added_keys(cfg, first)]
+    kept = _keep_clients(cfg, {}) if is_former else []
+    kept += _keep_added_keys(cfg, first)
     if parse_release(version) < CHANGED_IN:
         for key, value in _find_legacy_values(cfg, overrides).items():
             OmegaConf.update(cfg, key, value)
-            kept.append(line := f"{key}={format_override_value(value)}")
+            line = f"{key}={format_override_value(value)}"
+            kept.append(line)
             record_changes(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
     if has_former_client_tests(OmegaConf.to_container(cfg), version):
         OmegaConf.update(cfg, f"partition.{FORMER_CLIENT_TESTS}", True, force_add=True)
         kept.append(f"partition.{FORMER_CLIENT_TESTS}=true")
-    reading = (
-        None
-        if READING in map(override_key, overrides)
-        else _find_default_reading(cfg, first, version)
-    )
+    reading = None
+    if READING not in map(override_key, overrides):
+        reading = _find_default_reading(cfg, first, version)
     if reading in (None, OmegaConf.select(cfg, READING)):
         return kept
     OmegaConf.update(cfg, READING, reading)
@@ -199,9 +199,8 @@ def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     lines = list[str]()
     for key in (key for key in stored if is_added_key(key) and key not in {*present, *given}):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
-        if stored.get(target) == present.get(target) and not str(stored.get(target)).startswith(
-            KNOWN
-        ):
+        stored_target = stored.get(target)
+        if stored_target == present.get(target) and not str(stored_target).startswith(KNOWN):
             OmegaConf.update(cfg, key, stored[key], force_add=True)
             lines.append(f"{key}={format_override_value(stored[key])}")
     return lines

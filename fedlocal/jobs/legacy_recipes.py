@@ -49,7 +49,8 @@ def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]
             continue
         legacy = [*map(to_legacy_override, given)]
         if legacy != given and any(map(_has_legacy_recipe, _read_origins(folder))):
-            chosen = " ".join(filter(is_experiment_override, given := legacy))
+            given = legacy
+            chosen = " ".join(filter(is_experiment_override, given))
             log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
         began = parse_release(origin.versions["fedlocal"])
         is_earlier = LEGACY in origin.overrides or began < _REPAIRED_IN
@@ -94,9 +95,8 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
     # Composing reports invalid arguments.
     with borrow_hydra() as loader, suppress(HydraException, ValueError):
         for job in _vary_groups(overrides, loader):
-            for entry in loader.compute_defaults_list(
-                flags.config_name, job, RunMode.MULTIRUN
-            ).defaults:
+            defaults_list = loader.compute_defaults_list(flags.config_name, job, RunMode.MULTIRUN)
+            for entry in defaults_list.defaults:
                 if (legacy := to_legacy_path(entry.config_path)) != entry.config_path:
                     yield legacy.removeprefix("experiment/")
 

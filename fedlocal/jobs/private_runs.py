@@ -58,7 +58,7 @@ def find_lost_attempt(
         return None
     before, now = load_origins(folder, origin)
     if is_upgrade(before, now) and before.config["seed"] == origin.config["seed"]:
-        check_command(folder, origin, record, job.checkpoint.strict, unread)
+        check_command(folder, origin, record, strict=job.checkpoint.strict, unread=unread)
     elif other_settings(before, origin, unread):
         log.warning(
             "%s held a private run with other settings; epsilon assumes that no result of that run"
@@ -86,7 +86,8 @@ def list_round_bounds(
     done = len(progress.history)
     rows = count_rounds_in_metrics(folder)
     restarts = list_restarts(progress)
-    last = stored = before.config["rounds"]
+    stored = before.config["rounds"]
+    last = stored
     if all(before.config[key] == now.config[key] for key in ("rounds", "goal")):
         # The privacy budget may have ended the run earlier.
         last = apply_restarts(sim, restarts).rounds
@@ -97,9 +98,8 @@ def list_round_bounds(
         return
     every = before.config["checkpoint"]["every"]
     yield find_next_checkpoint(done, every, last)
-    longest = apply_restarts(
-        replace(sim, rounds=max(stored, _get_original_rounds(before))), restarts
-    ).rounds
+    most_requested = max(stored, _get_original_rounds(before))
+    longest = apply_restarts(replace(sim, rounds=most_requested), restarts).rounds
     for earlier in _list_earlier_intervals(before):
         yield find_next_checkpoint(done, earlier, longest)
     if rows > done > 0 and (every == 0 or done % every):

@@ -80,7 +80,13 @@ def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     plain = json.loads(json.dumps(dict(config)))
     weights = plain.get("model", {}).get("initial_weights")
     files = {weights: hashlib.sha256(Path(weights).read_bytes()).hexdigest()} if weights else {}
-    return Origin(list(overrides), plain, code, dict(_read_versions()), files)
+    return Origin(
+        overrides=list(overrides),
+        config=plain,
+        code=code,
+        versions=dict(_read_versions()),
+        files=files,
+    )
 
 
 @cache
@@ -123,10 +129,12 @@ def load_origin(folder: Path) -> Origin:
 def _repair_null_overrides(origin: Origin) -> list[str]:
     """Return the overrides, with null for the None that earlier versions stored for references."""
     settings = flatten(origin.config)
-    return [
-        f"{key}=null" if value == "None" and settings.get(override_key(key), "") is None else one
-        for one, (key, _, value) in ((one, one.partition("=")) for one in origin.overrides)
-    ]
+    repaired = list[str]()
+    for override in origin.overrides:
+        key, _, value = override.partition("=")
+        is_null = value == "None" and settings.get(override_key(key), "") is None
+        repaired.append(f"{key}=null" if is_null else override)
+    return repaired
 
 
 def _digest(content: Mapping[str, Any]) -> str:
@@ -298,7 +306,11 @@ def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[st
     pairs = [(key, before.get(key, "none"), now.get(key, "none")) for key in keys]
     # Compared as text, since nan != nan and 1 == True.
     changes = [(key, old, new) for key, old, new in pairs if repr(old) != repr(new)]
-    return [change for change in changes if not (change[0].endswith(TARGET) and same_part(*change))]
+    return [
+        (key, old, new)
+        for key, old, new in changes
+        if not (key.endswith(TARGET) and same_part(key, old, new))
+    ]
 
 
 def same_part(key: str, old: Any, new: Any) -> bool:
@@ -331,11 +343,9 @@ def _find_targets(value: Any) -> Iterator[str]:
 
 def _files(module: str) -> Iterator[tuple[str, str]]:
     """Yield name and digest of each source file of a package, as runs without a record do."""
-    spec = (
-        None
-        if module in OWN_PACKAGES and find_shadowing_module(module) is None
-        else find_spec(module)
-    )
+    if module in OWN_PACKAGES and find_shadowing_module(module) is None:
+        return
+    spec = find_spec(module)
     if spec is not None and spec.origin and "site-packages" not in Path(spec.origin).parts:
         file = Path(spec.origin)
         yield from hash_sources(file.parent if spec.submodule_search_locations else file)

@@ -25,9 +25,7 @@ from fedlocal.runs.record.comparison import compare_code, join_differences, warn
 from fedlocal.runs.record.record import RunRecord, load_record
 from fedlocal.runs.results.result_files import read_divergence
 from fedlocal.runs.resume import ResumeRules, resume_run
-from fedlocal.runs.scoring_record import (
-    warn_of_finished_scores,
-)
+from fedlocal.runs.scoring_record import warn_of_finished_scores
 from fedlocal.runs.trainer import ActiveRun
 from fedlocal.utils.escaping import visible
 from fedlocal.utils.plurals import format_count
@@ -64,7 +62,7 @@ def resume_job(
     stored = None
     if can_resume or is_finished:
         # Checked first: other code may be unable to read the checkpoint.
-        check_command(folder, origin, record, job.checkpoint.strict, unread)
+        check_command(folder, origin, record, strict=job.checkpoint.strict, unread=unread)
         stored = load_record(folder)
     if is_finished:
         # The rows decide, because a kept checkpoint may be older than the last round.
@@ -84,7 +82,7 @@ def resume_job(
     if stored is not None:
         check_record(folder, stored, record)
     began = record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
-    rules = _JobRules(folder, stored, record, job, origin, unread)
+    rules = _JobRules(folder, stored, record, job=job, origin=origin, unread=unread)
     run = resume_run(create_trainer(job.simulation), rules, began)
     return run, rules.update_record(len(run.progress.history))
 
@@ -131,10 +129,13 @@ class _JobRules(ResumeRules):
             if self.job.preparation is not None:
                 reader += f" (now {'; '.join(self.job.preparation.lines()[:2])})"
         is_streamed = isinstance(self.job.simulation.clients.x, StreamedInputs)
+        advice = _REPAIR if is_streamed else ""
+        if self.job.function is not None:
+            advice += _UNSEEDED
         return ConfigError(
             f"{self.folder} holds another run: settings and code are the same, and {difference}"
             f" differ; an input file has changed{reader}. Restore that file, or run in another"
-            " folder" + _REPAIR * is_streamed + _UNSEEDED * (self.job.function is not None)
+            f" folder{advice}"
         )
 
     def describe_upgrade(self, saved: Identity, has_same_settings: bool) -> str:
@@ -173,7 +174,8 @@ def _check_data(folder: Path, job: Job) -> None:
     """Raise ConfigError if the finished run in a folder says that it had other examples."""
     before = read_json(folder / SUMMARY).get(DATA)
     if before is not None and job.digest is not None and before != job.digest():
+        advice = "" if job.function is None else _UNSEEDED
         raise ConfigError(
             f"{folder} holds a run on other data: an input file has changed."
-            " Restore that file, or run in another folder" + _UNSEEDED * (job.function is not None)
+            f" Restore that file, or run in another folder{advice}"
         )

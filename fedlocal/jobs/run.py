@@ -27,19 +27,14 @@ from fedlocal.report.runs import read_rows
 from fedlocal.rounds.metrics import Row
 from fedlocal.rounds.ranks.group import from_first
 from fedlocal.runs.callbacks import MetricsFile
-from fedlocal.runs.callbacks.progress_checks import (
-    ChangeCheck,
-)
+from fedlocal.runs.callbacks.progress_checks import ChangeCheck
 from fedlocal.runs.driver import drive_run
 from fedlocal.runs.method_trainer import MethodTrainer
 from fedlocal.runs.rank_start import broadcast_start_error, follow_run, lead_run
 from fedlocal.runs.record.record import RunRecord, save_record
 from fedlocal.runs.results.result import Result
 from fedlocal.runs.results.result_files import read_divergence
-from fedlocal.runs.scoring_record import (
-    attach_scoring,
-    record_scoring,
-)
+from fedlocal.runs.scoring_record import attach_scoring, record_scoring
 from fedlocal.runs.slot_trainer import SlotTrainer
 from fedlocal.runtime.distributed import has_ranks
 from fedlocal.runtime.thread_count import choose_threads
@@ -130,19 +125,21 @@ def _run(
         return read_rows(folder)
     assert isinstance(run.trainer, SlotTrainer | MethodTrainer)
     job = replace(job, simulation=run.trainer.sim)
-    if sweep is None:
+
+    is_single_run = sweep is None
+    if is_single_run:
         print_run_banner(job, about)
         if run.progress.history:
             print(f"resuming after round {len(run.progress.history)}")
     else:
         print_sweep_banner(job)
-    _write_initial_files(job, origin, record, folder, is_alone=sweep is None)
+    _write_initial_files(job, origin, record, folder, is_single_run=is_single_run)
     scoring = record_scoring(folder, get_decision(job.simulation), len(run.progress.history))
     tracking = Tracking(job.trackers, folder, add_option_names(about), about["name"], sweep)
 
     def save_result(result: Result) -> None:
         attach_scoring(result, scoring)
-        tracking.summary = write_outcome(job, result, origin, about, folder, sweep is None)
+        tracking.summary = write_outcome(job, result, origin, about, folder, is_single_run)
 
     drive_run(
         run,
@@ -153,7 +150,7 @@ def _run(
         save_result=save_result,
         held=held,
         label=format_log_name(folder, about, sweep),
-        estimates_duration=sweep is None,
+        estimates_duration=is_single_run,
     )
     remove_checkpoint(job, folder)
     if held and sweep is not None:
@@ -163,19 +160,19 @@ def _run(
 
 
 def _write_initial_files(
-    job: Job, origin: Origin, record: RunRecord, folder: Path, is_alone: bool
+    job: Job, origin: Origin, record: RunRecord, folder: Path, is_single_run: bool
 ) -> None:
     """Write the files that a run has before its first round."""
     # A run that is extended must not look finished.
     for name in (SUMMARY, CHECKSUMS, ERROR):
         (folder / name).unlink(missing_ok=True)
-    record_split(job, origin.config.get("dataset", {}), folder, is_alone)
+    record_split(job, origin.config.get("dataset", {}), folder, is_single_run)
     save_origin(folder, origin)
     save_record(folder, record)
     write_data(job, folder)
     if job.template:
         write_atomically(folder / PUBLIC_TEMPLATE, job.template)
-        if is_alone:
+        if is_single_run:
             print(
                 f"{visible(str(folder / PUBLIC_TEMPLATE))} lists the columns: fill in what is"
                 " publicly known about them, and pass the file as dataset.preparation"

@@ -110,7 +110,7 @@ def write_outcome(
 def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     sim = job.simulation
     of_sites = summarize_sites(sim, result.ledger)
-    return {
+    summary: dict[str, Any] = {
         "format": FORMAT,
         **result.summary(),
         **({"node_devices": [*devices]} if (devices := node_devices(sim)) else {}),
@@ -125,16 +125,16 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
         **summarize_workload(sim),
         "code_sha256": code_sha256(origin),
         "versions": origin.versions,
-        **({} if job.digest is None else {DATA: job.digest()}),
-        **({"held_out": str(job.tested.client)} if isinstance(job.tested, Site) else {}),
-        **(
-            {"cross_validation": _describe_fold(job.tested, sim)}
-            if isinstance(job.tested, Fold)
-            else {}
-        ),
-        # A `fedlocal.Method` may log a metric of its own as `exchanged_bytes`.
-        **{key: value for key, value in of_sites.items() if key not in result.history[-1]},
     }
+    if job.digest is not None:
+        summary[DATA] = job.digest()
+    if isinstance(job.tested, Site):
+        summary["held_out"] = str(job.tested.client)
+    if isinstance(job.tested, Fold):
+        summary["cross_validation"] = _describe_fold(job.tested, sim)
+    # A `fedlocal.Method` may log a custom metric as `exchanged_bytes`.
+    summary |= {key: value for key, value in of_sites.items() if key not in result.history[-1]}
+    return summary
 
 
 def _describe_fold(fold: Fold, sim: AnySimulation) -> dict[str, int]:

@@ -47,9 +47,8 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: b
     write_atomically(folder / SPLIT, json.dumps(record, indent=1) + "\n")
     if is_alone:
         return
-    if _has_mismatch_in_command(settings, digests) or _has_stored_mismatch(
-        folder, settings, digests
-    ):
+    differs_in_command = _has_mismatch_in_command(settings, digests)
+    if differs_in_command or _has_stored_mismatch(folder, settings, digests):
         log.warning(
             "jobs in %s have equal dataset settings but get different data from %s, so their scores"
             " are not comparable. Give a seed to each generator that its file creates, such as"

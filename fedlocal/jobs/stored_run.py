@@ -43,7 +43,7 @@ def check_command(
         ConfigError: The folder holds another run.
     """
     stored, present = load_origins(folder, origin)
-    check_same(folder, stored, present, strict, unread)
+    check_same(folder, before=stored, now=present, strict=strict, unread=unread)
     if strict and (before := load_record(folder)) is not None:
         named = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
         files = [name for name in compare_code(before, record) if name.endswith(".py")]

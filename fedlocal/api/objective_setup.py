@@ -1,0 +1,108 @@
+"""Build the objective of a `Strategy` run: its model, loss, padding removal and scoring."""
+
+from dataclasses import replace
+from typing import cast
+
+from torch import nn
+from torch.nn.parameter import is_lazy
+
+from fedlocal.api.batch_needs import check_loss_labels
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.api.evaluation_sets import EvaluationSets, place_sources
+from fedlocal.api.run_data import RunData
+from fedlocal.api.scoring_trial import ScoringTrial
+from fedlocal.api.task_trial import create_template_tensor, try_task
+from fedlocal.data.lazy.sources import Source
+from fedlocal.objective import BuiltObjective, Loss, Objective, objective_of
+from fedlocal.objective.checks.trimming_check import reads_padding
+from fedlocal.objective.network.forward import Task
+from fedlocal.objective.network.model import check_model, parse_dtype, place_model
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.rounds.cohort_runner import reuse_large_blocks
+from fedlocal.slots.hooks import Hooks
+from fedlocal.slots.strategy import Strategy
+from fedlocal.utils.device import pick_device
+
+
+def build_run_objective(
+    problem: Problem,
+    algorithm: Algorithm,
+    environment: Environment,
+    observation: Observation,
+    *,
+    data: RunData,
+    strategy: Strategy,
+) -> BuiltObjective:
+    """Return the model and the loss on the run's device, after checking them on trial batches."""
+    task = None
+    loss = problem.loss
+    if problem.forward is not None or data.is_collated:
+        task, loss = _try_task(problem, environment, observation, data)
+        check_loss_labels(task, loss)
+    if isinstance(problem.model, nn.Module) and pick_device(environment.device).type == "cpu":
+        _configure_allocator(problem.model, len(data.clients))
+    return objective_of(
+        model=cast(nn.Module, problem.model),
+        loss=loss,
+        clients=data.clients,
+        batch_size=data.batch_sizes,
+        options=problem.options,
+        steps=algorithm.steps,
+        device=pick_device(environment.device),
+        dtype=environment.dtype,
+        exchanged=Hooks(strategy).exchanges,
+        adapters=strategy.adapters,
+        copies_frozen=problem.copies_frozen,
+        task=task,
+        evaluation_size=data.evaluate.batch_size,
+    )
+
+
+def _configure_allocator(model: nn.Module, num_clients: int) -> None:
+    """Let the CPU allocator reuse model-sized blocks, as the checks copy the model many times."""
+    trained = (one for one in model.parameters() if one.requires_grad and not is_lazy(one))
+    model_bytes = sum(one.numel() * one.element_size() for one in trained)
+    # Few strategies keep more than four copies per client.
+    reuse_large_blocks(model_bytes, num_clients, lambda: 4 * num_clients * model_bytes)
+
+
+def _try_task(
+    problem: Problem, environment: Environment, observation: Observation, data: RunData
+) -> tuple[Task, Loss]:
+    given = cast(nn.Module, problem.model)
+    device = pick_device(environment.device)
+    check_model(given)
+    model = place_model(given, device, parse_dtype(environment.dtype), given.parameters())
+    sources = place_sources(data, create_template_tensor(model, device))
+    return try_task(model, sets=sources, data=data, problem=problem, observation=observation)
+
+
+def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objective:
+    """Return the objective without trimming if the model reads the padding of any set."""
+    pairs = [(part.x, part.y) for part in (objective, *sets) if part is not None]
+    if objective.trimming and reads_padding(objective.model, objective.trimming, pairs):
+        return replace(objective, trimming=None)
+    return objective
+
+
+def decide_scoring(
+    objective: Objective, sets: EvaluationSets, data: RunData, stated: Scoring | None
+) -> Objective:
+    """Return the objective with the decision on what its outputs and targets mean."""
+    placed = {"clients": objective, "validation": sets.validation, "test": sets.test}
+    if data.client_test is not None and data.client_test.x is not data.clients.x:
+        placed["client_test"] = sets.client_test
+    sources = {
+        name: Source(one.x, one.y, objective.scale)
+        for name, one in placed.items()
+        if one is not None
+    }
+    trial = ScoringTrial(
+        model=objective.model,
+        loss=objective.loss,
+        task=objective.task,
+        sources=sources,
+        data=data,
+        trimming=objective.trimming,
+    )
+    return replace(objective, decision=trial.decide(stated))

@@ -1,0 +1,54 @@
+"""Build the clients of a run from its dataset and its partition."""
+
+import numpy as np
+
+from fedlocal.config.partitions_used import Partition, credit
+from fedlocal.data.clients import Clients
+from fedlocal.data.dataset import Dataset, list_client_ids
+
+
+def clients_of(dataset: Dataset, partition: Partition) -> Clients:
+    """Return the clients, whose examples are those of the partition.
+
+    Raises:
+        ValueError: A client would hold examples that are on another machine.
+    """
+    here = dataset.here
+    if here is not None:
+        _check_owners(dataset, partition)
+        here = tuple(here)
+    names = _names(dataset, partition)
+    return Clients(
+        x=dataset.x_train,
+        y=dataset.y_train,
+        chunks=partition.chunks,
+        counts=credit(partition),
+        pixels=dataset.pixels,
+        here=here,
+        names=names,
+        ties=dataset.ties,
+    )
+
+
+def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
+    """Return each client's name, joined from its client ids; None if unnamed or ids are shared."""
+    names = dataset.client_names
+    ids = dataset.client_ids
+    if names is None or ids is None:
+        return None
+    owners: list[list[int]] = [list_client_ids(ids, own).tolist() for own, *_ in partition.chunks]
+    if len({owner for each in owners for owner in each}) < sum(map(len, owners)):
+        return None
+    return tuple(", ".join(names[owner] for owner in each) for each in owners)
+
+
+def _check_owners(dataset: Dataset, partition: Partition) -> None:
+    """Refuse to give a client examples that another machine holds."""
+    assert dataset.client_ids is not None
+    for client, chunks in enumerate(partition.chunks):
+        others = set(dataset.client_ids[np.concatenate(chunks)].tolist()) - {client}
+        if others:
+            raise ValueError(
+                f"partition: client {client} would hold examples of client {min(others)}, which"
+                f" are on another machine; dataset {dataset.name} needs partition=natural"
+            )

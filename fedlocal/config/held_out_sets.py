@@ -1,0 +1,132 @@
+"""Hold out examples of a configured dataset: a test fold, a test client or public inputs."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from omegaconf import DictConfig, open_dict
+from torch import Tensor
+
+from fedlocal.config.arguments import OF_EVERY_DATASET
+from fedlocal.config.type_checks import can_take_parameter
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.folds import Fold, Site, split_off_test_set
+from fedlocal.data.loaders.custom import has_optional_ids
+from fedlocal.data.tables.unprepared import Unprepared
+from fedlocal.data.windows.lazy_windows import subset_of
+from fedlocal.utils.plurals import format_count
+from fedlocal.utils.run_warnings import get_logger
+
+log = get_logger(__name__)
+
+PUBLIC = "public_examples"
+# Loader arguments: the test fraction, and explicit test rows that replace it. Loaders that fit
+# their preprocessing are called a second time with these rows.
+FRACTION = "test_fraction"
+ROWS = "test_rows"
+
+
+def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
+    """Return the examples that a run tests on in place of the dataset's own, if any.
+
+    Raises:
+        ValueError: The settings do not name one part.
+    """
+    chosen = select_shared_options(cfg.dataset)
+    folds = chosen.get("folds")
+    fold = chosen.get("fold")
+    client = chosen.get("held_out")
+    if folds is None and fold is None:
+        return None if client is None else Site(client)
+    if client is not None:
+        raise ValueError("dataset.folds and dataset.held_out both choose the test set; give one")
+    seed = cfg.dataset.get("seed")
+    return Fold(folds, fold, seed if isinstance(seed, int) else 0)  # type: ignore[arg-type]
+
+
+def load_with_test_part(
+    part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
+) -> Dataset:
+    """Return the dataset with a part of all its examples as the test set."""
+    if FRACTION in group:
+        group[FRACTION] = 0.0
+    whole = load(group)
+    if whole.here is not None:
+        raise ValueError("folds and held_out cannot be taken from examples on other machines")
+    if isinstance(whole.unprepared, Unprepared):
+        whole = replace(whole.unprepared, tests=None)
+    by_clients = isinstance(part, Fold)
+    ignores_ids = by_clients and has_optional_ids(whole)
+    source = replace(whole, client_ids=None, client_names=None) if ignores_ids else whole
+    rows = part.rows(source, has_public_preprocessing(whole))
+    if str(group._target_).startswith("fedlocal.") and can_take_parameter("dataset", group, ROWS):
+        with open_dict(group):
+            group[ROWS] = rows.tolist()
+        dataset = load(group)
+        return dataset if by_clients else replace(dataset, test_client_ids=None)
+    if whole.learnt and not isinstance(whole, Unprepared):
+        log.warning(
+            "%s are computed from all examples, including the test examples",
+            ", ".join(whole.learnt),
+        )
+    return split_off_test_set(whole, rows, by_clients)
+
+
+def split_public_inputs(
+    cfg: DictConfig, dataset: Dataset
+) -> tuple[Tensor | None, tuple[Tensor, Tensor] | None]:
+    """Return the public inputs, a fixed random part of the validation set, and the rest of it.
+
+    Raises:
+        ValueError: The validation set has too few examples.
+    """
+    count = select_shared_options(cfg.dataset).get(PUBLIC)
+    validation = pair(dataset.x_val, dataset.y_val)
+    if not count:
+        return None, validation
+    if dataset.here is not None:
+        raise ValueError(
+            f"dataset.{PUBLIC}={count} needs a validation set, and dataset=on_nodes has none; load"
+            " the public inputs in the method's setup_server or setup_client"
+        )
+    size = 0 if validation is None else len(validation[0])
+    if validation is None or not 0 < count <= size:
+        raise ValueError(
+            f"dataset.{PUBLIC}={count} takes its inputs from the validation set, which has"
+            f" {format_count(size, 'example')}; raise dataset.validation_fraction, or take fewer"
+        )
+    x, y = validation
+    shuffled_rows = np.random.default_rng(0).permutation(size)
+    public, rest = map(np.sort, np.split(shuffled_rows, [count]))
+    public_inputs = subset_of(x, public)
+    if not len(rest):
+        return public_inputs, None
+    return public_inputs, (subset_of(x, rest), subset_of(y, rest))
+
+
+def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
+    """Return inputs and targets of a set; None if the dataset has none."""
+    return None if x is None or y is None else (x, y)
+
+
+def warn_of_overlap(dataset: Dataset, key: str) -> None:
+    """Warn if a setting holds out random examples of a dataset whose examples overlap."""
+    has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
+    if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):
+        log.warning(
+            "%s holds out random windows, which overlap the training windows, so their scores are"
+            " too high; the dataset's own test set with partition=natural has no overlap",
+            key,
+        )
+
+
+def select_shared_options(group: DictConfig) -> dict[str, Any]:
+    """Return the settings for any dataset that the loader does not take itself."""
+    keys = [key for key in (*OF_EVERY_DATASET, "seed") if key in group.keys()]
+    return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
+
+
+def has_public_preprocessing(dataset: Dataset) -> bool:
+    """Return whether the dataset is a raw table whose preprocessing uses public statistics."""
+    return isinstance(dataset, Unprepared) and dataset.draft.public

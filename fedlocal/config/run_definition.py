@@ -1,0 +1,157 @@
+"""Build the `Problem`, `Algorithm`, `Environment` and `Observation` of a configuration."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from omegaconf import DictConfig
+from torch import Tensor, nn
+
+from fedlocal.api.definition import Algorithm, Environment, Observation, Problem
+from fedlocal.config.components import build_companion, build_extensions, build_metrics
+from fedlocal.config.errors import instantiate_group
+from fedlocal.config.held_out_sets import pair
+from fedlocal.config.model import find_forward, read_model_options
+from fedlocal.config.partitions_used import Partition
+from fedlocal.config.privacy_leaks import (
+    find_held_out_sets,
+    find_initial_weight_costs,
+    find_preprocessing_costs,
+)
+from fedlocal.config.run_length import choose_round_limit
+from fedlocal.config.runtime import instantiate_clock
+from fedlocal.data.clients import Clients
+from fedlocal.data.dataset import Dataset
+from fedlocal.data.loaders.custom import get_origin
+from fedlocal.methods.method import Method
+from fedlocal.methods.protocol import RunProtocol
+from fedlocal.objective import Loss, StepOptions
+from fedlocal.objective.augment import NoAugment
+from fedlocal.objective.scoring.settings import Scoring
+from fedlocal.rounds.runtime_interface import Runtime
+from fedlocal.runs.checkpoints.checkpoint import Checkpointing
+from fedlocal.slots.strategy import Strategy
+
+DTYPES = {"float32": torch.float32, "float64": torch.float64}
+
+
+def build_problem(
+    cfg: DictConfig,
+    dataset: Dataset,
+    *,
+    model: nn.Module | Callable[[int], nn.Module],
+    clients: Clients,
+    loss: Loss | None,
+    validation: tuple[Tensor, Tensor] | None,
+    public: Tensor | None,
+    client_test: Any,
+) -> Problem:
+    """Return the `Problem` with these fields, and the others from the configuration and dataset."""
+    # A node's own test set is scored only as `client_test`, to which the site's rules apply.
+    is_test_local = bool(dataset.here) and dataset.test_client_ids is not None
+    return Problem(
+        model=model,
+        clients=clients,
+        loss=loss,
+        test=None if is_test_local else pair(dataset.x_test, dataset.y_test),
+        options=read_model_options(cfg),
+        validation=validation,
+        public=public,
+        client_test=client_test,
+        learnt=[*find_preprocessing_costs(dataset), *find_initial_weight_costs(cfg)],
+        set_aside=find_held_out_sets(dataset, str(cfg.dataset._target_)),
+        forward=find_forward(cfg),
+        origin=get_origin(dataset),
+    )
+
+
+def build_algorithm(
+    cfg: DictConfig, strategy: Strategy | Method, protocol: RunProtocol
+) -> Algorithm:
+    """Return the strategy with the configured run length, batches, sampling and privacy."""
+    privacy = _instantiate_optional_group(cfg, "privacy")
+    return Algorithm(
+        strategy=strategy,
+        rounds=choose_round_limit(cfg, strategy, is_private=privacy is not None),
+        max_steps=cfg.steps if cfg.stop_at_steps else None,
+        batch_size=cfg.batch_size,
+        batch_order=cfg.batch_order,
+        participation=cfg.participation,
+        seed=cfg.seed,
+        steps=_build_step_options(cfg),
+        mixing=_instantiate_optional_group(cfg, "mixing"),
+        sampling=_instantiate_optional_group(cfg, "sampling"),
+        privacy=privacy,
+        companion=build_companion(cfg, strategy) if isinstance(strategy, Strategy) else None,
+        protocol=protocol,
+    )
+
+
+def fill_evaluation_defaults(
+    cfg: DictConfig, algorithm: Algorithm, partition: Partition, is_remote: bool
+) -> None:
+    """Replace a null `evaluate.clients` or `goal.metric` in `cfg` by the algorithm's default.
+
+    Both are read before `prepare`, for example by checkpoint.best=${goal.metric}. `is_remote` says
+    whether examples are on other machines.
+    """
+    if cfg.evaluate.clients is None:
+        sizes = [len(rows) for rows in partition]
+        cfg.evaluate.clients = algorithm.evaluates_clients(sizes, is_remote)
+    if cfg.goal.metric is None:
+        cfg.goal.metric = algorithm.goal_column(cfg.evaluate.clients)
+
+
+def build_environment(cfg: DictConfig, runtime: Runtime, has_engine: bool) -> Environment:
+    """Return the configured hardware and simulated system; `has_engine` is True on Flower."""
+    return Environment(
+        runtime=runtime,
+        device=cfg.device,
+        dtype=_dtype(cfg.dtype),
+        clock=instantiate_clock(cfg),
+        faults=instantiate_group("faults", cfg.faults),
+        deadline=instantiate_group("deadline", cfg.deadline),
+        spill=_spill(cfg.spill, has_engine),
+        guard=instantiate_group("guard", cfg.guard),
+        attack=_instantiate_optional_group(cfg, "attack"),
+        availability=_instantiate_optional_group(cfg, "availability"),
+        extensions=build_extensions(cfg),
+    )
+
+
+def build_observation(cfg: DictConfig, checkpoint: Checkpointing, scoring: Scoring) -> Observation:
+    """Return the configured evaluation, diagnostics, goal and metrics."""
+    return Observation(
+        evaluate=instantiate_group("evaluate", cfg.evaluate),
+        diagnostics=cfg.diagnostics,
+        goal=instantiate_group("goal", cfg.goal),
+        metrics=build_metrics(cfg),
+        checkpoint=checkpoint,
+        scoring=scoring,
+    )
+
+
+def _instantiate_optional_group(cfg: DictConfig, group: str) -> Any:
+    """Instantiate a config group; return None if no option is chosen."""
+    return instantiate_group(group, cfg.get(group), _convert_="all")
+
+
+def _build_step_options(cfg: DictConfig) -> StepOptions:
+    augment = instantiate_group("augment", cfg.augment) or NoAugment()
+    return StepOptions(augment, cfg.precision, cfg.clip_norm, cfg.accumulate)
+
+
+def _spill(folder: str | None, has_engine: bool) -> str | None:
+    """Return the folder for offloaded client states; raise ValueError if an engine runs the job."""
+    if folder is not None and has_engine:
+        raise ValueError(
+            f"spill={folder} offloads client states in this process to disk, but with"
+            " runtime=flower the nodes keep the states in their own files; leave spill=null"
+        )
+    return folder
+
+
+def _dtype(name: str) -> torch.dtype:
+    if name not in DTYPES:
+        raise ValueError(f"dtype must be one of {', '.join(DTYPES)}, got {name!r}")
+    return DTYPES[name]
