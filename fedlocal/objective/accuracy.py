@@ -42,7 +42,7 @@ class Rule(NamedTuple):
 
 
 def read_labels(output: Tensor, targets: Tensor, rule: Rule) -> Tensor:
-    """Return an integer label for each prediction; `is_counted` is false where there is none.
+    """Convert targets to one integer label per prediction; see `is_counted` for missing labels.
 
     Targets may be floats, a column, one-hot or fractions. A value that is no class has no label.
 
@@ -100,14 +100,14 @@ def predict_classes(output: Tensor, labels: Tensor, rule: Rule) -> Tensor:
 
 
 def select_counted_classes(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
-    """Return the predicted and the true class of every counted element, [m] and [m]."""
+    """Return the predicted classes [m] and true classes [m] of the m non-ignored targets."""
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
     return predict_classes(output, labels, rule)[counted], labels[counted]
 
 
 def select_counted_scores(output: Tensor, targets: Tensor, rule: Rule) -> tuple[Tensor, Tensor]:
-    """Return the scores of every counted element, and its true class, [m].
+    """Return the scores and the true classes [m] of the m non-ignored targets.
 
     Scores are [m, C], or [m] where each element has one score, of class 1 against class 0.
     """
@@ -126,7 +126,7 @@ def convert_to_logits(probabilities: Tensor) -> Tensor:
 
 
 def is_counted(labels: Tensor, rule: Rule) -> Tensor:
-    """Return a mask of the results of `read_labels` that are classes and not ignored."""
+    """Return a mask of the labels that metrics count: valid classes that are not ignored."""
     counted = labels >= rule.lowest
     return counted if rule.ignored is None else counted & (labels != rule.ignored)
 

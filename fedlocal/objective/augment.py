@@ -226,7 +226,7 @@ def _choose_fill(crop: CropFlip) -> Fill:
 
 
 def _move_pixels(crop: CropFlip, x: Tensor, draws: Tensor, fill: Fill) -> Tensor:
-    """Rotate, crop and mirror [B, C, H, W]."""
+    """Rotate, crop and mirror images [B, C, H, W] by the random parameters of `CropFlip.draw`."""
     top, left, mirrored = draws[:, :3].unbind(-1)
     height, width = x.shape[-2:]
     rows = top.unsqueeze(1) + torch.arange(height, device=x.device)
@@ -303,7 +303,7 @@ class ResizedCrop(Augment, MovesTargets):
 
 
 def _parse_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
-    """Return a number or a tuple; the lists of a configuration are not hashable."""
+    """Validate `augment.fill`; return a number or a tuple, since config lists are unhashable."""
     values = tuple(fill) if isinstance(fill, Sequence) else (fill,)
     if not values or not all(isinstance(value, Real) and isfinite(value) for value in values):
         raise ValueError(
@@ -314,16 +314,30 @@ def _parse_fill(fill: float | Sequence[float]) -> float | tuple[float, ...]:
 
 
 def _find_nearest_indices(start: Tensor, length: Tensor, target: Tensor, size: int) -> Tensor:
-    """Return the crop's row or column nearest to each output row or column, [B, size]."""
+    """Return the source indices [B, size] for a nearest-neighbor resize along one axis.
+
+    The crops begin at `start` [B] and have `length` [B] pixels. `target` holds the indices of the
+    `size` output pixels.
+    """
     return start.unsqueeze(1) + (2 * target + 1) * length.unsqueeze(1) // (2 * size)
 
 
 def _find_lerp_indices(
     start: Tensor, length: Tensor, target: Tensor, size: int, like: Tensor
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the two lines to interpolate for each target line, and the second's weight.
+    """Return the source indices and weights for a linear resize of crops along one axis.
 
-    All are [B, size]. Pixel centers coincide; no pixel outside the crop is used.
+    Pixel centers coincide; no pixel outside the crop is used.
+
+    Args:
+        start: First row or column of each crop, [B].
+        length: Length of each crop, [B].
+        target: Indices of the output pixels, [size] or [B, size].
+        size: Length of the output.
+        like: Tensor whose dtype the weights get.
+
+    Returns:
+        The lower index, the upper index and the upper pixel's weight, each [B, size].
     """
     # Padded examples have a length of 0.
     last = (start + length - 1).clamp(min=0).unsqueeze(1)
@@ -335,6 +349,6 @@ def _find_lerp_indices(
 
 
 def _order(width: int, mirrored: Tensor) -> Tensor:
-    """Return columns from left to right, or from right to left where mirrored, [B, width]."""
+    """Return column indices [B, width], reversed for the images that are `mirrored` [B]."""
     forwards = torch.arange(width, device=mirrored.device)
     return torch.where(mirrored.unsqueeze(1) > 0, width - 1 - forwards, forwards)

@@ -56,7 +56,7 @@ class Classes(Criterion, ABC):
         return self.mean(self.each(scores, target), target)
 
     def aligned(self, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the scores, [n, C, ...], and their targets, [n, ...].
+        """Return scores [n, C, ...] with the classes in dimension 1, and targets [n, ...].
 
         If the classes are the last dimension, the output is flattened to one row per target. A
         softmax along any other dimension is slower, and loses precision when there are many
@@ -245,7 +245,7 @@ def _weights(given: Sequence[float] | str | None) -> Tensor | None:
 
 
 def _compute_balanced_weights(counts: Tensor) -> Tensor:
-    """Return weights [C] that give every class that occurs the same sum; 1 for other classes."""
+    """Return class weights [C] inversely proportional to the counts; 1 for absent classes."""
     total = int(counts.sum())
     present = int((counts > 0).sum())
     counts = to_float64(counts)

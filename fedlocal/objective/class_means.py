@@ -65,7 +65,7 @@ class NearClassMeans:
 def with_class_means(
     model: nn.Module, loss: Callable[..., Tensor], options: ClassMeans, inputs: Tensor, y: Tensor
 ) -> NearClassMeans:
-    """Give a model the parameter `class_means`; return the loss of local steps.
+    """Add the prototype parameter `class_means` to a model; return the prototype loss.
 
     Args:
         model: The model, which is modified in place.

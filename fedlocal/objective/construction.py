@@ -282,13 +282,14 @@ def objective_of(
 
 
 def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
+    """Compute the eval-mode output of a copy of the model on the first `size` examples."""
     model = deep_copy(dry_run.model).eval()
     with torch.no_grad():
         return replace(dry_run, model=model).select(slice(size)).output()
 
 
 def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[bool, bool]:
-    """Return the results of `is_rowwise` and `is_separable`."""
+    """Return (outputs depend only on their own example, evaluations may run in batches)."""
 
     def probe(size: int) -> tuple[bool, bool]:
         rowwise = not is_random and is_rowwise(deep_copy(model).eval(), inputs[:size])
@@ -298,11 +299,13 @@ def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[b
 
 
 def _check_gradients(start: BuiltObjective, rows: Tensor, size: int) -> None:
+    """Compare the gradient with `backward()` on the examples `rows`, in batches of `size`."""
     for batch in cover_examples(len(rows), size):
         check_gradient(*start, rows[batch])
 
 
 def _check_micro_batches(start: BuiltObjective, clients: Clients, size: int) -> None:
+    """Raise ValueError if gradient accumulation changes the gradient of `size` examples."""
     # Examples of different clients may have no common collation.
     select = spread_examples if start.objective.task is None else select_diverse_batch
     rows = torch.from_numpy(select(clients, size))
@@ -310,7 +313,10 @@ def _check_micro_batches(start: BuiltObjective, clients: Clients, size: int) -> 
 
 
 def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
-    """Return the shared parameters, which the model then aliases, and its other vectors."""
+    """Return the model's flat shared parameters, and its flat personal parameters and buffers.
+
+    Where possible, the model's shared parameters become views of the returned vector.
+    """
     named = dict(model.named_parameters()) | dict(model.named_buffers())
     own = LocalParts(
         layout.personal.flat(named, like) if layout.personal.names else (),

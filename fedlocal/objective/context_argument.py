@@ -88,6 +88,7 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
 
 
 def _inspect_arguments(loss: Callable[..., Tensor]) -> Mapping[str, Parameter]:
+    """Return the parameters of a loss's signature by name; {} if it has no signature."""
     try:
         return signature(loss.forward if isinstance(loss, nn.Module) else loss).parameters
     except (TypeError, ValueError):

@@ -21,7 +21,12 @@ ABSENT = 1e-8
 
 
 class InContext(Classes, ABC):
-    """Cross-entropy that local steps modify with the client's context; see `Classes`."""
+    """Base class of cross-entropy losses that use the client's `LossContext` in local steps.
+
+    Attributes:
+        reads_previous: Whether the loss reads the client's model from its previous round.
+        trains_features: Whether the loss needs features that depend on trained parameters.
+    """
 
     reads_previous: ClassVar[bool] = False
     trains_features: ClassVar[bool] = False
@@ -38,7 +43,7 @@ class InContext(Classes, ABC):
 
     @abstractmethod
     def in_context(self, output: Tensor, target: Tensor, context: LossContext) -> Tensor:
-        """Compute the loss of a local step, []."""
+        """Compute the scalar training loss of a batch, using the client's context."""
 
 
 class MOON(InContext):
@@ -189,7 +194,7 @@ class FedDecorr(InContext):
 
 
 class Calibrated(InContext):
-    """Cross-entropy of logits that are adjusted by the client's label counts."""
+    """Base class of cross-entropy losses that adjust logits by the client's label counts."""
 
     def in_context(self, output: Tensor, target: Tensor, context: LossContext) -> Tensor:
         dim = self.dim(output, target)

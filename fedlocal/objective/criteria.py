@@ -47,7 +47,7 @@ class Criterion(nn.Module):
         return ", ".join(f"{key}={value!r}" for key, value in self.settings().items())
 
     def settings(self) -> dict[str, Any]:
-        """Return the settings by name, as they were given."""
+        """Return the loss's constructor arguments by name, as they were given."""
         return {}
 
 

@@ -46,6 +46,7 @@ def detect_dense_targets(
 
 
 def _warn(augment: Augment, y: Tensor, reason: str) -> None:
+    """Warn that an augmentation transforms the images but not their per-pixel targets."""
     warn(
         f"augment={augment} changes the images and leaves their targets {[*y.shape[1:]]} in place;"
         f" {reason}",
@@ -54,6 +55,7 @@ def _warn(augment: Augment, y: Tensor, reason: str) -> None:
 
 
 def _are_masks(y: Tensor) -> bool:
+    """Return whether all targets are whole numbers, as in segmentation masks."""
     return not y.is_floating_point() or all(
         block.equal(block.round()) for block in iterate_target_blocks(y)
     )

@@ -76,7 +76,9 @@ class StepGradient(NamedTuple):
 
 
 class RewrittenGradient(NamedTuple):
-    """A `StepGradient` of a call that changed parameters; the step starts from their new values.
+    """The gradient of a model that modified its own parameters, with their new values.
+
+    The optimizer step starts from the new values. The first four fields are as in `StepGradient`.
 
     Attributes:
         point: The new shared parameters [P], and the new personal parameters, [Q] or ().
@@ -104,7 +106,7 @@ class FullBatch(NamedTuple):
 
 
 class Gradients(NamedTuple):
-    """Gradient functions of the objective, `Objective.step` and `Objective.gradient`.
+    """The gradient functions that a client calls, and the limits on how they may be run.
 
     Attributes:
         step: Computes the gradient of a local step, with augmentation and clipping.

@@ -31,7 +31,7 @@ class Layout(NamedTuple):
     buffers: BufferSpec
 
     def trained(self, x: Tensor, personal: Tree) -> dict[str, Tensor]:
-        """Return the trained parameters by name."""
+        """Unflatten the shared vector `x` and the personal vector into parameters by name."""
         named = self.shared.named(x)
         named |= {name: named[name].detach() for name in self.shared.held}
         return named if is_absent(personal) else named | self.personal.named(personal)
@@ -43,7 +43,7 @@ class Layout(NamedTuple):
 
 
 class ModelTensors:
-    """The attributes of a model's modules that hold its parameters and buffers.
+    """Swaps the parameters and buffers of a model's modules in place, and restores them.
 
     `torch.func.functional_call` restores the model's own tensors when `forward` returns. Activation
     checkpointing calls parts of `forward` again in the backward pass and would read the restored
@@ -76,13 +76,13 @@ class ModelTensors:
         return [held[key] for _, held, key in self._places]
 
     def restore(self, before: list[Tensor]) -> None:
-        """Restore the result of `held`; a buffer that `forward` has resized keeps its new size."""
+        """Restore a snapshot; a buffer that `forward` has resized keeps its new size."""
         for (_, held, key), tensor in zip(self._places, before, strict=True):
             if (now := held.get(key)) is None or now is tensor or not is_resized(tensor, now):
                 held[key] = tensor
 
     def put(self, named: Mapping[str, Tensor]) -> None:
-        """Put these tensors into the model, by name."""
+        """Replace the model's parameters and buffers of these names with the given tensors."""
         for name, held, key in self._places:
             if name in named:
                 held[key] = named[name]
@@ -98,14 +98,17 @@ def is_resized(before: Tensor, after: Tensor) -> bool:
 
 
 def _last_layer(model: nn.Module) -> list[str]:
+    """Return the parameter names of the last registered module that has parameters."""
     return _group_names_by_module(model)[-1]
 
 
 def _first_layers(model: nn.Module) -> list[str]:
+    """Return the names of all parameters except those of the last layer."""
     return [name for names in _group_names_by_module(model)[:-1] for name in names]
 
 
 def _norm_layers(model: nn.Module) -> list[str]:
+    """Return the parameter names of the BatchNorm, LayerNorm and GroupNorm layers."""
     return [name for names in _group_names_by_module(model, NORMS) for name in names]
 
 
@@ -130,7 +133,7 @@ def _group_names_by_module(
 
 
 def match_pattern(pattern: str, names: Iterable[str]) -> set[str]:
-    """Return the names that a pattern matches, itself or as the name of a module."""
+    """Return the names that match a glob pattern, or that lie in a module that matches it."""
     return {n for n in names if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")}
 
 

@@ -56,7 +56,12 @@ class Layer(NamedTuple):
 
 
 class ForwardPass(NamedTuple):
-    """Output of a model on a batch, [B, ...], and its layers by name, in the order of calls."""
+    """The result of a model's forward pass on a batch.
+
+    Attributes:
+        output: The model's output, [B, ...].
+        layers: The input and output of each layer by name, in the order of the calls.
+    """
 
     output: Tensor
     layers: dict[str, Layer]
@@ -99,7 +104,7 @@ class ForwardPass(NamedTuple):
 
 
 class OtherModel:
-    """A model that is not being trained; it runs on the same batch once, on first access.
+    """A fixed model, such as the global one, that runs once on the batch when first accessed.
 
     Attributes:
         parameters: The model's values of the trained parameters, by name.
@@ -206,7 +211,7 @@ class LossContext:
 
 
 def num_classes(output: Tensor, target: Tensor, otherwise: int) -> int:
-    """Return the number of classes by the shapes of output and target; else `otherwise`.
+    """Infer the number of classes from the shapes; return `otherwise` if they do not show it.
 
     >>> from torch import zeros
     >>> num_classes(zeros(8, 3), zeros(8), 7)

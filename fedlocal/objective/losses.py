@@ -35,7 +35,7 @@ __all__ = [
 
 
 def loss_for(classes: bool) -> Callable[[Tensor, Tensor], Tensor]:
-    """Return the default loss, by whether the targets are class indices."""
+    """Return `cross_entropy` if the targets are class indices, and otherwise `squared_error`."""
     return cross_entropy if classes else squared_error
 
 

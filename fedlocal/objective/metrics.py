@@ -38,7 +38,13 @@ class Undefined(ValueError):
 
 
 class Evaluated(NamedTuple):
-    """Outputs of a model on a set of examples, their targets, and the rule of the predictions."""
+    """The input of a metric: a model's outputs on a dataset, with the targets.
+
+    Attributes:
+        outputs: The model's outputs, [n, ...].
+        targets: The targets, [n, ...].
+        rule: Converts outputs to predicted classes; None if the targets are not classes.
+    """
 
     outputs: Tensor
     targets: Tensor
@@ -80,7 +86,10 @@ class Evaluated(NamedTuple):
         return right, predicted, scores
 
     def each_label(self) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]] | None:
-        """Return the arrays of `labels` for each label, [m] each, without the ignored targets."""
+        """Return (true labels, predicted labels, scores) for each label of multi-label data.
+
+        Each array is [m], without the ignored targets. Return None for other data.
+        """
         if (labels := self.labels()) is None:
             return None
         true = read_labels(self.outputs, self.targets, self._rule())
@@ -92,7 +101,7 @@ class Evaluated(NamedTuple):
         ]
 
     def numbers(self) -> tuple[Tensor, Tensor]:
-        """Return outputs and targets in float64 and in one shape.
+        """Return outputs and targets for regression metrics: in float64 and of equal shape.
 
         Raises:
             ValueError: Their shapes differ.
@@ -107,7 +116,7 @@ class Evaluated(NamedTuple):
         )
 
     def _find_counted_numbers(self) -> Tensor | None:
-        """Return a mask of the targets that metrics of numbers count; None for all."""
+        """Return a mask of the targets that regression metrics count; None if all count."""
         return None
 
     def _rule(self) -> Rule:
@@ -295,7 +304,7 @@ class R2(Metric):
 
 
 def _compute_errors(evaluated: Evaluated) -> Tensor:
-    """Return the differences of the outputs from the targets that count."""
+    """Return outputs minus targets, without the ignored targets."""
     outputs, targets = evaluated.numbers()
     errors = outputs - targets
     if (counted := evaluated._find_counted_numbers()) is None:
@@ -320,7 +329,7 @@ def is_in_top_k(scores: Tensor, right: Tensor, k: int) -> Tensor:
 
 
 def _compute_f1(right: np.ndarray, predicted: np.ndarray) -> float:
-    """Compute the F1 score of one class from masks of its elements, which are not both empty."""
+    """Compute one class's F1 score from its true and predicted masks, not both empty."""
     return 2 * int((right & predicted).sum()) / (int(right.sum()) + int(predicted.sum()))
 
 

@@ -59,7 +59,14 @@ class ModelOptions:
 
 @dataclass(frozen=True)
 class StepOptions:
-    """Options of local steps; see `Objective`."""
+    """Options of the gradient computation in local steps.
+
+    Attributes:
+        augment: Data augmentation of the images.
+        precision: Mixed precision of the forward and backward pass; see `Objective`.
+        clip_norm: Maximum norm of the gradient; None disables clipping.
+        accumulate: Number of micro-batches per batch for gradient accumulation.
+    """
 
     augment: Augment = NoAugment()
     precision: Precision = "full"

@@ -35,7 +35,7 @@ def check_precision(precision: str, dtype: torch.dtype) -> None:
 
 
 def products_in(precision: Precision) -> AbstractContextManager[None]:
-    """Set the precision of float32 products; restore it afterwards.
+    """Return a context manager that sets the precision of float32 matrix products.
 
     With `tf32` torch may round the factors to 10 bits; the other precisions keep the program's
     setting. The setting belongs to the process and takes effect where products are computed, not
@@ -80,7 +80,7 @@ def _disable_legacy_tf32() -> Iterator[None]:
 
 @contextmanager
 def _use_fp32_precision(value: str, *owners: Any) -> Iterator[None]:
-    """Give each owner this precision, unless it has or inherits it; restore it afterwards."""
+    """Temporarily set `fp32_precision` on each torch backend that has a different value."""
     with ExitStack() as undo:
         for owner in owners:
             if owner.fp32_precision != value:

@@ -34,7 +34,10 @@ def encode_rotations(degrees: FloatArray) -> IntArray:
 
 
 def rotated(x: Tensor, turns: Tensor, fill: Fill) -> Tensor:
-    """Rotate images [B, C, H, W] counterclockwise by `turns` [B, 2], taking the nearest pixels."""
+    """Rotate images [B, C, H, W] counterclockwise, with nearest-neighbor sampling.
+
+    `turns` [B, 2] holds the cosines and sines from `encode_rotations`.
+    """
     height, width = x.shape[-2:]
     cos, sin = turns[:, None, None].unbind(-1)
     # Twice the distances from the center, which are whole numbers.
@@ -72,6 +75,7 @@ def _gather(x: Tensor, axis: int, indices: Tensor) -> Tensor:
 
 
 def _pad_images(x: Tensor, padding: int, fill: float | Sequence[float]) -> Tensor:
+    """Pad all sides of images [B, C, H, W] with a constant, or with one constant per channel."""
     if not isinstance(fill, Sequence):
         return F.pad(x, [padding] * 4, value=fill)
     channels = zip(x.split(1, 1), fill, strict=True)

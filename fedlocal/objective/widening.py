@@ -43,6 +43,7 @@ def call_widened(function: Callable[..., Any], output: Tensor, *others: Any) -> 
 
 
 def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any) -> Any:
+    """Call a function; if `output` has fewer than 32 bits, upcast the arguments to float32."""
     if (widened := widen_to_float32(output)) is output:
         return function(output, *others)
     arguments = [*map(widen_to_float32, others)]
@@ -51,7 +52,7 @@ def _call_in_float32(function: Callable[..., Any], output: Tensor, *others: Any)
 
 
 class _Widening(TorchFunctionMode):
-    """Widens the tensors of a loss, such as class weights, where they meet a float32 tensor."""
+    """Function mode that upcasts 16-bit tensors, such as class weights, used with float32 ones."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None

@@ -27,7 +27,7 @@ def find_storage(tensor: Tensor) -> Any:
 
 
 class AccessLog(OperationMode):
-    """Collects the storages that operations use.
+    """Dispatch mode that records the tensor storages that torch operations read and write.
 
     Attributes:
         read: Storages of all arguments.
@@ -60,7 +60,11 @@ class AccessLog(OperationMode):
 
 
 class ConversionLog(TorchFunctionMode):
-    """Detects whether a user's code reads a tensor's values, and so may branch on them."""
+    """Detects whether user code reads tensor values in Python, and so may branch on them.
+
+    Attributes:
+        found: Whether user code has called a conversion such as `item()` or `bool()`.
+    """
 
     found = False
 
@@ -84,6 +88,7 @@ def updates_statistics(operation: Any, args: Any) -> bool:
 
 
 def _list_written(operation: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    """Return the tensor or tensors that a torch operation modifies in place; None if none."""
     if updates_statistics(operation, args):
         return args[3:5]
     is_in_place = "_." in operation.__name__ and writes(operation)

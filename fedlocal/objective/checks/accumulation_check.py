@@ -70,6 +70,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
 
 
 def _smooths_zero_weight_targets(objective: Objective) -> bool:
+    """Return whether the loss uses label smoothing, and some target has the weight 0."""
     loss = objective.loss
     y = objective.y
     settings = getattr(loss, "keywords", {})
@@ -106,7 +107,7 @@ def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor)
 
 
 def _is_mean(loss: Callable[..., Tensor], output: Tensor, targets: Tensor) -> bool:
-    """Return whether the loss of fixed outputs is the weighted mean over two parts."""
+    """Return whether a batch's loss equals the target-weighted mean of the losses of its halves."""
     parts = [*split_evenly(len(targets), 2)]
     weights = [float(target_weights(loss, targets[part]).sum()) for part in parts]
     pairs = zip(weights, parts, strict=True)

@@ -22,7 +22,7 @@ _ATTRIBUTE = "_fedlocal_aligned"
 
 
 class _KernelLog(OperationMode):
-    """Collects the storages that the `_KERNELS` read."""
+    """Dispatch mode that records the storages passed to kernels that need aligned memory."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class _KernelLog(OperationMode):
 
 
 def find_aligned(dry_run: DryRun) -> set[str]:
-    """Return the names of the trained parameters that need alignment in either mode."""
+    """Return the names of trained parameters that need aligned memory in train or eval mode."""
     model = deep_copy(dry_run.model)
     kernels = _KernelLog()
     with suppress_failure(), kernels:
@@ -49,7 +49,7 @@ def find_aligned(dry_run: DryRun) -> set[str]:
 
 
 def set_aligned(model: nn.Module, names: Collection[str]) -> None:
-    """Attach the result of `find_aligned` to a run's training model."""
+    """Store on a model the names of the parameters that `align_tensors` must copy."""
     vars(model)[_ATTRIBUTE] = tuple(sorted(names))
 
 

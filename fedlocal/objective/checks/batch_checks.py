@@ -53,7 +53,22 @@ def inspect_training(
     task: Task | None,
     sizes: TrialSizes,
 ) -> tuple[Traits, Writes, tuple[str, ...]]:
-    """Return the model's traits and writes, and the names of its modules that stay in eval mode."""
+    """Run the model on training batches to detect its randomness and the state that it changes.
+
+    Args:
+        model: The run's model, which is put into train mode.
+        loss: (output, targets) -> scalar.
+        clients: The clients, whose largest and smallest batches are tried.
+        batch_size: The batch size of local steps.
+        pool: Maps example indices to the model's inputs and the targets.
+        buffers: The treatment of buffers that `forward` changes.
+        task: Calls the model on a batch; None passes it the inputs.
+        sizes: Numbers of examples in the trials.
+
+    Returns:
+        The model's traits, the state that it writes to, and the names of the modules that stay in
+        eval mode because of `buffers="frozen"`.
+    """
     here = clients.present
     widths = clients.widths(batch_size)[here]
     if len(here):
@@ -105,6 +120,7 @@ def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
 
 
 def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[Traits, Writes]:
+    """Return a model's traits and the state that it writes to, from batches of this size."""
     traits = _find_traits(dry_run, size)
     found = [find_writes(one, traits.changed) for one in dry_run.split(size)]
     writes = merge_writes(found, dry_run.model)
@@ -134,6 +150,7 @@ def _find_traits(dry_run: DryRun, size: int) -> Traits:
 
 
 def _inspect_batch(dry_run: DryRun) -> Traits:
+    """Detect the traits of a dry run's model and loss on all its examples at once."""
     return inspect(dry_run.model, dry_run.loss, dry_run.inputs, dry_run.targets, dry_run.task)
 
 
@@ -166,7 +183,7 @@ def check_real_buffers(changed: tuple[str, ...], model: nn.Module) -> None:
 def inspect_context_loss(
     objective: Objective, x: Tensor, own: LocalParts, dry_run: DryRun, sizes: TrialSizes
 ) -> Objective:
-    """Call the loss with a `LossContext`, and record whether it draws random numbers.
+    """Try the loss with a `LossContext`; return the objective with its randomness updated.
 
     Raises:
         ValueError: The loss fails, or is not reproducible.
@@ -200,6 +217,7 @@ def check_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str) -
 
 
 def _try_test_examples(objective: Objective, x: Tensor, y: Tensor, name: str, count: int) -> None:
+    """Check all targets of the dataset `name`, and compute the loss of `count` examples."""
     loss = objective.loss
     model = deep_copy(objective.evaluated)
     first = trim_examples(objective.trimming, objective.normalise(x[:count]), y[:count])

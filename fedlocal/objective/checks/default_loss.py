@@ -23,7 +23,10 @@ def choose_loss(output: Tensor | None, targets: Tensor | None) -> Loss:
 
 
 def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
-    """Return cross-entropy, over axis 1 for masks [B, H, W] that fit only that class axis."""
+    """Return a cross-entropy loss whose class axis matches the shapes of output and targets.
+
+    The class axis is the last one, except for masks [B, H, W] that match only axis 1.
+    """
     if targets is None or targets.dim() < 3 or targets.is_floating_point():
         return cross_entropy
     if output is not None and output.shape[2:] != targets.shape[1:]:
@@ -40,9 +43,10 @@ def fit_class_axis(output: Tensor | None, targets: Tensor | None) -> Loss:
 
 
 def compute_squared_error(output: Tensor, target: Tensor) -> Tensor:
-    """Return `squared_error`, for which [batch] and [batch, 1] are the same shape."""
+    """Compute `squared_error`, treating the shapes [batch] and [batch, 1] as equal."""
     return squared_error(_as_columns(output), _as_columns(target))
 
 
 def _as_columns(values: Tensor) -> Tensor:
+    """Reshape a scalar or a vector to [n, 1]; return other tensors unchanged."""
     return values.reshape(-1, 1) if values.dim() < 2 else values

@@ -43,7 +43,13 @@ KEY = 20_261_128
 
 
 class Trial(NamedTuple):
-    """Output and loss of one dry run, and the random functions that model and loss called."""
+    """The result of one call of a model and its loss.
+
+    Attributes:
+        output: The model's output.
+        loss: The loss, [].
+        drawn: The random functions of torch that the model and the loss called.
+    """
 
     output: Tensor
     loss: Tensor
@@ -52,7 +58,15 @@ class Trial(NamedTuple):
 
 @dataclass(frozen=True)
 class DryRun:
-    """A model and a loss that are tried on one batch; the model is a copy that may change."""
+    """A model, a loss and one batch, for trial calls that report failures as one-line errors.
+
+    Attributes:
+        model: A copy of the model, which the calls may change.
+        loss: (output, targets) -> scalar.
+        inputs: Inputs of the model, [B, ...].
+        targets: Targets of the loss, [B, ...].
+        task: Calls the model on a batch; None passes it the inputs.
+    """
 
     model: nn.Module
     loss: Callable[[Tensor, Tensor], Tensor]
@@ -62,15 +76,15 @@ class DryRun:
 
     @property
     def other_size(self) -> int:
-        """The size of a smaller batch; a `collate_fn` that mixes pairs keeps an even one."""
+        """A second batch size to try; with a task it keeps the parity, for collation in pairs."""
         return max(2, len(self.inputs) - (1 if self.task is None else 2))
 
     def select(self, rows: slice) -> "DryRun":
-        """Return the dry run on some of its examples."""
+        """Return a dry run that is restricted to these examples."""
         return replace(self, inputs=self.inputs[rows], targets=self.targets[rows])
 
     def split(self, size: int) -> list["DryRun"]:
-        """Return dry runs on batches of at most `size` that hold all examples."""
+        """Split into dry runs of at most `size` examples that together cover all examples."""
         return [*map(self.select, cover_examples(len(self.inputs), size))]
 
     def gradients(self, loss: Tensor) -> dict[str, Tensor | None]:
@@ -93,7 +107,7 @@ class DryRun:
             return Trial(output, self.compute_loss(output, targets), drawing.found)
 
     def read(self, rows: slice = slice(None)) -> Any:
-        """Return some examples as a batch, to which the model may write."""
+        """Return a copy of these examples as a batch, which the model may modify."""
         return read_batch(self.inputs[rows].clone(), self.targets[rows].clone())
 
     def output(self) -> Tensor:
@@ -101,7 +115,7 @@ class DryRun:
         return self.call(self.read())[0]
 
     def call(self, batch: Any) -> tuple[Tensor, Tensor]:
-        """Return the model's output on these examples' batch, and its targets."""
+        """Call the model on a batch from `read`; return the output and the targets."""
         about = f"a batch of shape {list(self.inputs.shape)} ({self.inputs.dtype})"
         if isinstance(self.inputs, CollatedInputs):
             about = f"the batch that begins with {LAST_READ.get()}"
@@ -113,6 +127,7 @@ class DryRun:
         return output, targets
 
     def _check_output(self, output: Any) -> Tensor:
+        """Return the output; raise ValueError unless it is a tensor with one row per example."""
         if not isinstance(output, Tensor):
             raise ValueError(
                 f"the model returns a {type(output).__name__}, but the loss needs one tensor;"
@@ -132,7 +147,7 @@ class DryRun:
         return output
 
     def _advice(self, reason: str) -> str:
-        """Return advice for a common error of a model; "" if there is none."""
+        """Return advice for the model's error message `reason`; "" if there is none."""
         if "more than 1 value per channel" in reason:
             return (
                 "; batches need 2 examples or more: use a larger batch_size and clients with more"
@@ -158,7 +173,7 @@ class DryRun:
         return ""
 
     def compute_loss(self, output: Tensor, targets: Tensor) -> Tensor:
-        """Compute the loss, []."""
+        """Compute the loss; raise a one-line ValueError if it fails or is not a real scalar."""
         shapes = f"output {list(output.shape)} and targets {list(targets.shape)}"
         about = f"the loss fails on {shapes} ({targets.dtype})"
         failing = explain_failure(about, partial(_loss_advice, self.loss, output, targets))
@@ -208,7 +223,7 @@ def check_loss_broadcasting(loss: Callable[..., Tensor], output: Tensor, targets
 
 
 def _loss_advice(loss: Any, output: Tensor, targets: Tensor, reason: str) -> str:
-    """Return advice for a common error of a loss; "" if there is none."""
+    """Return advice for the loss's error message `reason`; "" if there is none."""
     # In evaluations the loss is a partial, with its context already bound to None.
     if "'NoneType' object" in reason and takes_context(getattr(loss, "func", loss)):
         return "; context is None in evaluations: compute the loss without the context then"
@@ -240,7 +255,7 @@ def _describe_shape_mismatch(output: Tensor, targets: Tensor) -> str:
 def deep_copy(
     model: nn.Module, kept: Sequence[Tensor] = (), shared: Iterable[nn.Parameter] | None = None
 ) -> nn.Module:
-    """Return a deep copy, by default without a copy of the frozen parameters' values.
+    """Deep-copy a model; by default the copy shares the memory of the frozen parameters.
 
     Args:
         model: The model.

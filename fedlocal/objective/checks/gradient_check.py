@@ -90,9 +90,10 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
 
 
 def _find_epsilon(objective: Objective, x: Tensor, parts: LocalParts, batch: Batch) -> float:
-    """Return the epsilon of a gradient's coarsest dtype; 0 if it reads a replaced parameter.
+    """Return the machine epsilon of the coarsest dtype used in computing the gradient.
 
-    The tolerance of 16 bits would hide such a parameter if its gradient is small.
+    Return 0 if the model reads one of its original parameters instead of the values in `x`: a
+    16-bit tolerance would hide that error if the parameter's gradient is small.
     """
     replaced = {find_storage(one) for one in objective.model.parameters() if one.requires_grad}
     # The model's own parameters may be views of x.
@@ -116,7 +117,7 @@ def _explain_in_place_error() -> Iterator[None]:
 
 
 def _copy_with_values(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a copy of the model with these shared parameters [P] and other parts."""
+    """Return a copy of the model, loaded with these shared parameters [P] and local parts."""
     model = deep_copy(objective.model)
     layout = objective.layout
     load_flat_vector(model, x, layout.shared)

@@ -29,7 +29,7 @@ _SHOWN = 4
 
 
 def check_keywords(dry_runs: Sequence[DryRun], options: ModelOptions) -> None:
-    """Warn about each keyword in `frozen` or `personal` that selects the wrong layers.
+    """Warn if a keyword such as `last_layer` in `frozen` or `personal` selects wrong layers.
 
     Args:
         dry_runs: The model, which is not changed, with a loss and each of the batches.
@@ -50,6 +50,15 @@ def _check_keyword(
     word: str,
     find_heads: Callable[[], list[str]],
 ) -> None:
+    """Warn if one keyword does not select the layers that its name describes.
+
+    Args:
+        model: The model.
+        key: Name of the setting, "frozen" or "personal".
+        patterns: All patterns of that setting.
+        word: The keyword to check, such as "last_layer".
+        find_heads: Returns the names of the parameters of the model's output layers.
+    """
     selected = {*select_parameters(model, key, patterns)}
     # A frozen parameter is not exchanged, whether it is personal or not.
     trained = {n for n, p in model.named_parameters() if p.requires_grad or key == "frozen"}
@@ -97,6 +106,8 @@ def _find_head_parameters(dry_run: DryRun) -> list[str]:
 def _detach_inputs(
     layer: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Forward pre-hook that detaches a layer's tensor arguments from the autograd graph."""
+
     def detach(value: Any) -> Any:
         return value.detach() if isinstance(value, Tensor) else value
 

@@ -1,4 +1,4 @@
-"""Check gradient accumulation on a batch of any structure, for both kinds of method."""
+"""Check gradient accumulation on a batch of any structure, for a `Strategy` or a `Method`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ NO_MEAN = (
 
 
 def make_accumulation_error(parts: int, reason: str) -> ValueError:
-    """Return the error for micro-batches that would change the step."""
+    """Return the error that says why `accumulate=parts` cannot reproduce the full-batch step."""
     return ValueError(
         f"accumulate={parts} cannot reproduce the full-batch step with gradient accumulation:"
         f" {reason}"
@@ -42,7 +42,12 @@ def make_accumulation_error(parts: int, reason: str) -> ValueError:
 
 
 def warn_of_different_draws(parts: int, is_checked: bool) -> None:
-    """Warn that micro-batches draw different random numbers than the whole batch would."""
+    """Warn that micro-batches draw different random numbers than the whole batch would.
+
+    Args:
+        parts: Number of micro-batches.
+        is_checked: Whether the loss was verified to be a mean over targets.
+    """
     unchecked = "; the loss is assumed to be a mean over targets, which was not checked"
     log.warning(
         "accumulate=%d draws different random numbers (for example in dropout) than the whole batch"
@@ -73,7 +78,14 @@ def check_micro_batches(
 
 @dataclass(frozen=True)
 class _Trial:
-    """A copy of a model, and the arguments of `check_micro_batches`."""
+    """Computes losses and gradients on one batch, with and without gradient accumulation.
+
+    Attributes:
+        model: A copy of the model, which the trial changes.
+        task: Calls the model on a batch.
+        loss: (output, targets) -> scalar.
+        read: Returns the same small batch in every call.
+    """
 
     model: nn.Module
     task: Task
@@ -88,6 +100,7 @@ class _Trial:
         return call_widened(self.loss, *call_model(self.task, self.model, batch))
 
     def is_random(self) -> bool:
+        """Return whether two calls on the same batch give different losses."""
         return not are_identical(*(self.compute_loss(self.read()).detach() for _ in range(2)))
 
     def shows_mean(self) -> bool:
@@ -98,6 +111,7 @@ class _Trial:
         return bool(tracker.get_means(loss))
 
     def compute_gradient(self, parts: int) -> Tensor:
+        """Return the flat gradient of the batch, accumulated over `parts` micro-batches."""
         self.model.zero_grad()
         backward_in_micro_batches(self.compute_loss, self.read(), parts, self.trained)
         grads = (torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in self.trained)
@@ -105,6 +119,7 @@ class _Trial:
 
 
 def _check_trial(trial: _Trial, parts: int) -> None:
+    """Raise ValueError if micro-batches change buffers or the gradient, at perturbed weights."""
     generator = torch.Generator().manual_seed(KEY)
     for parameter in trial.trained:
         parameter.data.add_(draw_noise(parameter.data, generator), alpha=PERTURBATION)
@@ -136,6 +151,7 @@ def _check_trial(trial: _Trial, parts: int) -> None:
 
 
 def _gradients_agree(trial: _Trial) -> bool:
+    """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     whole = trial.compute_gradient(1)
     error = (trial.compute_gradient(2) - whole).norm()
     epsilon = observe_precision(lambda: trial.compute_loss(trial.read())).epsilon

@@ -43,7 +43,7 @@ ATTEMPTS = 3
 
 
 class Traits(NamedTuple):
-    """Properties of a model and a loss.
+    """The buffers that a model changes, and the random numbers that it or its loss draws.
 
     Attributes:
         changed: Names of the buffers that `forward` changes in train mode.
@@ -58,7 +58,7 @@ class Traits(NamedTuple):
 
 
 class DetachedLoss(ValueError):
-    """The loss of a batch has no gradient."""
+    """Raised if the loss of a batch does not depend on any trained parameter."""
 
 
 def inspect(
@@ -68,7 +68,7 @@ def inspect(
     targets: Tensor,
     task: Task | None = None,
 ) -> Traits:
-    """Try a model, in train and in eval mode, and a loss on one batch.
+    """Detect the traits of a model and a loss by running one batch in train and eval mode.
 
     Args:
         model: The model in train mode; it is not changed.
@@ -108,6 +108,7 @@ def _try_detect_traits(dry_run: DryRun) -> tuple[Traits | ValueError, str]:
 
 
 def _detect_traits(dry_run: DryRun) -> Traits:
+    """Validate the model and the loss on copies of the model, and return their traits."""
     model = dry_run.model
     loss = dry_run.loss
     inputs = dry_run.inputs
@@ -149,7 +150,10 @@ def _detect_traits(dry_run: DryRun) -> Traits:
 
 
 def _try_evaluation(dry_run: DryRun) -> Trial:
-    """Return a trial without gradients if possible: eval mode turns off gradient checkpointing."""
+    """Run a model that is in eval mode without gradients; if that fails, run it with gradients.
+
+    Gradients are avoided because eval mode turns off gradient checkpointing.
+    """
     with suppress_failure():
         return dry_run.trial(needs_gradients=False)
     return dry_run.trial()
@@ -159,7 +163,7 @@ def _try_evaluation(dry_run: DryRun) -> Trial:
 @comparable()
 @use_cudnn_mode(deterministic=True)
 def _check_repeatable(dry_run: DryRun, before: dict[str, Tensor]) -> None:
-    """Raise ValueError unless equal calls have equal outcomes, whatever is called in between.
+    """Raise ValueError unless calls with the same batch and buffers give the same results.
 
     The runtime chooses the order of the clients and the number of calls. The comparison is
     exact, which some of cuDNN's kernels, such as those of transposed convolutions, would fail. On a
@@ -219,6 +223,7 @@ def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
 
 
 def _check_dense_gradients(gradients: dict[str, Tensor | None]) -> None:
+    """Raise ValueError if the gradient of a parameter is sparse."""
     for name, gradient in gradients.items():
         if gradient is not None and gradient.is_sparse:
             raise ValueError(
@@ -252,19 +257,20 @@ def check_frozen_unchanged(model: nn.Module, checksums: dict[str, int]) -> None:
 
 
 def _check_parameters_unchanged(model: nn.Module, before: dict[str, Tensor]) -> None:
+    """Raise ValueError if a parameter differs from its copy in `before`."""
     for name, parameter in model.named_parameters():
         if name in before and not torch.equal(parameter.detach(), before[name]):
             raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
 
 
 def _find_changed_buffers(model: nn.Module, before: dict[str, Tensor]) -> tuple[str, ...]:
-    """Return the names of the buffers that differ from before."""
+    """Return the names of the buffers that differ from their copies in `before`."""
     buffers = _list_buffers(model, before)
     return tuple(name for name, b in buffers if not are_identical(b, before[name]))
 
 
 def _list_buffers(model: nn.Module, before: dict[str, Tensor]) -> list[tuple[str, Tensor]]:
-    """Return the named buffers, except those that a call has created or resized."""
+    """Return the named buffers, except any created or resized since the snapshot `before`."""
     return [
         (n, b) for n, b in model.named_buffers() if n in before and not is_resized(before[n], b)
     ]

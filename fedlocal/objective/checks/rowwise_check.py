@@ -37,7 +37,7 @@ _ATTRIBUTE = "_fedlocal_separable"
 def is_rowwise(
     model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor] | None = None
 ) -> bool:
-    """Return whether outputs are independent of the batch, at randomly perturbed parameters.
+    """Return whether each output depends only on its own example, at perturbed parameters.
 
     Args:
         model: The model in eval mode; its trained parameters are changed.
@@ -74,9 +74,10 @@ def is_rowwise(
 
 @torch.no_grad()
 def is_separable(model: nn.Module, inputs: Tensor) -> bool:
-    """Return whether a model `is_rowwise`, apart from random numbers and a final `squeeze()`.
+    """Return whether a dataset may be split into batches to evaluate a model.
 
-    The model must be a copy in eval mode, since it is changed.
+    Unlike `is_rowwise`, this accepts random outputs and a final `squeeze()`. The model must be a
+    copy in eval mode, since it is changed.
     """
     model = _Unsqueezed(model)
     few = inputs[:SMALL_BATCH]
@@ -98,7 +99,7 @@ def is_separable(model: nn.Module, inputs: Tensor) -> bool:
 def mixes_examples(
     model: nn.Module, inputs: Tensor, call: Callable[[Tensor], Tensor], device: torch.device
 ) -> bool:
-    """Return whether random outputs change with the other examples, under equal random numbers.
+    """Return whether an example's output depends on the rest of its batch, at a fixed seed.
 
     The draws depend on the size of a batch, so each half replaces the other in turn. See
     `is_rowwise` for the arguments.
@@ -129,7 +130,7 @@ def mixes_examples(
 
 
 def _find_epsilon(*calls: Callable[[], object]) -> float:
-    """Return the epsilon of two calls' coarsest dtype; 0 if they round an example alike.
+    """Return the epsilon by which two calls may round differently; 0 if they round identically.
 
     Kernels of equal shapes round alike, unless a quantized layer takes its scales from the batch.
     """
@@ -138,7 +139,7 @@ def _find_epsilon(*calls: Callable[[], object]) -> float:
 
 
 def get_separable(model: nn.Module) -> bool:
-    """Return the result of `is_separable` for a run's training model."""
+    """Return the result of `is_separable` that is stored on a model; False if there is none."""
     return vars(model).get(_ATTRIBUTE, False)
 
 
@@ -164,6 +165,7 @@ class _Unsqueezed(nn.Module):
 
 
 def _perturb_parameters(model: nn.Module) -> None:
+    """Add reproducible noise to the trained parameters, in place."""
     generator = torch.Generator().manual_seed(KEY)
     for p in model.parameters():
         if p.requires_grad:

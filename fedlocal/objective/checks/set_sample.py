@@ -1,4 +1,4 @@
-"""Run a model in eval mode on a few real batches of a set."""
+"""Run a model in eval mode on a few real batches of a dataset."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -32,7 +32,7 @@ from fedlocal.utils.arrays import IntArray
 
 
 class SetSample(NamedTuple):
-    """A model's output on a set, and the set's targets.
+    """A model's output on the first batch of a dataset, and the dataset's targets.
 
     Attributes:
         output: The output on the first batch.
@@ -89,7 +89,11 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
 def count_logits(
     task: Task, model: nn.Module, source: Source, size: int, limit: int, output: Tensor
 ) -> int:
-    """Return the number of logits per example, given the output of `sample_set`."""
+    """Return the number of logits per example.
+
+    `output` is the output that `sample_set` returned for the other arguments. If it is a scalar
+    loss, the model runs again and the logits inside it are counted.
+    """
     rows = _select_batches(task, source, size)[0][:limit]
     if output.dim():
         return output.numel() // len(rows)
@@ -113,18 +117,23 @@ class _LogitCounter(TorchFunctionMode):
 
 
 def select_batch(source: Source, size: int, start: int = 0) -> IntArray:
-    """Return the rows of one batch that has at most `size` examples."""
+    """Return the indices of one batch of at most `size` examples, beginning at `start`."""
     return split_rows(source.x, np.arange(start, min(len(source.x), start + size)), size)[0]
 
 
 def probe_outputs(task: Task, model: nn.Module, source: Source, start: int) -> Task:
-    """Return the task with `is_rowwise` and `is_random`; this changes the model's parameters."""
+    """Test whether outputs are random or depend on their batch; return the updated task.
+
+    The test uses a batch that begins at example `start`, and changes the model's parameters.
+    """
     rows = select_batch(source, SMALL_BATCH, start)
     probe = partial(_probe_rows, task, model, source)
     return run_check(ROWWISE_SUBJECT, lambda size: probe(rows[:size]), len(rows), 2, fallback=task)
 
 
 def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) -> Task:
+    """Return the task with `is_rowwise` and `is_random` as measured on these examples."""
+
     def call(ids: Tensor) -> Tensor:
         return task.run(model, source.read(ids.numpy()))[0]
 
@@ -143,7 +152,7 @@ def _probe_rows(task: Task, model: nn.Module, source: Source, rows: IntArray) ->
 
 
 def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
-    """Return the first batch; also a few others if user code may change their targets."""
+    """Return the indices of the first batch, and of a few more if user code may change targets."""
     x = source.x
     labels = source.y
     is_collated = isinstance(source.x, CollatedInputs)
@@ -162,5 +171,6 @@ def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
 
 
 def _find_tokens(batch: Any) -> Any:
+    """Return the first input of a batch, or its `input_ids` if that input is a mapping."""
     first = batch[0] if isinstance(batch, tuple | list) and batch else batch
     return first.get("input_ids") if isinstance(first, Mapping) else first

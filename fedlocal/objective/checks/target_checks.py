@@ -14,7 +14,11 @@ from fedlocal.objective.objective import Loss
 def check_all_targets(
     loss: Loss, dry_run: DryRun, targets: Tensor, output: Tensor | None = None
 ) -> None:
-    """Check all targets of a dataset; with trimming, in windows of the dry run's length."""
+    """Raise ValueError if a dataset's targets do not suit the loss and the model's output.
+
+    If the dry run's sequences are trimmed, the targets are checked in windows of that length.
+    `output` is the dry run's output; None computes it.
+    """
     output = dry_run.output() if output is None else output
     if dry_run.targets.shape[1:] == targets.shape[1:]:
         check_known_targets(loss, output, targets)

@@ -26,7 +26,7 @@ _CUDNN: Any = torch.backends.cudnn
 
 
 class PrecisionLog(OperationMode):
-    """Observes the operations of a call.
+    """Dispatch mode that records the lowest numeric precision that torch operations use.
 
     Attributes:
         epsilon: Machine epsilon of the coarsest dtype in which they compute.
@@ -56,6 +56,7 @@ class PrecisionLog(OperationMode):
         return result
 
     def _log_rounding(self, operation: Any, name: str, result: Tensor) -> None:
+        """Update `epsilon` and `is_quantized` with the precision of one operation's result."""
         is_on_grid = result.dtype == torch.int8 or (name in ("round", "round_") and result.dim())
         if is_on_grid or is_quantized_operation(operation):
             self.is_quantized = True
@@ -82,7 +83,7 @@ def list_tensors(value: Any) -> list[Tensor]:
 
 @comparable()
 def observe_precision(call: Callable[[], object]) -> PrecisionLog:
-    """Return the log of a call, up to the first operation that cannot be observed."""
+    """Run a function, and return the precision of its operations up to the first failure."""
     observed = PrecisionLog()
     with suppress_failure(), observed:
         call()
@@ -104,7 +105,7 @@ def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
 def differ_by_rounding(
     found: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
 ) -> bool:
-    """Return whether all pairs `are_close` in the coarsest dtype in which `call` computes."""
+    """Return whether tensors agree pairwise, at the lowest precision that `call` computes in."""
     apart = [pair for pair in zip(found, expected, strict=True) if not are_close(*pair)]
     epsilon = observe_precision(call).epsilon if apart else 0.0
     return all(are_close(*pair, epsilon) for pair in apart)

@@ -28,7 +28,7 @@ _COMPARED_CLIENTS = 32
 
 
 class TrialSizes(NamedTuple):
-    """Numbers of examples in the trials of a run.
+    """Batch sizes for the trial calls that check a model before the first round.
 
     Attributes:
         forward: Batch size of a trial without gradients.
@@ -47,7 +47,15 @@ class TrialSizes(NamedTuple):
 def choose_trial_sizes(
     model: nn.Module, loss: Any, batch: int, accumulate: int, has_task: bool
 ) -> TrialSizes:
-    """Return the sizes for a run with this largest batch; `loss` is None for the default."""
+    """Choose the batch sizes for checking a model before the first round.
+
+    Args:
+        model: The model.
+        loss: The loss; None for the default loss.
+        batch: The largest batch size of the run.
+        accumulate: Number of micro-batches per batch.
+        has_task: Whether a `Task` calls the model.
+    """
     is_known = loss is None or not select_third_party([loss])
     count = count_trial_examples(accumulate, model, batch if is_known else NUM_TRIAL_EXAMPLES)
     if has_task:
@@ -60,7 +68,7 @@ def choose_trial_sizes(
 def trim_examples(
     trimming: Trimming | None, inputs: Tensor, targets: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return the examples of a trial, without the padding that they all have."""
+    """Return inputs and targets without the trailing padding that all sequences share."""
     if trimming is None:
         return inputs, targets
     length = trimming.length_of(targets)
@@ -78,7 +86,7 @@ def count_trial_examples(accumulate: int, model: nn.Module, batch: int = NUM_TRI
 
 
 def spread_examples(clients: Clients, count: int) -> IntArray:
-    """Return examples spread over this process's clients; those of one client may be alike."""
+    """Return `count` example indices spread over local clients; one client's may be alike."""
     chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
     held = np.concatenate(chunks or [np.zeros(1, int)])
     return held[np.linspace(0, len(held) - 1, count).astype(int)]
@@ -111,7 +119,14 @@ def iterate_probes(
     model: nn.Module,
     batch: int,
 ) -> Iterator[Tensor]:
-    """Yield inputs that show whether batches of a size may be split; random without examples."""
+    """Yield batches of inputs for testing whether an output depends on the rest of its batch.
+
+    Args:
+        clients: The clients; if all are remote, the inputs are random.
+        pool: Maps example indices to the model's inputs and the targets.
+        model: The model; it gets fewer examples if it is configured to save memory.
+        batch: The batch size of evaluations.
+    """
     count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(WIDTHS)
     size = min(count, limit_forward_trial(batch))
     if are_all_remote(clients.here):
@@ -126,7 +141,10 @@ def iterate_probes(
 
 
 def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-    """Draw random stand-ins for examples on other machines; zeros could hide buffer changes."""
+    """Return random inputs like `x`, and the targets `y`, in place of remote examples.
+
+    Zeros could hide buffer changes. Integer inputs are returned unchanged.
+    """
     if not x.is_floating_point():
         return x, y
     generator = torch.Generator().manual_seed(NUM_TRIAL_EXAMPLES)

@@ -15,18 +15,18 @@ _Fallback = TypeVar("_Fallback")
 
 
 def limit_gradient_trial(batch_size: int) -> int:
-    """Return the most examples that a trial may differentiate at once in a run."""
+    """Return the largest batch size of a trial with gradients, given the run's batch size."""
     # A trial also takes one example less, and a model may refuse less than the run's batch.
     return max(3, batch_size + 1)
 
 
 def limit_forward_trial(evaluation_size: int) -> int:
-    """Return the most examples that a trial without gradients may take at once in a run."""
+    """Return the largest batch size of a trial without gradients, given that of evaluations."""
     return max(8, evaluation_size)
 
 
 def cover_examples(count: int, size: int) -> list[slice]:
-    """Return batches of one size that hold `count` examples; the last two may overlap.
+    """Return slices of `size` examples that cover `count` examples; the last two may overlap.
 
     >>> ["abcdefgh"[rows] for rows in cover_examples(8, 3)]
     ['abc', 'def', 'fgh']
@@ -36,7 +36,7 @@ def cover_examples(count: int, size: int) -> list[slice]:
 
 
 def retry_smaller(trial: Callable[[int], _Result], size: int, least: int = 1) -> _Result:
-    """Return `trial(size)`; out of memory, try the smaller powers of two down to `least`.
+    """Return `trial(size)`; when out of memory, retry with powers of two down to `least`.
 
     Raises:
         MemoryError: The trial fits at no size that the model accepts.
@@ -67,9 +67,14 @@ def run_check(
     least: int = 1,
     fallback: _Fallback = None,
 ) -> _Result | _Fallback:
-    """Return the result of `retry_smaller`; if no size fits, warn and return `fallback`.
+    """Run a check, with smaller batches when out of memory; if none fits, warn and skip it.
 
-    The `subject` continues the words "skipped the check".
+    Args:
+        subject: Completes the warning "skipped the check ...".
+        trial: Runs the check with a given batch size, and returns its result.
+        size: The first batch size to try.
+        least: The smallest batch size to try.
+        fallback: The result if the check is skipped.
     """
     try:
         return retry_smaller(trial, size, least)

@@ -41,7 +41,7 @@ _NOT_TRIMMED = "padding is not trimmed: the model's outputs or gradients depend 
 
 
 def trimming_of(model: nn.Module, loss: Any, x: Tensor, y: Tensor) -> Trimming | None:
-    """Return the lengths to which sequences may be trimmed; None if there are none.
+    """Return the lengths to which padded sequences can safely be trimmed; None if none.
 
     Args:
         model: The model; it is not changed.
@@ -90,6 +90,7 @@ def reads_padding(
 
 
 def _depends_on_ending(model: nn.Module, tokens: Tensor, ending: Tensor) -> bool:
+    """Return whether earlier outputs change, or the model fails, if sequences end in `ending`."""
     model = _copy_with_noise(model)
     # The run reports a model that fails on its own padding.
     with suppress_failure():
@@ -177,7 +178,7 @@ def _backward_reads_padding(model: nn.Module, tokens: Tensor) -> bool:
 
 
 def _output(model: nn.Module, inputs: Tensor, context: int | None = None) -> Tensor:
-    """Compute the output with the random numbers of sequences of `context` tokens."""
+    """Compute the output at a fixed seed; `context` is the untrimmed length of trimmed inputs."""
     key = torch.tensor(KEY, device=inputs.device)
     lengths = None if context is None else (inputs.shape[1], context)
     with seed_generators(key), Keyed(key, lengths):
@@ -202,7 +203,10 @@ def _is_causal(model: nn.Module, tokens: Tensor, ending: Tensor | None = None) -
 def _matches_untrimmed(
     model: nn.Module, loss: Callable[..., Tensor], inputs: Tensor, length: int, whole: Tensor
 ) -> bool:
-    """Return whether trimmed inputs give the start of `whole`, in a shape that the loss takes."""
+    """Return whether inputs trimmed to `length` give a prefix of the untrimmed output `whole`.
+
+    The loss must also accept the shape of the trimmed output.
+    """
     try:
         output = _output(model, inputs[:, :length], inputs.shape[1])
         loss(output, torch.zeros_like(inputs[:, :length], dtype=torch.int64))

@@ -1,4 +1,4 @@
-"""Tell the rounding of GPU kernels that add in varying order from state in a model or a loss.
+"""Distinguish the rounding of nondeterministic GPU kernels from state in a model or a loss.
 
 On CUDA, kernels such as `index_add`, `cumsum` and `NLLLoss` on masks use atomic additions, so equal
 calls differ in their last bits. Such differences are small and independent of each other. State has
@@ -69,6 +69,7 @@ def _measure_distances(a: _Outcome, b: _Outcome) -> Tensor:
 
 
 def _measure_distance(a: Tensor, b: Tensor) -> float:
+    """Return max(abs(a - b)) relative to the largest entry of `a`; inf for unequal shapes."""
     if a.shape != b.shape:
         return inf
     is_equal = (a == b) | (a.isnan() & b.isnan())

@@ -29,7 +29,11 @@ _LATER_WORK = 1 << 26
 
 
 def find_writes(dry_run: DryRun, changed: Collection[str]) -> Writes:
-    """Find a model's writes in train mode on a copy; its first call changes buffers `changed`."""
+    """Find the buffers, parameters and attributes that a model modifies in train mode.
+
+    The search runs on a copy. `changed` names the buffers that are known to change in the first
+    call.
+    """
     names = [name for name, _ in dry_run.model.named_buffers()]
     if has_only_known_code(dry_run.model) and len(changed) == len(names):
         return Writes(buffers=tuple(names))
@@ -47,7 +51,7 @@ def assume_writes(changed: Collection[str]) -> Writes:
 
 
 def merge_writes(found: Sequence[Writes], model: nn.Module) -> Writes:
-    """Return the writes on all of several batches, with the buffers in the model's order."""
+    """Merge the `Writes` found on several batches; buffers are listed in the model's order."""
     buffers = _join_names(one.buffers for one in found)
     return Writes(
         buffers=tuple(name for name, _ in model.named_buffers() if name in buffers),
@@ -63,10 +67,12 @@ def merge_writes(found: Sequence[Writes], model: nn.Module) -> Writes:
 
 
 def _join_names(groups: Iterable[Iterable[str]]) -> tuple[str, ...]:
+    """Return the distinct names of all groups, in the order of their first occurrence."""
     return tuple(dict.fromkeys(chain.from_iterable(groups)))
 
 
 def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> Writes:
+    """Run forward and backward passes on a copy of the model, and return what they modify."""
     trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
     initial = read_attributes(trial.model)
     attributes = trial.find_state()
@@ -95,7 +101,7 @@ def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> 
 
 
 class _WriteTrial:
-    """Calls a model and collects its writes.
+    """Runs a model, and records the tensors and attributes that it modifies.
 
     Attributes:
         model: The model, which the calls may change.
@@ -123,7 +129,7 @@ class _WriteTrial:
         self.unused = set[str]()
 
     def call(self, key: int = KEY, rows: slice = slice(None)) -> None:
-        """Run a forward and a backward pass."""
+        """Run a forward and a backward pass on these examples, with the random seed `key`."""
         run = self._dry_run
         log = self._log
         batch = self._read(rows)
@@ -181,7 +187,7 @@ class _WriteTrial:
         return tuple(state)
 
     def _find_evaluated(self, paths: Collection[str]) -> list[str]:
-        """Return those attributes whose tensors training computes and eval mode reads."""
+        """Return the attributes among `paths` that training computes and eval mode reads."""
         now = self._read_attributes()
         log = self._log
         inputs = self._dry_run.inputs
@@ -196,6 +202,7 @@ class _WriteTrial:
         return [path for path, one in held.items() if one in log.read and one in log.varying]
 
     def _read(self, rows: slice) -> Any:
+        """Read a batch, and mark its tensors as data-dependent in the access log."""
         batch = self._dry_run.read(rows)
         self._log.varying.update(map(find_storage, filter(torch.is_tensor, iterate_values(batch))))
         return batch
@@ -212,12 +219,14 @@ class _WriteTrial:
         }
 
     def _list_tensors(self) -> dict[str, Tensor]:
+        """Return the model's parameters, buffers and tensor attributes, by name."""
         named = chain(self.model.named_parameters(), self.model.named_buffers())
         return {
             n: t for n, t in chain(self._read_attributes().items(), named) if torch.is_tensor(t)
         }
 
     def _begin_pass(self) -> dict[str, Any]:
+        """Clear the log of writes, and return each tensor's storage by name, for `_end_pass`."""
         self._log.written.clear()
         return {name: find_storage(one) for name, one in self._list_tensors().items()}
 

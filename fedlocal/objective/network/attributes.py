@@ -28,7 +28,7 @@ def is_library(module_name: str) -> bool:
 
 
 def read_attributes(model: nn.Module) -> dict[str, Any]:
-    """Return the tensors in a model's attributes, and comparable forms of other values, by path.
+    """Return a snapshot of a model's attributes by path: tensors, and summaries of the rest.
 
     >>> model = nn.Sequential(nn.Identity())
     >>> model[0].seen = [7]
@@ -39,7 +39,7 @@ def read_attributes(model: nn.Module) -> dict[str, Any]:
 
 
 def list_assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Return the paths of `read_attributes` that hold another tensor or an unequal value."""
+    """Return the paths whose tensor or value differs between two `read_attributes` snapshots."""
     pairs = ((path, before.get(path), one) for path, one in after.items())
     return [
         path
@@ -52,7 +52,7 @@ def list_assigned(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
 def omit_metric_state(
     model: nn.Module, paths: Iterable[str], keeps_aggregates: bool = False
 ) -> list[str]:
-    """Return the paths that lie outside the model's torchmetrics objects, which serve logging.
+    """Filter out attribute paths inside torchmetrics objects, which only serve logging.
 
     Args:
         model: The model.
@@ -70,7 +70,7 @@ def omit_metric_state(
 
 @contextmanager
 def restore_attributes(model: nn.Module) -> Iterator[None]:
-    """Undo a block's assignments to attributes and containers, without any tensor operation."""
+    """On exit, undo changes to a model's attributes and containers, without tensor operations."""
     values = [*model.modules(), *(value for _, value in _walk_model(model))]
     holders: list[Any] = [vars(one) if _has_attributes(one) else one for one in values]
     holders += [held for module in model.modules() for held in tensor_dicts(module)]
@@ -84,10 +84,12 @@ def restore_attributes(model: nn.Module) -> Iterator[None]:
 
 
 def _list_items(holder: Any) -> list[Any]:
+    """Return a container's items; for a dict, all keys followed by all values."""
     return [*holder, *holder.values()] if isinstance(holder, dict) else [*holder]
 
 
 def _refill_container(holder: Any, items: list[Any]) -> None:
+    """Replace a container's contents in place with items from `_list_items`."""
     holder.clear()
     if isinstance(holder, dict):
         holder.update(dict(zip(items, items[len(items) // 2 :], strict=False)))
@@ -98,6 +100,7 @@ def _refill_container(holder: Any, items: list[Any]) -> None:
 
 
 def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield (path, value) for the attributes of all modules, and the values nested in them."""
     seen = {id(module) for module in model.modules()}
     for place, module in model.named_modules():
         classes = [kind for kind in type(module).__mro__ if not is_library(kind.__module__)]
@@ -109,6 +112,10 @@ def _walk_model(model: nn.Module) -> Iterator[tuple[str, Any]]:
 
 
 def _walk_value(path: str, value: Any, seen: set[int], levels: int) -> Iterator[tuple[str, Any]]:
+    """Yield (path, value) for a value and its contents, at most `levels` deep.
+
+    `seen` collects the ids of the objects whose contents are not visited again.
+    """
     yield path, value
     if id(value) in seen or levels == 0:
         return
@@ -137,6 +144,7 @@ def _has_attributes(value: Any) -> bool:
 
 
 def _summarize_value(value: Any) -> Any:
+    """Return a tensor or scalar unchanged, and a comparable summary of any other value."""
     if isinstance(value, Tensor | int | float | str | np.number):
         return value
     if isinstance(value, np.ndarray):

@@ -38,7 +38,7 @@ class CopyingObjective(Objective):
         key: Tree = (),
         layout: torch.memory_format = torch.preserve_format,
     ) -> Tensor:
-        """See `Objective.output`."""
+        """Compute the output in eval mode on a new copy of the model's modules."""
         return _evaluate_copy(self, x, own, inputs, key, layout)
 
 
@@ -106,11 +106,12 @@ def alias_to_vector(model: nn.Module, spec: ParamSpec, x: Tensor) -> None:
 
 
 def _overrides_train(model: nn.Module) -> bool:
+    """Return whether any layer overrides `nn.Module.train`."""
     return any(type(layer).train is not nn.Module.train for layer in model.modules())
 
 
 def _evaluate_copy(objective: Objective, x: Tensor, own: LocalParts, *arguments: Any) -> Tensor:
-    """Return `Objective.output` of a copy of the model that enters eval mode with these tensors."""
+    """Compute the output on a copy of the model that enters eval mode after it gets the weights."""
     model = copy_modules(objective.evaluated)
     if _overrides_train(model):
         # The model has the tensors only during its call, and its `eval()` may write to them.

@@ -22,7 +22,7 @@ ForwardFunction = Callable[[Any, Any], Any]
 
 @dataclass(frozen=True, eq=False)
 class Task:
-    """The call of a model on a batch, with the findings of a trial before the first round.
+    """Calls a model on a batch of any structure, and holds what a dry run found out about it.
 
     Attributes:
         forward: The user's `forward(model, batch)`; None takes a batch as (inputs..., targets).
@@ -47,7 +47,7 @@ class Task:
     micro_batches: int = 1
 
     def run(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
-        """Return the output and the targets; a scalar loss is an output with empty targets."""
+        """Call the model; return (output, targets), or (loss, empty) if `forward` gives a loss."""
         output, targets = self._call(model, batch)
         if self.check is not None and not is_precomputed_loss(output, targets):
             try:
@@ -57,6 +57,7 @@ class Task:
         return output, targets
 
     def _call(self, model: nn.Module, batch: Any) -> tuple[Any, Any]:
+        """Call the user's `forward`, or else the model; return (output, targets) as in `run`."""
         if self.forward is None:
             return _pass_inputs(model, batch)
         with _restore_modes(model):
@@ -75,7 +76,7 @@ class Task:
         return result[0], result[1]
 
     def compute_tensors(self, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-        """Return the result of `run`; raise HookError unless both parts are tensors."""
+        """Call the model; return (output, targets), or raise HookError if one is no tensor."""
         output, targets = self.run(model, batch)
         if not (isinstance(output, Tensor) and isinstance(targets, Tensor)):
             raise HookError(
@@ -95,19 +96,19 @@ class Task:
 
 
 def take_scalar_loss(output: Tensor, targets: Tensor) -> Tensor:
-    """Return the output: the loss of a run whose `forward` computes it."""
+    """Loss function for a `forward` that computes the loss itself: return its scalar output."""
     if output.dim():
         raise HookError(MIXED_RESULTS)
     return output
 
 
 def read_batch(inputs: Tensor, targets: Tensor) -> Any:
-    """Return the model's batch for a strategy: the collated examples, or (inputs, targets)."""
+    """Return the batch for a model call: the collated examples, or the pair (inputs, targets)."""
     return inputs.collate() if isinstance(inputs, CollatedInputs) else (inputs, targets)
 
 
 def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor, Tensor]:
-    """Return output and targets for a strategy; without a task, batches are pairs."""
+    """Call the model; return (output, targets). Without a task, a batch is (inputs, targets)."""
     if task is None:
         return model(batch[0]), batch[1]
     with follow_torch_seed():
@@ -115,7 +116,11 @@ def call_model(task: Task | None, model: nn.Module, batch: Any) -> tuple[Tensor,
 
 
 def _pass_inputs(model: nn.Module, batch: Any) -> tuple[Any, Any]:
-    """Run a batch (inputs..., targets); a single input may hold the model's arguments."""
+    """Call the model on a batch (inputs..., targets); return (output, targets).
+
+    A single input that is a mapping, tuple or list is unpacked into arguments, unless it is a
+    sequence of strings.
+    """
     if not isinstance(batch, tuple | list) or len(batch) < 2:
         kind = type(batch).__name__
         raise HookError(f"a batch is a {kind}, and not (inputs..., targets); {GIVE_FORWARD}")
@@ -152,4 +157,5 @@ def _restore_modes(model: nn.Module) -> Iterator[None]:
 
 
 def _describe(value: Any) -> str:
+    """Return a value's type name for an error message, with the shape if it is a tensor."""
     return f"Tensor {[*value.shape]}" if isinstance(value, Tensor) else type(value).__name__

@@ -10,7 +10,7 @@ from torch import nn
 
 
 class ForwardWrapper(ABC):
-    """A module's attribute `forward`, which calls the function that it replaced.
+    """Base class of callables that replace one module's `forward` and call the original.
 
     Hooks cannot do this job: after a KeyboardInterrupt, no hook would leave the context that an
     earlier hook has entered.
@@ -66,6 +66,7 @@ class ForwardWrapper(ABC):
 
 
 def _list_wrappers(module: nn.Module) -> Iterator[ForwardWrapper]:
+    """Yield the wrappers of a module's `forward`, from the outermost to the innermost."""
     forward = vars(module).get("forward")
     while isinstance(forward, ForwardWrapper):
         yield forward

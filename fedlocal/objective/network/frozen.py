@@ -23,12 +23,12 @@ def find_frozen(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def count_frozen_bytes(model: nn.Module) -> int:
-    """Return the size of the parameters of `find_frozen`."""
+    """Return the total size in bytes of the frozen parameters that copies can share."""
     return sum(parameter.nbytes for parameter in find_frozen(model).values())
 
 
 def alias_parameters(parameters: Iterable[nn.Parameter]) -> dict[int, Any]:
-    """Return a memo with which `deepcopy` creates new parameters on the memory of these ones.
+    """Return a `deepcopy` memo that maps these parameters to new ones with the same memory.
 
     Freezing, casting or moving a new parameter leaves the original as it is; writing does not.
     """
@@ -44,7 +44,7 @@ def share_frozen(model: nn.Module, written: Collection[str] = ()) -> nn.Module:
 
 
 def unshare_frozen(model: nn.Module, original: nn.Module) -> None:
-    """Give a model its own copy of the frozen parameters that it shares, if `can_copy` them.
+    """Clone the frozen parameters that a model shares with `original`, if memory suffices.
 
     Quantized parameters stay shared.
     """
@@ -68,6 +68,7 @@ def can_copy(parameters: Collection[Tensor]) -> bool:
 
 
 def _can_share(parameter: nn.Parameter) -> bool:
+    """Return whether copies of a model can safely share this parameter's memory."""
     # An unknown subclass may have attributes that only its own copy keeps.
     is_subclass = nn.Parameter in type(parameter).__mro__[1:] and not is_quantized(parameter)
     is_dense = parameter.layout == torch.strided and not parameter.is_quantized
@@ -99,7 +100,7 @@ def find_changed_parameter(model: nn.Module, checksums: Mapping[str, int]) -> st
 
 
 def sum_bits(tensor: Tensor) -> int:
-    """Return a checksum that, unlike a sum of floats, is the same for any number of threads."""
+    """Return a checksum of a tensor's bits; unlike a float sum, thread counts do not change it."""
     values = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
     for block in split_into_blocks(values.view(_INTEGERS[values.element_size()])):
@@ -138,6 +139,7 @@ class WriteBarrier(OperationMode):
         return target
 
     def _find_owners(self, target: Any) -> Iterator[str]:
+        """Yield the names of the frozen parameters whose memory contains the tensor `target`."""
         if isinstance(target, Tensor) and target.layout == torch.strided:
             yield from (name for name, span in self._spans.items() if target.data_ptr() in span)
 

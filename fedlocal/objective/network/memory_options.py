@@ -82,6 +82,7 @@ def enable_checkpointing(model: nn.Module) -> None:
 
 
 def _store_frozen(model: nn.Module, storage: torch.dtype) -> nn.Module:
+    """Return a model that stores its frozen parameters in `storage` and upcasts them on use."""
     frozen = [
         p for p in find_frozen(model).values() if p.is_floating_point() and not is_quantized(p)
     ]

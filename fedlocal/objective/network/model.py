@@ -70,6 +70,7 @@ def check_model(model: Any) -> None:
 
 
 def _check_wrapper(name: str, module: nn.Module) -> None:
+    """Reject DataParallel and TorchScript modules; warn of a hook added after `torch.compile`."""
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         raise ValueError(
             f"{name} is wrapped in {type(module).__name__}, but a run places its clients on the"
@@ -89,6 +90,7 @@ def _check_wrapper(name: str, module: nn.Module) -> None:
 
 
 def _check_hooks(name: str, parameter: nn.Parameter) -> None:
+    """Raise ValueError if a parameter has a gradient hook, which a copy would lose."""
     if has_gradient_hook(parameter):
         raise ValueError(
             f"the parameter {name} has a hook on its gradient, which a copy of the model does not"
@@ -167,7 +169,7 @@ def place_model(
 
 
 def separate_parameters(model: nn.Module) -> nn.Module:
-    """Return a copy that shares only frozen parameters, and only if they are large or quantized.
+    """Copy a model; only large or quantized frozen parameters keep sharing their memory.
 
     A parameter that is stored in 16 bits but was unfrozen gets the dtype of the trained ones.
     """
@@ -210,7 +212,7 @@ def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
 
 
 def select_parameters(model: nn.Module, key: str, patterns: Sequence[str]) -> list[str]:
-    """Return the first name of each parameter that matches a pattern of the setting `key`."""
+    """Return the canonical names of matching parameters; `key` names the setting in errors."""
     names = first_names(model)
     return [names[name] for name in match_names(key, patterns, names, model)]
 
@@ -251,7 +253,7 @@ def set_train_mode(model: nn.Module, still: Sequence[str]) -> nn.Module:
 
 
 def share_tensors(model: nn.Module) -> nn.Module:
-    """Return a copy of the modules that shares their tensors."""
+    """Return a copy of a model that shares the original's parameters and buffers."""
     tensors = chain(model.parameters(), model.buffers())
     return deepcopy(model, {id(t): t for t in tensors} | alias_quantized(model.parameters()))
 

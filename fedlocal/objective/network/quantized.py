@@ -53,7 +53,7 @@ def list_held_tensors(parameter: Tensor) -> list[Tensor]:
 
 
 def alias_quantized(tensors: Iterable[Any]) -> dict[Any, Any]:
-    """Return a memo with which `deepcopy` shares the memory of those that are quantized."""
+    """Return a `deepcopy` memo that shares the memory of the quantized ones among `tensors`."""
     parameters = [*filter(is_quantized, tensors)]
     memo = share_storages(held for one in parameters for held in list_held_tensors(one))
     for parameter in parameters:
@@ -67,7 +67,7 @@ def alias_quantized(tensors: Iterable[Any]) -> dict[Any, Any]:
 
 
 def prepare_quantized(model: nn.Module) -> nn.Module:
-    """Bring a model's quantized layers into a form that no call changes; return the model."""
+    """Initialize quantized layers in place so that calls do not modify them; return the model."""
     for layer in find_quantized_layers(model).values():
         if hasattr(layer, "init_8bit_state"):
             _move_scales(layer)
@@ -81,6 +81,7 @@ def prepare_quantized(model: nn.Module) -> nn.Module:
 
 
 def _move_scales(layer: Any) -> None:
+    """Move an 8-bit layer's codes and scales into its `state`, on the device of its weight."""
     if layer.weight.CB is not None:
         layer.init_8bit_state()
     if layer.state.SCB is not None:
@@ -110,17 +111,24 @@ def omit_quantized(model: nn.Module) -> dict[str, Any]:
 
 
 def _list_quantized_entries(layer: nn.Module) -> Iterator[tuple[str, Tensor]]:
+    """Yield the (key, tensor) entries of a layer's `state_dict` that hold codes and scales."""
     for key, tensor in layer.state_dict().items():
         if key.partition(".")[0] in ("weight", "weight_format", "SCB"):
             yield key, tensor
 
 
 def _skip_quantized(module: nn.Module, entries: dict[str, Any], prefix: str, *_: Any) -> None:
+    """Pre-hook of `load_state_dict` that keeps the weights of all quantized layers unchanged."""
     for name, layer in find_quantized_layers(module).items():
         _skip_entries(layer, entries, prefix + f"{name}.".lstrip("."))
 
 
 def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> None:
+    """Replace one layer's quantized entries in a `state_dict` with the layer's current weight.
+
+    Raises:
+        HookError: An entry differs from the layer's current value.
+    """
     for key, own in _list_quantized_entries(layer):
         if not _is_repeated(entries.pop(prefix + key, own), own):
             raise HookError(
@@ -131,7 +139,7 @@ def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> Non
 
 
 def _is_repeated(given: Tensor, own: Tensor) -> bool:
-    """Return whether a tensor is the layer's own, or a mean of its copies, which may round."""
+    """Return whether a loaded tensor equals the current one, up to the rounding of averaging."""
     given = given.detach().to(own.device)
     if given.is_set_to(own) or given.equal(own):
         return True

@@ -8,7 +8,7 @@ from fedlocal.utils.hook_error import HookError
 
 
 class QuantizedBase:
-    """The quantized parameters of a module, whose memory all models of a run share.
+    """Detects and undoes changes of the quantized parameters that all models of a run share.
 
     Attributes:
         parameters: The parameters, by name.
@@ -22,7 +22,7 @@ class QuantizedBase:
         self._checksums = {name: self._compute_checksums(name) for name in self.parameters}
 
     def restore(self) -> None:
-        """Undo assignments, such as those with which peft merges an adapter."""
+        """Undo reassignments of quantized weights, as when peft merges an adapter."""
         for parameter, memory in self._memory:
             parameter.data = memory
         for state, attributes in self._states:
@@ -30,7 +30,7 @@ class QuantizedBase:
             vars(state).update(attributes)
 
     def check(self, path: str) -> None:
-        """Raise HookError if a parameter has other values; `path` is the module's name."""
+        """Raise HookError if a quantized parameter has changed; `path` is the module's name."""
         for name, checksums in self._checksums.items():
             if self._compute_checksums(name) != checksums:
                 raise HookError(
@@ -40,6 +40,7 @@ class QuantizedBase:
                 )
 
     def _compute_checksums(self, name: str) -> list[int]:
+        """Return checksums of the codes and scales of the quantized parameter `name`."""
         held = list_held_tensors(self._module.get_parameter(name))
         layer = self._module.get_submodule(name.rpartition(".")[0])
         held += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]

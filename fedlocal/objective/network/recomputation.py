@@ -65,6 +65,6 @@ def _find_layers(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _derives_from(value: Any, name: str) -> bool:
-    """Return whether a value is an instance of a class of Transformers, without importing it."""
+    """Return whether a value is an instance of the Transformers class `name`, without imports."""
     bases = type(value).__mro__
     return any(one.__name__ == name and one.__module__.startswith("transformers.") for one in bases)

@@ -123,7 +123,7 @@ def upcast_parameters(storage: torch.dtype, dtype: torch.dtype) -> Iterator[None
 
 
 class _Upcasting(TorchFunctionMode):
-    """Converts the stored parameters among the arguments of torch's functions."""
+    """Torch function mode that upcasts parameters from the dtype `storage` to `dtype` on use."""
 
     def __init__(self, storage: torch.dtype, dtype: torch.dtype) -> None:
         super().__init__()
@@ -157,6 +157,7 @@ class _Upcasting(TorchFunctionMode):
         return function(*self._convert(args), **converted)
 
     def _has_stored(self, value: Any) -> bool:
+        """Return whether a value is, or contains, a parameter in the 16-bit storage dtype."""
         if type(value) in (list, tuple):
             return any(map(self._has_stored, value))
         return isinstance(value, nn.Parameter) and value.dtype == self._storage
@@ -165,17 +166,20 @@ class _Upcasting(TorchFunctionMode):
         return self._has_stored(value) and value.dim() == 2 and not value.requires_grad
 
     def _convert(self, value: Any) -> Any:
+        """Upcast the 16-bit parameters in a value, which may be a nested list or tuple."""
         if type(value) in (list, tuple):
             return type(value)(map(self._convert, value))
         return value.to(self._dtype) if self._has_stored(value) else value
 
     def _convert_part(self, part: Tensor, is_view: bool) -> Tensor:
+        """Upcast a slice of a parameter; mark a view's copy, so that writes to it are refused."""
         converted = part.to(self._dtype)
         if is_view:
             setattr(converted, _IS_VIEW, True)
         return converted
 
     def _apply_linear(self, x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+        """Compute `F.linear` with a 16-bit weight, upcasting one block of rows at a time."""
         device = x.device.type
         if torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == weight.dtype:
             return F.linear(x, weight, self._convert(bias))
@@ -194,7 +198,7 @@ def _find_written_argument(function: Any, args: Any, kwargs: dict[str, Any]) -> 
 
 
 def _is_view(function: Any, args: Any) -> bool:
-    """Return whether an accessor (`_is_accessor`) returns the memory of its argument."""
+    """Return whether an indexing or attribute access returns a view and not a copy."""
     index = args[1] if len(args) > 1 and isinstance(args[1], tuple) else args[1:]
     return function is not F.embedding and not any(isinstance(one, Tensor | list) for one in index)
 

@@ -19,7 +19,7 @@ def select_third_party(parts: Iterable[Any]) -> list[Any]:
 
 
 def read_numeric_variables(parts: Iterable[Any]) -> dict[str, float]:
-    """Return the numbers in the variables of these layers and losses, by name."""
+    """Return the numbers in the global and closure variables of these layers and losses."""
     numbers: dict[str, float] = {}
     for part in parts:
         function = part.func if isinstance(part, partial) else getattr(part, "forward", part)
@@ -33,6 +33,7 @@ def read_numeric_variables(parts: Iterable[Any]) -> dict[str, float]:
 
 
 def _list_numbers(name: str, value: Any) -> Iterator[tuple[str, float]]:
+    """Yield (path, number) for a variable or its first items, skipping NaN."""
     value = vars(value) if isinstance(value, SimpleNamespace) else value
     named = [(name, value)]
     if isinstance(value, dict | list):

@@ -1,4 +1,4 @@
-"""Record a model's writes in training, and keep or report them in a gradient."""
+"""Track the buffers, parameters and attributes that a model modifies during training."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -58,7 +58,7 @@ class Writes:
 
     @property
     def needs_watch(self) -> bool:
-        """True if each eager gradient must look for writes."""
+        """True if each eager gradient computation must check what the model has modified."""
         return self.is_conditional or bool(self.parameters or self.reason)
 
 
@@ -66,12 +66,12 @@ _NO_WRITES = Writes()
 
 
 def get_writes(model: nn.Module) -> Writes:
-    """Return the writes of a run's training model."""
+    """Return the stored record of what a model modifies in training; empty if there is none."""
     return vars(model).get(_ATTRIBUTE, _NO_WRITES)
 
 
 def set_writes(model: nn.Module, writes: Writes) -> None:
-    """Attach the outcome of the trial to a run's training model."""
+    """Store on a model the record of what it modifies in training."""
     vars(model)[_ATTRIBUTE] = writes
 
 
@@ -145,7 +145,12 @@ def warn_of_attribute(path: str) -> None:
 
 
 def store_assigned(views: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> None:
-    """Copy the values that a call has assigned to `.data` into the views of their vectors."""
+    """Copy parameters whose `.data` was reassigned back into the flat parameter vectors.
+
+    Args:
+        views: Views of the flat vectors, by parameter name.
+        now: The model's tensors after the call, by name.
+    """
     for name, view in views.items():
         if now[name].data_ptr() != view.data_ptr():
             view.detach().copy_(now[name].detach())

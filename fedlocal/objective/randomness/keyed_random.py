@@ -75,7 +75,7 @@ class Keyed(TorchFunctionMode):
 
 
 def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
-    """Return a function whose context repeats the keyed random numbers from this point on."""
+    """Return a factory of context managers that replay the keyed random numbers from here on."""
     start = _active.stack[-1].fork() if _active.stack else None
 
     @contextmanager
@@ -88,7 +88,7 @@ def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
 
 @cache
 def _copy_without_override_check(function: FunctionType) -> Callable[..., Any]:
-    """Return a function of torch.nn.functional whose inner calls reach the mode.
+    """Copy a function of torch.nn.functional so that a function mode sees its inner calls.
 
     The copy skips the check for overrides, which would call the mode in an infinite recursion.
     """

@@ -15,6 +15,7 @@ from fedlocal.objective.randomness.random_stream import Shape, Stream, choose_sa
 
 
 def _dropout(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+    """Implement `F.dropout` on a keyed random stream."""
     return _apply_dropout(k, input, p, training, inplace, tuple(input.shape))
 
 
@@ -29,6 +30,7 @@ def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
 
 
 def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
+    """Return the shape of a per-channel mask; a batched input has `batched_dims` dimensions."""
     lead = 1 if input.dim() < batched_dims else 2
     return tuple(input.shape[:lead]) + (1,) * (input.dim() - lead)
 
@@ -36,6 +38,7 @@ def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
 def _apply_dropout(
     k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
 ) -> Tensor:
+    """Apply dropout with a mask of this `shape`, which is broadcast over `x`."""
     _check_probability(p)
     if not training or p == 0:
         return x
@@ -48,10 +51,12 @@ SATURATED = -1.7580993408473766
 
 
 def _alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+    """Implement `F.alpha_dropout` on a keyed random stream."""
     return _apply_alpha_dropout(k, input, p, training, inplace, tuple(input.shape))
 
 
 def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+    """Implement `F.feature_alpha_dropout` on a keyed random stream."""
     shape = _get_channel_mask_shape(input, input.dim())
     return _apply_alpha_dropout(k, input, p, training, inplace, shape)
 
@@ -112,20 +117,24 @@ def _attention(
 
 
 def _rand(k: Stream, *size: Any, **options: Any) -> Tensor:
+    """Implement `torch.rand` on a keyed random stream."""
     shape, dtype = _parse_shape_and_dtype(size, options)
     return k.uniform(shape, dtype)
 
 
 def _randn(k: Stream, *size: Any, **options: Any) -> Tensor:
+    """Implement `torch.randn` on a keyed random stream."""
     shape, dtype = _parse_shape_and_dtype(size, options)
     return k.normal(shape, dtype)
 
 
 def _rand_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any) -> Tensor:
+    """Implement `torch.rand_like` on a keyed random stream."""
     return k.uniform(tuple(input.shape), dtype or input.dtype)
 
 
 def _randn_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any) -> Tensor:
+    """Implement `torch.randn_like` on a keyed random stream."""
     return k.normal(tuple(input.shape), dtype or input.dtype)
 
 
@@ -142,6 +151,7 @@ def _is_int(value: Any) -> bool:
 
 
 def _randint(k: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **given: Any):
+    """Implement `torch.randint` on a keyed random stream."""
     names = ("high", "size") if len(args) + len(given.keys() & {"high", "size"}) < 3 else ()
     given |= dict(zip(names or ("low", "high", "size"), args, strict=False))
     low = given.get("low", low)
@@ -149,12 +159,17 @@ def _randint(k: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = No
 
 
 def _bernoulli(k: Stream, input: Tensor, p: float | None = None) -> Tensor:
+    """Implement `torch.bernoulli` on a keyed random stream."""
     probability = input if p is None else p
     return (k.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
 
 
 def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    """Return a method that fills a tensor with the values that `draw` gives for its shape."""
+    """Build the keyed version of an in-place method such as `Tensor.uniform_`.
+
+    `draw` returns the new values. It takes a function that draws uniforms in the tensor's shape,
+    the stream, the tensor, and the method's arguments.
+    """
 
     def fill(k: Stream, t: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         dtype = t.dtype if t.is_floating_point() else torch.float32
@@ -165,12 +180,14 @@ def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 
 def _uniform_(u, k, t, low=0.0, high=1.0, **given):
+    """Return the values with which `Tensor.uniform_` fills a tensor."""
     low = given.get("from", low)
     high = given.get("to", high)
     return low + (high - low) * u()
 
 
 def _exponential_(u, k, t, lambd=1.0):
+    """Return the values with which `Tensor.exponential_` fills a tensor."""
     dtype = choose_sampling_dtype(t.dtype)
     # Never 0, since gumbel_softmax takes the logarithm.
     drawn = k.uniform(tuple(t.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
@@ -178,6 +195,7 @@ def _exponential_(u, k, t, lambd=1.0):
 
 
 def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
+    """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor."""
     return lambda k, *args, **kwargs: k.zeros_per_client(function(*args, **kwargs))
 
 

@@ -1,1 +1,1 @@
-"""Decide what a run's outputs and targets mean, and read them accordingly."""
+"""Infer how a model's outputs are scored: task type, logits or probabilities, ignored targets."""

@@ -1,4 +1,4 @@
-"""Infer the scoring of a model that has one output for each label of two values."""
+"""Infer the scoring of a model that has one output for each binary label."""
 
 from dataclasses import replace
 from typing import Literal
@@ -15,7 +15,13 @@ _SMALL = 2.0**-7
 
 
 def infer_binary(stated: Scoring, evidence: Evidence, lowest: int) -> Decision:
-    """Return the decision for the labels `lowest` and 1; `stated` has the ignored value."""
+    """Infer how to score a model that has one output for each binary label.
+
+    Args:
+        stated: The user's scoring settings, with `ignore_index` already inferred.
+        evidence: Observations of the model, the loss and the targets.
+        lowest: The negative label, 0 or -1; the positive label is 1.
+    """
     argument = infer_loss_input(evidence, lowest)
     shape = evidence.targets.shape
     task = "multilabel" if len(shape) == 2 and shape[1] > 1 else "binary"
@@ -47,7 +53,10 @@ def infer_binary(stated: Scoring, evidence: Evidence, lowest: int) -> Decision:
 
 
 def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
-    """Return the kind of output that the loss takes for the labels `lowest` and 1."""
+    """Infer whether a binary loss expects logits, probabilities or plain numbers.
+
+    `lowest` is the negative label, 0 or -1; the positive label is 1.
+    """
     probe = evidence.probe
 
     def cost(negative: float, positive: float) -> float:
@@ -76,7 +85,7 @@ def infer_loss_input(evidence: Evidence, lowest: int) -> Argument:
 
 
 def is_neutral_score(probe: LossProbe, score: float, lowest: int = 0) -> bool:
-    """Return whether a score has the same loss for both labels."""
+    """Return whether an output has the same loss for the negative label `lowest` and for 1."""
     scores = (score, score)
     negative = probe.compute_mixed(scores, (lowest, lowest))
     return are_equal(negative, probe.compute_mixed(scores, (1, 1)))

@@ -1,4 +1,4 @@
-"""A run's decision on what its outputs and targets mean."""
+"""The resolved scoring of a run, and its application to outputs and targets."""
 
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -13,7 +13,7 @@ from fedlocal.objective.scoring.settings import Scoring, describe_scoring
 
 @dataclass(frozen=True)
 class Decision:
-    """The stated and the inferred meaning of outputs and targets.
+    """How a run scores its outputs: the user's `Scoring` settings, completed by inference.
 
     Attributes:
         scoring: Task, output kind and ignored target. Without a task there is no accuracy or R².
@@ -47,11 +47,11 @@ class Decision:
         return Rule(self.axis, threshold, self.scoring.ignore_index, self.lowest)
 
     def add_conflict(self, warning: str) -> "Decision":
-        """Return the decision with a further warning."""
+        """Return a copy with a warning appended to `conflicts`."""
         return replace(self, conflicts=(*self.conflicts, warning))
 
     def describe(self) -> str:
-        """Return the line that a run prints."""
+        """Return a one-line summary of the scoring for the run's log."""
         if self.scoring.task is not None:
             return f"scoring: {describe_scoring(self.scoring)}"
         if self.is_open:
@@ -64,7 +64,11 @@ OPEN = Decision(is_open=True)
 
 
 class ScoredSet(Evaluated):
-    """Outputs and targets with their `Scoring`, for which the released tuple has no field."""
+    """A model's outputs and the targets, with the settings by which metrics score them.
+
+    Attributes:
+        scoring: The settings. They are not a tuple field, since `Evaluated` cannot gain fields.
+    """
 
     scoring: Scoring
 
@@ -80,7 +84,7 @@ class ScoredSet(Evaluated):
         return self._tabulate_labels().each_label() if self.scoring.task == "multilabel" else None
 
     def _tabulate_labels(self) -> Evaluated:
-        """Return a column for each label: the channels of images, and otherwise the last axis."""
+        """Reshape to one column per label; labels are image channels, or else the last axis."""
         if self.targets.dim() < 2:
             return Evaluated(*self)
         axis = 1 if self.targets.dim() > 3 else -1
@@ -96,7 +100,7 @@ class ScoredSet(Evaluated):
 
 
 def apply_decision(decision: Decision, output: Tensor, targets: Tensor) -> ScoredSet:
-    """Return outputs and targets as the metrics take them."""
+    """Bundle outputs and targets with their scoring and prediction rule, for the metrics."""
     scored = ScoredSet(output, targets, decision.rule)
     scored.scoring = decision.scoring
     return scored

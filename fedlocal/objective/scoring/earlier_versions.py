@@ -9,7 +9,7 @@ from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise, r
 
 
 def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
-    """Return whether a decision changes the scores of a run that an earlier version began."""
+    """Return whether fedlocal 0.7 and earlier scored these outputs and targets differently."""
     output = tuple(evidence.output.shape)
     targets = tuple(evidence.targets.shape)
     are_floats = evidence.targets.is_floating_point()
@@ -42,4 +42,5 @@ def differs_from_0_7(decision: Decision, evidence: Evidence) -> bool:
 
 
 def _drop_negative(value: int | None) -> int | None:
+    """Return the value, or None if it is negative."""
     return None if value is None or value < 0 else value

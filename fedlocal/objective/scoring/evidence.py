@@ -23,7 +23,7 @@ _EXTREMES = 3
 
 @dataclass(frozen=True, eq=False)
 class Evidence:
-    """A batch with its loss, and facts about the model and the data.
+    """Observations of a model, its loss and the targets, from which the scoring is inferred.
 
     Attributes:
         output: The model's output on the batch.
@@ -46,11 +46,12 @@ class Evidence:
 
     @cached_property
     def samples(self) -> list[Tensor]:
-        """The result of `read_targets`."""
+        """Targets from all datasets, read on first access."""
         return self.read_targets()
 
     @cached_property
     def _histogram(self) -> tuple[Tensor, Tensor]:
+        """The distinct finite target values, and the count of each."""
         values = torch.cat([sample.cpu().flatten().double() for sample in self.samples])
         return values[values.isfinite()].unique(return_counts=True)
 
@@ -94,7 +95,7 @@ def sums_to_one(values: Tensor, axis: int) -> bool:
 
 
 def are_bounded(outputs: list[Tensor]) -> bool:
-    """Return whether the result of `compute_perturbed_outputs` shows a range of [0, 1]."""
+    """Return whether there is at least one output, and all outputs lie in [0, 1]."""
     return bool(outputs) and all(map(is_in_unit_range, outputs))
 
 

@@ -1,4 +1,4 @@
-"""Complete the user's statement from shapes, targets, the range of outputs and the loss."""
+"""Infer unset scoring settings from shapes, targets, the range of outputs and the loss."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -24,7 +24,7 @@ from fedlocal.objective.scoring.shapes import find_class_axes, is_elementwise
 def interpret_outputs(
     decision: Decision, loss: Callable[..., Tensor], output: Tensor, targets: Tensor
 ) -> ScoredSet:
-    """Return outputs and targets as the metrics take them.
+    """Bundle outputs and targets for the metrics; infer the scoring if `decision` does not fit.
 
     A method's hooks may score a model that the run could not try, or one of another form. These
     tensors are then used to infer the scoring.
@@ -39,13 +39,14 @@ def interpret_outputs(
 
 
 def _fits_shapes(decision: Decision, output: Tensor, targets: Tensor) -> bool:
+    """Return whether a scoring decision applies to outputs and targets of these shapes."""
     if decision.axis is not None:
         return decision.axis in find_class_axes(output.shape, targets.shape)
     return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
 
 
 def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
-    """Return the decision, with a conflict wherever the evidence contradicts it.
+    """Complete the user's scoring settings, and record a warning for contradicting evidence.
 
     Raises:
         ValueError: The stated task does not fit the shapes of output and targets.
@@ -71,7 +72,10 @@ def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
 
 
 def _decline_shapes(stated: Scoring, evidence: Evidence) -> Decision:
-    """Return the decision without a task; it warns if the targets may be labels."""
+    """Return a decision without accuracy or R², for shapes that match no task.
+
+    It has a warning if the targets may be labels, or the user has set a scoring option.
+    """
     decision = Decision(Scoring(ignore_index=stated.ignore_index))
     if evidence.targets.is_floating_point() and stated == Scoring():
         return decision
@@ -83,11 +87,12 @@ def _decline_shapes(stated: Scoring, evidence: Evidence) -> Decision:
 
 
 def _admits_classes(stated: Scoring, count: int) -> bool:
+    """Return whether the user's `scoring.task` allows a class axis of `count` classes."""
     return stated.task in (None, "multiclass") or (stated.task == "binary" and count == 2)
 
 
 def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
-    """Return the decision for one output per target; one-hot classes may lie along the `axes`."""
+    """Infer the scoring for one output per target; `axes` may hold one-hot classes."""
     if evidence.output.is_complex() or evidence.targets.is_complex():
         return Decision(Scoring("regression"))
     ignored = _find_ignored_targets(evidence)
@@ -121,7 +126,7 @@ def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> 
 
 
 def _infer_one_hot(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision | None:
-    """Return the decision if the classes exclude each other along an axis; otherwise None."""
+    """Infer the scoring for mutually exclusive classes along one of the `axes`; else None."""
     axes = [axis for axis in axes if _admits_classes(stated, evidence.output.shape[axis])]
     normalized = [
         one for one in axes if evidence.is_normalized(one) or applies_softmax(evidence, one)

@@ -1,4 +1,4 @@
-"""Try a loss on made-up outputs, to learn which outputs it asks for.
+"""Evaluate a loss on synthetic outputs, to learn which kind of output it expects.
 
 On a GPU, an invalid label or probability ends the process. Callers therefore pass only target
 values that the data have, and outputs outside [0, 1] only to a loss that takes no probabilities.
@@ -77,7 +77,7 @@ class LossProbe:
         return self.compute(torch.where(is_first, *scores), torch.where(is_first, *labels))
 
     def draw_output(self, seed: int = 0) -> Tensor:
-        """Return outputs between 0.1 and 0.5."""
+        """Return reproducible random outputs between 0.1 and 0.5."""
         generator = torch.Generator().manual_seed(KEY + seed)
         like = torch.empty(self.output_shape, device="cpu")
         # With few digits, sums are exact in bfloat16.
@@ -90,7 +90,7 @@ class LossProbe:
         return classes[torch.randint(len(classes), shape, generator=generator, device="cpu")].long()
 
     def encode(self, labels: Tensor, axis: int, certainty: float = 1.0) -> Tensor:
-        """Return probabilities that give these labels the `certainty`, in the output's shape."""
+        """Return smoothed one-hot outputs that give each label the probability `certainty`."""
         rest = (1 - certainty) / (self.output_shape[axis] - 1)
         output = torch.full(self.output_shape, rest, device="cpu")
         return output.scatter_(axis, labels.unsqueeze(axis), certainty)
@@ -103,7 +103,7 @@ class LossProbe:
         tried: list[Tensor],
         axis: int | None = None,
     ) -> bool:
-        """Return whether the outputs at a target value leave the loss unchanged.
+        """Return whether the loss ignores the outputs wherever the target equals `value`.
 
         The value fills the end of half of the examples, as padding would.
 

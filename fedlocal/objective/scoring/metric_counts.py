@@ -35,7 +35,7 @@ class MetricCounts:
         self._is_defined = True
 
     def add(self, part: Evaluated) -> None:
-        """Count the elements of a part of the set."""
+        """Add the predictions and targets of one batch to the counts."""
         output, targets, rule = part
         assert rule is not None and rule.axis is not None
         self._is_defined &= part.is_defined

@@ -21,7 +21,7 @@ _CERTAINTY = 0.875
 
 
 def infer_from_labels(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
-    """Return the decision for targets that lack one of these `axes` of the output."""
+    """Infer the scoring for class-index targets; `axes` are the output's candidate class axes."""
     axes = order_axes(evidence, axes)
     declared = get_ignore_index(evidence.loss)
     if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
@@ -49,7 +49,7 @@ def infer_from_labels(stated: Scoring, evidence: Evidence, axes: list[int]) -> D
 
 
 def infer_from_one_hot(stated: Scoring, evidence: Evidence, axis: int) -> Decision:
-    """Return the decision for targets of the output's shape, with classes along an axis."""
+    """Infer the scoring for one-hot targets whose classes lie along `axis`."""
     return replace(_build_decision(stated, evidence, axis, None), is_one_hot=True)
 
 
@@ -77,6 +77,10 @@ def applies_softmax(evidence: Evidence, axis: int) -> bool:
 def _build_decision(
     stated: Scoring, evidence: Evidence, axis: int, ignored: int | None
 ) -> Decision:
+    """Build the scoring for a known class axis, inferring logits or probabilities.
+
+    `ignored` is the inferred `ignore_index`, which the user's setting overrides.
+    """
     if stated.ignore_index is not None:
         ignored = stated.ignore_index
     scoring = Scoring(stated.task or "multiclass", stated.outputs or "logits", ignored)
@@ -95,6 +99,7 @@ def _build_decision(
 
 
 def _decline_scoring(stated: Scoring, evidence: Evidence) -> Decision:
+    """Return a decision without accuracy or R², which warns that the outputs match no task."""
     return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
         f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
@@ -154,7 +159,11 @@ def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
 def _choose_ignore_index(
     evidence: Evidence, axis: int, ignored: list[int], declared: int | None
 ) -> int | None:
-    """Choose `ignore_index`; prefer a valid class, since metrics skip other values anyway."""
+    """Choose `ignore_index`; prefer a valid class, since metrics skip other values anyway.
+
+    `ignored` lists the targets that the loss was observed to ignore, and `declared` is the loss's
+    attribute `ignore_index`.
+    """
     values = ignored if declared is None else [declared, *ignored]
     classes = [value for value in values if 0 <= value < evidence.output.shape[axis]]
     return next(iter(classes + ignored + values), None)

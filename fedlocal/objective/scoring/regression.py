@@ -1,4 +1,4 @@
-"""Check that a loss asks for outputs that equal their targets."""
+"""Infer the scoring of a regression, and check that its loss favors outputs equal to targets."""
 
 from dataclasses import replace
 from math import prod
@@ -16,7 +16,7 @@ _SMALL = 1e-3
 
 
 def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Decision:
-    """Return the decision for targets with these distinct `values`, which are not labels."""
+    """Infer the scoring for targets that are not labels; `values` are the distinct targets."""
     regression = Decision(replace(stated, task="regression"))
     probe = evidence.probe
     count = prod(probe.target_shape)
@@ -56,7 +56,7 @@ def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Dec
 
 
 def decline_soft_labels(stated: Scoring) -> Decision:
-    """Return the decision for a classifier's logits whose targets are fractions."""
+    """Return a decision without accuracy or R², with a warning, for logits with soft labels."""
     return Decision(stated).add_conflict(
         "there is neither an accuracy nor an R2, because the loss is a classifier's and the targets"
         " are fractions; scoring.task=multiclass, binary or multilabel rounds them to labels"

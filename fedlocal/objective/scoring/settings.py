@@ -1,4 +1,4 @@
-"""The user's statement of what outputs and targets mean."""
+"""The user's settings for scoring a model's outputs against the targets."""
 
 from dataclasses import dataclass
 from numbers import Integral
@@ -51,7 +51,7 @@ class Scoring:
 
 
 def describe_scoring(scoring: Scoring) -> str:
-    """Return the fields that have a value, as they would be typed.
+    """Format the fields that are set as `key=value` pairs.
 
     >>> describe_scoring(Scoring("multiclass", "logits", 255))
     'task=multiclass outputs=logits ignore_index=255'

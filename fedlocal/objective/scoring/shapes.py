@@ -36,4 +36,5 @@ def remove_axis(shape: Shape, axis: int) -> Shape:
 
 
 def _squeeze(shape: Shape) -> Shape:
+    """Return a shape without its batch axis and without axes of size 1."""
     return tuple(size for size in shape[1:] if size != 1)

@@ -44,7 +44,7 @@ def count_micro_batches(examples: int, accumulate: int, micro_batch: int | None)
 
 
 def has_many_tokens(windows: int, context: int) -> bool:
-    """Return whether a batch of token windows is too large to be read at once."""
+    """Return whether `windows` sequences of `context` tokens are too many to read at once."""
     return windows > max(1, _TOKENS_AT_ONCE // context)
 
 
@@ -93,5 +93,5 @@ def accumulate_gradients(
 
 
 def split_evenly(count: int, parts: int) -> Iterator[slice]:
-    """Yield consecutive parts whose sizes differ by at most one."""
+    """Yield `parts` consecutive slices of `count` items whose sizes differ by at most one."""
     return (slice(at * count // parts, (at + 1) * count // parts) for at in range(parts))

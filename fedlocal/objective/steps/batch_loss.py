@@ -94,10 +94,19 @@ class BatchLoss:
             self._tensors.restore(before)
 
     def is_watched(self, x: Tensor) -> bool:
-        """Return whether a gradient at x looks for writes, and stores them in the given vectors."""
+        """Return whether a gradient at `x` must detect the model's writes to its own tensors.
+
+        Such a gradient stores modified parameters in the vectors that it is given.
+        """
         return get_writes(self.model).needs_watch and not in_transform() and not is_traced(x)
 
     def _differentiate(self, point: Point, rest: Tree) -> StepGradient:
+        """Compute the gradient by autograd, or by `torch.func` under vmap.
+
+        Args:
+            point: The shared and the personal parameters.
+            rest: The tuple (buffers, inputs, targets, batch).
+        """
         if self.parts > 1:
             return self._differentiate_in_parts(point, *rest[1:])
         inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
@@ -112,7 +121,7 @@ class BatchLoss:
     def _differentiate_in_parts(
         self, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> StepGradient:
-        """Accumulate the gradient of a task, which has neither changing buffers nor a context."""
+        """Accumulate the gradient of a `Task`, without changing buffers or a `LossContext`."""
         at = tree_map(lambda one: one.detach().requires_grad_(), point)
 
         def compute_loss(part: Any) -> Tensor:
@@ -127,6 +136,7 @@ class BatchLoss:
         return add_l2_gradient(grad, self.l2, point) if self.l2 else grad
 
     def _differentiate_watched(self, point: Point, rest: Tree) -> StepGradient:
+        """Compute the gradient, and copy parameters that the model reassigns into `point`."""
         with watch_constants(self.model, self._tensors), watch_attributes(self.model):
             grad = self._differentiate(point, rest)
         now = self._tensors.now()
@@ -141,7 +151,7 @@ class BatchLoss:
     def _value(
         self, point: Point, buffers: Tree, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> tuple[Tensor, tuple[Tensor, Tree]]:
-        """Compute `_penalized_loss` with the random numbers of the batch."""
+        """Return (loss + l2 term, (loss, new buffers)), with the batch's random numbers."""
         if is_absent(batch.key) or self.seeds_generators:
             return self._penalized_loss(point, buffers, inputs, targets, batch)
         with select_random_source(batch.key, inputs, self.unkeyed, self.trimming):
@@ -168,7 +178,7 @@ class BatchLoss:
     def _forward(
         self, x: Tensor, own: LocalParts, batch: Any, observed: bool
     ) -> tuple[ForwardPass, Tensor]:
-        """Return a pass in train mode and its targets; if `observed`, record each layer."""
+        """Run the model in train mode; return (pass, targets). `observed` records each layer."""
         lowered = self.precision == "bf16"
         device = x.device.type
         autocast = nullcontext()
@@ -202,6 +212,7 @@ class BatchLoss:
         return call_widened(self.in_context, done.output, targets, context)
 
     def _masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
+        """Return the mean loss of the examples in `mask` [B], or of all if the mask is ()."""
         if is_absent(mask):
             return self.loss(output, targets)
         # Masks are used only where the loss is known to be the mean over single examples.

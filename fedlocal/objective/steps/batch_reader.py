@@ -112,7 +112,7 @@ class BatchReader:
         return Divisible(len(batch.indices), read, partial(self._count_in_blocks, batch))
 
     def count_targets(self, batch: Batch) -> Tensor:
-        """Return the number by which the loss of a batch divides its sum over the targets, []."""
+        """Return the divisor of a batch's mean loss: the total weight of its targets, []."""
         if self.dense is not None:
             return self._count_per_example(self.read_augmented(batch)[1], batch.mask).sum()
         if self.reads_in_parts(batch):
@@ -120,13 +120,13 @@ class BatchReader:
         return self._count_per_example(self._read_targets(batch), batch.mask).sum()
 
     def _count_in_blocks(self, batch: Batch, rows: slice) -> Tensor:
-        """Return `count_targets` of some rows of a batch, whose targets are read in blocks."""
+        """Return the total target weight of some rows of a batch, reading targets in blocks."""
         blocks = iterate_token_blocks(batch, rows, self.y.shape[1])
         counts = (self._count_per_example(self.y[ids], mask).sum() for ids, mask in blocks)
         return reduce(torch.add, counts)
 
     def _count_per_example(self, targets: Tensor, mask: Tree) -> Tensor:
-        """Return the share of each example in `count_targets`, [B]."""
+        """Return the total weight of each example's targets, [B]; 0 for padding examples."""
         each = target_weights(self.loss, targets).reshape(len(targets), -1).sum(1)
         return each if is_absent(mask) else each * mask
 

@@ -28,7 +28,13 @@ def is_traced(tensor: Tensor) -> bool:
 
 
 def differentiate_by_transform(value: Callable[..., Any], point: Point, rest: Tree) -> StepGradient:
-    """Compute the gradient of `value` at `point` inside of vmap."""
+    """Compute a gradient with `torch.func`, which works inside vmap.
+
+    Args:
+        value: Maps the parameters and further arguments to (objective, (loss, new buffers)).
+        point: The shared and the personal parameters.
+        rest: The further arguments.
+    """
 
     def of_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
         return value(like(point, at), *like(rest, others))
@@ -43,7 +49,7 @@ def differentiate_by_transform(value: Callable[..., Any], point: Point, rest: Tr
 def differentiate_by_autograd(
     value: Callable[..., Any], point: Point, rest: tuple[Tree, ...]
 ) -> StepGradient:
-    """Compute the gradient of `value` at `point`, outside of vmap.
+    """Compute a gradient with autograd, outside vmap; see `differentiate_by_transform`.
 
     Gradients of torch.func can be differentiated again, which makes their backward passes slower.
     """

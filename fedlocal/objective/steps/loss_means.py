@@ -16,7 +16,12 @@ _GUARDS = ("clamp", "clamp_min", "clip", "max", "maximum", "where", "float", "to
 
 
 class Mean(NamedTuple):
-    """A mean within a loss. value: Its result, []. divisor: The total weight of its targets."""
+    """A mean that is computed within a loss.
+
+    Attributes:
+        value: The result of the mean, [].
+        divisor: The total weight of the targets that it averages.
+    """
 
     value: Tensor
     divisor: float
@@ -56,6 +61,7 @@ class MeanTracker(TorchFunctionMode):
         return result
 
     def _record(self, func: Any, args: Any, kwargs: dict[str, Any], result: Tensor) -> None:
+        """Record which means, sums and clamped zeros the result of a torch call derives from."""
         groups = (one if isinstance(one, list | tuple) else [one] for one in args)
         tensors = [one for group in groups for one in group if isinstance(one, Tensor)]
         name = getattr(func, "__name__", "")
@@ -81,6 +87,7 @@ class MeanTracker(TorchFunctionMode):
                 self._means[result] = [Mean(result.detach().clone(), float(divisor))]
 
     def _is_zero(self, tensor: Tensor) -> bool:
+        """Return whether a tensor is a scalar 0, or was 0 before a guard such as `clamp`."""
         return tensor in self._guarded_zeros or (tensor.dim() == 0 and not tensor)
 
     def _find_divisor(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:

@@ -1,4 +1,4 @@
-"""Gradient accumulation for a batch of any structure, for both kinds of method.
+"""Gradient accumulation for a batch of any structure, for a `Strategy` or a `Method`.
 
 A batch is split after its collation, so that padding and random masks are those of the whole batch.
 Each micro-batch is weighted by the number by which its loss has divided.
@@ -74,6 +74,7 @@ def backward_in_micro_batches(
 
 
 def _count_examples(batch: Any) -> int:
+    """Return the size of a collated batch; raise HookError if its entries differ in length."""
     sizes = set[int]()
     _map_columns(lambda column: sizes.add(len(column)), batch)
     if len(sizes) != 1:
@@ -100,12 +101,16 @@ def _map_columns(function: Callable[[Any], Any], batch: Any) -> Any:
 
 
 def _is_plain_column(value: Any) -> bool:
+    """Return whether a value is a non-empty list or tuple of strings, numbers or None."""
     is_filled = isinstance(value, tuple | list) and len(value) > 0
     return is_filled and all(isinstance(one, _PLAIN) for one in value)
 
 
 def _check_divisors(means: Sequence[Sequence[Mean]]) -> None:
-    """Raise HookError unless one weight for each micro-batch suits all means in its loss."""
+    """Raise HookError if the mean terms of the loss need different micro-batch weights.
+
+    `means` holds the terms of each micro-batch.
+    """
     terms = [*zip(*means, strict=False)]
     is_regular = len({*map(len, means)}) == 1
     if not (is_regular and all(_has_compatible_divisors(term, terms[0]) for term in terms[1:])):
@@ -138,7 +143,10 @@ def _warn_of_hidden_zero(means: Sequence[Mean], examples: int) -> None:
 
 
 def _has_compatible_divisors(term: Sequence[Mean], first: Sequence[Mean]) -> bool:
-    """Return whether a term divides in proportion to the first one, or is a constant penalty."""
+    """Return whether a loss term is constant, or its divisors are proportional to the first's.
+
+    Both arguments hold one term's mean in each micro-batch.
+    """
     total = sum(mean.divisor for mean in term)
     first_total = sum(mean.divisor for mean in first)
     is_proportional = (first_total != 0 or total == 0) and all(

@@ -72,7 +72,7 @@ class PrivateGradients:
         )
 
     def mean(self, rows: Tensor, drawn: Tensor, stream: Stream) -> Tensor:
-        """Return the private mean of gradients, [P].
+        """Clip and sum per-example gradients, add noise, and divide by the expected size, [P].
 
         Args:
             rows: Gradient of each example, [B, P]. A non-finite gradient counts as zero.
@@ -112,10 +112,10 @@ def join_vectors(parts: Tree) -> Tensor:
 
 
 def is_in_batch(rows: Tensor, drawn: Tensor) -> Tensor:
-    """Return a mask of the rows [B, ...] that are in the batch, [B]."""
+    """Return a mask [B] of the sampled rows; `drawn` is the (actual, expected) batch size."""
     return torch.arange(len(rows), device=rows.device) < drawn[0]
 
 
 def get_expected_batch_size(drawn: Tensor) -> Tensor:
-    """Return the expected size of a batch, []; 1 for a step that is padding."""
+    """Return the expected size from an (actual, expected) batch size; 1 for a padding step."""
     return drawn[1].clamp(min=1)

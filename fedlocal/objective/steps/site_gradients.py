@@ -63,7 +63,10 @@ class SiteGradients(PrivateGradients):
         own: LocalParts,
         l2: float,
     ) -> StepGradient:
-        """Return the noisy gradient of a new batch, with a loss of 0; see `gradient`."""
+        """Return the DP-SGD gradient of a secretly sampled batch; the loss is reported as 0.
+
+        The arguments are those of `PrivateGradients.gradient`.
+        """
         if self.allowance is not None:
             self.allowance.take_step()
 
@@ -89,7 +92,7 @@ class SiteGradients(PrivateGradients):
     def _compute_each(
         self, compute: Callable[..., tuple[Tensor]], secret: SecretRandom
     ) -> Iterator[Tensor]:
-        """Yield the gradient of each row of a new batch."""
+        """Draw a Poisson batch, and yield the gradient that `compute` gives for each example."""
         rows = self.rows[secret.draw_subset(len(self.rows), self.rate)]
         if len(rows) == 0:
             return

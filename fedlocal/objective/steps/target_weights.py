@@ -17,7 +17,7 @@ _CLASSES = (CrossEntropy, NLL, nn.CrossEntropyLoss, nn.NLLLoss)
 
 
 def has_known_weights(loss: Any) -> bool:
-    """Return whether a loss is a cross-entropy for which `target_weights` needs no assumption."""
+    """Return whether a loss is a standard cross-entropy, whose weighting of targets is known."""
     if type(loss) in _CLASSES:
         return not has_forward_hook(loss)
     return any(loss is function for function in _FUNCTIONS)

@@ -44,7 +44,10 @@ class Trimming:
         return self._length(int(self._buckets(targets).max()))
 
     def longest(self, targets: Tensor) -> int:
-        """Return `length_of` for a large set; the scan ends at the first untrimmed block."""
+        """Return the shortest length that keeps all targets of a dataset, scanned in blocks.
+
+        The scan ends at the first block that cannot be trimmed.
+        """
         longest = self.lengths[0]
         for first in range(0, len(targets), _BLOCK):
             longest = max(longest, self.length_of(targets[first : first + _BLOCK]))
@@ -77,11 +80,12 @@ class Trimming:
             yield (buckets == bucket).nonzero()[:, 0], self._length(bucket)
 
     def _buckets(self, targets: Tensor) -> Tensor:
-        """Return how many of the lengths are too short for each sequence, [...]."""
+        """Return the index of the shortest bucket that keeps each sequence's targets, [...]."""
         counted = targets != self.ignored
         return torch.stack([counted[..., each:].any(-1) for each in self.lengths]).sum(0)
 
     def _length(self, bucket: int) -> int:
+        """Return a bucket's length; the index after the last bucket gives the untrimmed length."""
         return (*self.lengths, self.context)[bucket]
 
 
@@ -116,7 +120,7 @@ class TrimmedGradient:
     longest: int
 
     def __call__(self, x: Tensor, own: LocalParts, batch: Batch) -> StepGradient:
-        """See `Objective.step`."""
+        """Compute the gradient at the batch's encoded length, or else at the fixed length."""
         sized = encode_length(batch, self.longest) if is_absent(batch.draws) else batch
         return self.function(x, own, sized)
 
