@@ -280,6 +280,7 @@ _load, __dir__ = lazy(__name__, HOMES)
 
 
 def __getattr__(name: str) -> Any:
+    """Import a public name or a subpackage on first access."""
     if name in RENAMED:
         return getattr(import_module(f"{__name__}.{HOMES[name]}"), RENAMED[name])
     if name in PACKAGES:
@@ -288,7 +289,11 @@ def __getattr__(name: str) -> Any:
 
 
 class _Package(ModuleType):
-    """Keeps `fedlocal.simulate` the function: the import of a module binds its name here."""
+    """Module type that keeps submodule imports from overwriting public names.
+
+    Importing a submodule binds its name in the package, which would replace, for example, the
+    function `fedlocal.simulate` by a module.
+    """
 
     def __setattr__(self, name: str, value: Any) -> None:
         if not (isinstance(value, ModuleType) and name in HOMES):

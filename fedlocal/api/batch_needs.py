@@ -1,4 +1,4 @@
-"""Refuse the settings that cannot follow the user's loaders or batches."""
+"""Reject settings that are incompatible with the user's DataLoaders or batch format."""
 
 from fedlocal.api.definition import Algorithm, Environment, Problem
 from fedlocal.api.run_data import RunData
@@ -19,7 +19,7 @@ from fedlocal.slots.strategy import Strategy
 def check_batch_needs(
     problem: Problem, method: Algorithm, environment: Environment, data: RunData
 ) -> None:
-    """Raise ValueError, naming the setting, if it cannot use the user's loaders or batches."""
+    """Raise ValueError if a setting is incompatible with the user's DataLoaders or batches."""
     is_built_in = isinstance(method.strategy, Strategy)
     if is_built_in and isinstance(data.batch_sizes, tuple):
         _check_unequal_sizes(method)
@@ -42,7 +42,7 @@ def check_batch_needs(
 
 
 def check_loss_labels(task: Task, loss: Loss) -> None:
-    """Raise ValueError if a loss may read counts of labels that the run does not have."""
+    """Raise ValueError if the loss takes a `LossContext`, but labels are unknown in advance."""
     if takes_context(loss) and not task.has_labels:
         raise ValueError(
             f"loss={name_of(loss)} reads a context, which needs each example's target in advance:"
@@ -65,6 +65,7 @@ def _list_pair_only_settings(method: Algorithm, data: RunData) -> dict[str, bool
 
 
 def _check_unequal_sizes(method: Algorithm) -> None:
+    """Raise ValueError if a setting does not support per-client batch sizes."""
     strategy = method.complete
     mixing = type(method.complete.mixing).__name__
     needs = {
@@ -79,6 +80,7 @@ def _check_unequal_sizes(method: Algorithm) -> None:
 
 
 def _check_replacement(clients: LoaderClients) -> None:
+    """Reject batch_order=replacement if a client's weighted sampler draws without replacement."""
     for client, options in enumerate(clients.options):
         if options is not None and options.weights is not None and not options.replacement:
             raise ValueError(
@@ -90,6 +92,7 @@ def _check_replacement(clients: LoaderClients) -> None:
 def _check_loader_sampling(
     method: Algorithm, clients: LoaderClients, batch_size: BatchSize
 ) -> None:
+    """Raise ValueError if the algorithm cannot honor a DataLoader's sampler or batch size."""
     strategy = method.complete
     name = type(strategy.correction if strategy.companion is None else strategy.companion).__name__
     is_private = isinstance(method.privacy, ExamplePrivacy)

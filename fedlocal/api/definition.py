@@ -14,7 +14,7 @@ from fedlocal.data.clients import Clients
 from fedlocal.data.clients.batch_sizes import check_batch_size
 from fedlocal.data.clients.sequences import BatchOrder, check_batch_order
 from fedlocal.data.lazy.sources import DataOrigin
-from fedlocal.methods.method import Method as OwnMethod  # `Method` forwards to `Algorithm`
+from fedlocal.methods.method import Method as CustomMethod  # `Method` forwards to `Algorithm`
 from fedlocal.methods.protocol import RunProtocol
 from fedlocal.objective import Loss, StepOptions
 from fedlocal.objective.network.forward import ForwardFunction
@@ -41,11 +41,12 @@ from fedlocal.utils.checks import check_integer, check_seed, check_types
 
 @dataclass(frozen=True, eq=False)
 class Problem:
-    """The model, the loss and the examples.
+    """The learning problem of a run: the model, the loss and the data.
 
     Attributes:
         learnt: Privacy costs of earlier uses of the clients' examples, apart from preprocessing.
-        set_aside: See `fedlocal.rounds.privacy.leakage.list_selection_costs`.
+        set_aside: Which of `test` and `validation` were held out from the clients' examples, for
+            privacy accounting; None if unknown.
         copies_frozen: Whether the caller may change the model later. The run then copies its frozen
             parameters, unless they are stored in a `frozen_dtype` or the copy does not fit.
         origin: Properties of the datasets, recorded when the command opened them.
@@ -80,7 +81,7 @@ class Problem:
 class Algorithm:
     """The federated algorithm, with its number of rounds, batch size and participation."""
 
-    strategy: Strategy | OwnMethod
+    strategy: Strategy | CustomMethod
     rounds: int = 50
     batch_size: int | Sequence[int] | None = 32
     participation: float = 1.0
@@ -97,7 +98,7 @@ class Algorithm:
 
     def __post_init__(self) -> None:
         """Raise ValueError for an invalid strategy or a number out of range."""
-        if not isinstance(self.strategy, Strategy | OwnMethod):
+        if not isinstance(self.strategy, Strategy | CustomMethod):
             raise ValueError(_explain_invalid_strategy(self.strategy))
         if isinstance(self.companion, Strategy):
             raise ValueError(
@@ -122,7 +123,7 @@ class Algorithm:
 
     @property
     def complete(self) -> Strategy:
-        """The strategy, completed with the components that are given as separate arguments."""
+        """The strategy with the separately given `mixing`, `sampling` and `companion` applied."""
         assert isinstance(self.strategy, Strategy)
         whole = self.strategy.beside(self.mixing, self.sampling, self.companion)
         if self.privacy is None or self.sampling is not None:
@@ -130,14 +131,14 @@ class Algorithm:
         return self.privacy.sampled(whole)
 
     def evaluates_clients(self, sizes: Iterable[int], away: bool) -> bool:
-        """Return whether clients are evaluated if the user leaves that choice to the method.
+        """Return the default of `evaluate.clients`: whether each client gets a test set.
 
         Args:
             sizes: Number of examples of each client.
             away: Whether the examples are on remote machines, each of which decides whether it can
                 hold out a test example.
         """
-        if isinstance(self.strategy, OwnMethod):
+        if isinstance(self.strategy, CustomMethod):
             return False
         return self.complete.suits_clients and (away or any(size > 1 for size in sizes))
 
@@ -147,7 +148,7 @@ class Algorithm:
         Args:
             of_clients: Whether every client is evaluated.
         """
-        if isinstance(self.strategy, OwnMethod):
+        if isinstance(self.strategy, CustomMethod):
             return Goal().column
         # In a private run, no decision may depend on the clients' examples.
         personal = of_clients and self.complete.companion is not None and self.privacy is None
@@ -189,7 +190,7 @@ class Environment:
 
     @property
     def extended(self) -> list[Extension]:
-        """The built-in extensions that implement these options, and the user's extensions."""
+        """The extensions for faults, deadline, guard and availability, followed by custom ones."""
         return [
             Failures(self.faults or DropOut()),
             WithinDeadline(self.deadline or Deadline()),
@@ -201,7 +202,7 @@ class Environment:
 
 @dataclass(frozen=True, eq=False)
 class Observation:
-    """Measurements of a run, and the goal at which it ends."""
+    """Settings for a run's evaluation, metrics, checkpoints and stopping goal."""
 
     evaluate: Evaluate | None = None
     diagnostics: bool | Sequence[str] = ()
@@ -221,7 +222,8 @@ class Observation:
 
 
 def _explain_invalid_strategy(value: Any) -> str:
-    if isinstance(value, type) and issubclass(value, OwnMethod):
+    """Return the error message for a `strategy` that is neither a `Strategy` nor a `Method`."""
+    if isinstance(value, type) and issubclass(value, CustomMethod):
         return f"strategy is the class {value.__name__}; write {value.__name__}(lr=0.1)"
     if callable(value) and hasattr(value, "__name__"):
         return (

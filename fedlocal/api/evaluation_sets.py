@@ -1,4 +1,4 @@
-"""Put the sets of a run on its device."""
+"""Move the datasets of a run to its device, and check them against the model."""
 
 from typing import Any, NamedTuple
 
@@ -21,9 +21,13 @@ log = get_logger(__name__)
 
 
 class EvaluationSets(NamedTuple):
-    """Sets of examples on the run's device; None for a set that the run lacks.
+    """The held-out datasets on the run's device; None for a set that the run lacks.
 
-    root: The examples that the server trains on, as in FLTrust.
+    Attributes:
+        test: The global test set.
+        validation: The global validation set.
+        client_test: The per-client test sets.
+        root: The examples that the server trains on, as in FLTrust.
     """
 
     test: Examples | None
@@ -33,10 +37,10 @@ class EvaluationSets(NamedTuple):
 
 
 def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> EvaluationSets:
-    """Return the sets on the run's device, after a trial of each on the model.
+    """Return the evaluation sets on the run's device, after checking the model on each.
 
     Args:
-        data: The sets of a built-in method.
+        data: The datasets of a `Strategy` run.
         root: The server's examples, the number to take from the validation set, or None.
         built: The objective.
         seed: Seed of the run.
@@ -60,9 +64,10 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
 
 
 def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dict[str, Source]:
-    """Return `data.sets` on the device and in the dtype of `like`, without held-out examples.
+    """Return `data.sets` on the device and in the dtype of `like`.
 
-    With `has_columns`, loaded numeric targets [n] become [n, 1].
+    `client_test` is omitted if it shares the tensors of the training set. With `has_columns`,
+    in-memory floating-point targets [n] become [n, 1].
     """
     scale = data.clients.pixels and data.clients.pixels.scale(like)
     sources = dict[str, Source]()
@@ -97,6 +102,7 @@ def _place_client_test(held_out: HeldOut, pool: Clients, built: BuiltObjective) 
 
 
 def _place_set(test: Any, pool: Clients, built: BuiltObjective, name: str) -> Examples | None:
+    """Return one evaluation set on the run's device, checked on the model; None stays None."""
     if test is None:
         return None
     x = built.objective.x

@@ -35,7 +35,7 @@ _LARGE_INPUTS = 1 << 20
 def fit_runtime_to_batches(
     runtime: Any, objective: Objective, pool: Clients, batch_size: BatchSize
 ) -> Any:
-    """Return the runtime with groups that fit into memory, if the images of a step are large.
+    """Return a runtime that trains fewer clients at once if their image batches are large.
 
     Otherwise a short run of a small model would take many clients' images at once. On a CPU, such
     clients are faster one at a time.
@@ -53,7 +53,7 @@ def fit_runtime_to_batches(
 
 
 def split_large_batches(sim: Simulation) -> Simulation:
-    """Return the run with gradient accumulation for batches that grow with its token file.
+    """Enable gradient accumulation if a batch would span all token windows of a large client.
 
     Raises:
         ValueError: Such a batch cannot be split, and its logits do not fit into memory.
@@ -105,6 +105,7 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
 
 
 def _find_split_obstacle(sim: Simulation) -> str:
+    """Return why a batch cannot be split into micro-batches; "" if it can."""
     objective = sim.objective
     if objective.task is not None:
         return "forward gets whole batches"

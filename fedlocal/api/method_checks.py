@@ -1,4 +1,4 @@
-"""Check a `fedlocal.Method`, and refuse the settings that cannot apply to its own training code."""
+"""Validate a `fedlocal.Method`, and reject settings that its custom training code would ignore."""
 
 from collections.abc import Iterator
 from inspect import signature
@@ -102,6 +102,7 @@ def check_settings_apply(
 
 
 def _check_signature(method: Method, hook: str) -> None:
+    """Raise ValueError if a hook does not accept the arguments that `Method` declares for it."""
     arguments = [*signature(getattr(Method, hook)).parameters]
     try:
         signature(getattr(method, hook)).bind(*arguments[1:])
@@ -112,6 +113,7 @@ def _check_signature(method: Method, hook: str) -> None:
 
 
 def _list_fields(kind: type) -> list[str]:
+    """Return a class's dataclass field names; empty unless the class itself is a dataclass."""
     return [*vars(kind).get("__dataclass_fields__", ())]
 
 
@@ -122,6 +124,7 @@ def _list_given_settings(
     environment: Environment,
     observation: Observation,
 ) -> Iterator[str]:
+    """Yield the name of each setting that the run uses and the method does not support."""
     options = problem.options
     steps = algorithm.steps
     guard = environment.guard

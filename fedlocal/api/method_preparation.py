@@ -69,12 +69,12 @@ _TRIAL_EXAMPLES = 3
 def prepare_method(
     problem: Problem, algorithm: Algorithm, environment: Environment, observation: Observation
 ) -> MethodSimulation:
-    """Check that the groups of a run fit together, and put the run on its device.
+    """Validate the definition of a `Method` run, and build its simulation on the device.
 
     No hook of the method is called.
 
     Raises:
-        ValueError: The groups are incompatible; the message states the cause and the fix.
+        ValueError: The settings are incompatible; the message states the cause and the fix.
     """
     method = algorithm.strategy
     seed = algorithm.seed
@@ -172,7 +172,7 @@ def prepare_method(
 
 
 def _check_accumulation(sim: MethodSimulation) -> None:
-    """Try micro-batches on a client in this process; see `check_micro_batches`."""
+    """Check gradient accumulation on a trial batch of local data; see `check_micro_batches`."""
     task = sim.data.task
     client = next(iter(sim.clients.present), None)
     if task.micro_batches == 1 or client is None:
@@ -222,6 +222,7 @@ def _create_model(
 
 
 def _check_model_factory(function: Callable[..., Any]) -> None:
+    """Raise ValueError unless the function can be called with only a client id."""
     try:
         signature(function).bind(0)
     except TypeError as error:
@@ -231,7 +232,11 @@ def _check_model_factory(function: Callable[..., Any]) -> None:
 
 
 def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets | None:
-    """Return how an augmentation moves the targets; raise ValueError unless batches are images."""
+    """Return how the augmentation transforms per-pixel targets; None if targets stay unchanged.
+
+    Raises:
+        ValueError: The batches are not (images, targets) pairs that it can augment.
+    """
     if augment == NoAugment():
         return None
     sample = source.read(select_batch(source, 2))
@@ -250,7 +255,7 @@ def _check_augment(augment: Augment, source: Source, loss: Any) -> DenseTargets 
 def _select_train_set(
     clients: Clients, attack: Attack | None, source: Source, evaluate: Evaluate, seed: int
 ) -> ExampleSet | None:
-    """Return the examples that the training loss is measured on; None if they are elsewhere."""
+    """Return the examples for measuring the training loss; None if clients are remote."""
     if clients.here is not None:
         return None
     rows = find_honest_rows(clients, attack).astype(np.int64)
@@ -258,7 +263,7 @@ def _select_train_set(
 
 
 def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSimulation:
-    """Return the run with its goal's metric and mode, and the column of the best round."""
+    """Return the run with the metric and direction of its goal and of best-round selection."""
     goal = replace(sim.goal, metric=sim.goal.column)
     if goal.column not in COST_FIELDS and (goal.is_set or goal.column != Goal().column):
         goal = replace(goal, mode=_resolve_mode(sim, "goal.metric", goal.column, goal.mode))
@@ -270,4 +275,5 @@ def _resolve_goal(sim: MethodSimulation, checkpoint: Checkpointing) -> MethodSim
 
 
 def _resolve_mode(sim: MethodSimulation, key: str, column: str, mode: Mode) -> Mode:
+    """Return whether to maximize or minimize `column`; `key` names the option in errors."""
     return choose_mode(key, column, mode, find_direction(sim, column))

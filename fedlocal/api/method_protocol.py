@@ -1,4 +1,4 @@
-"""Give the optimizer, the uplink and the conditions of a run to either kind of method."""
+"""Apply the client optimizer, uplink compression, sampling and attacks to a run's strategy."""
 
 from copy import copy
 from dataclasses import replace
@@ -32,12 +32,12 @@ from fedlocal.utils.run_warnings import warn
 def apply_components(
     algorithm: Algorithm, inner: InnerOptimiser | None, uplink: Compressor | None
 ) -> Algorithm:
-    """Return the algorithm with the arguments `inner` and `uplink` of `simulate`.
+    """Return the algorithm with the client optimizer `inner` and the compressor `uplink` applied.
 
     For a `Method`, a `WeightedMean` as `mixing` gives the weights of the default `aggregate`.
 
     Raises:
-        ValueError: The method cannot take one of them.
+        ValueError: The strategy does not support this optimizer or compressor.
     """
     check_types(uplink=(uplink, Compressor))
     method = algorithm.strategy
@@ -67,7 +67,10 @@ def apply_components(
 def complete_protocol(
     algorithm: Algorithm, environment: Environment, clients: Clients
 ) -> RunProtocol:
-    """Return the protocol of a `Method` with the conditions of its run, checked as for FedAvg."""
+    """Return a `Method`'s `RunProtocol` with clipping, sampling, availability and attack set.
+
+    These settings are validated as they would be for FedAvg.
+    """
     given = algorithm.protocol
     count = len(clients)
     protocol = replace(
@@ -86,7 +89,7 @@ def complete_protocol(
 def create_link(
     protocol: RunProtocol, model: nn.Module, like: Tensor, seed: int
 ) -> UpdateLink | None:
-    """Return the link of a run whose updates are compressed or forged; None for other runs."""
+    """Return the link that compresses or attacks client updates; None if the run does neither."""
     if protocol.uplink == Identity() and not is_update_attack(protocol.attack):
         return None
     link = UpdateLink.of(protocol.uplink, model, like, seed)
@@ -95,7 +98,7 @@ def create_link(
 
 
 def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
-    """Return the run with the training and test examples of its attack on data."""
+    """Return the run with a data attack's poisoned training examples and triggered test set."""
     attack = sim.protocol.attack
     source = sim.data.source
     if not isinstance(attack, DataAttack):
@@ -111,6 +114,7 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
 
 
 def _compose_fedavg(protocol: RunProtocol) -> Strategy:
+    """Return FedAvg with the protocol's components, so that `Strategy` checks can be reused."""
     return Strategy(
         protocol.inner,
         ConstantPeriod(1),
@@ -151,5 +155,6 @@ def _find_base_lr(lr: Any) -> float | None:
 
 
 def _warn_of_lr_conflict(own: Any, given: Any) -> None:
+    """Warn if the optimizer's learning rate overrides a non-default one of the strategy."""
     if own not in (Method.lr, given, _find_base_lr(given)):
         warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)

@@ -1,4 +1,4 @@
-"""Warn where a method trains a model differently than a plain PyTorch loop would."""
+"""Warn where a run trains a model differently than a plain PyTorch loop would."""
 
 from collections.abc import Callable
 
@@ -23,7 +23,7 @@ _MODEL_HOOKS = {
 
 
 def warn_of_lost_writes(sim: Simulation) -> None:
-    """Warn if the model writes to a parameter, and the run has steps that cannot store that."""
+    """Warn if `forward` modifies a parameter, and the run would discard that change."""
     names = get_writes(sim.objective.model).parameters
     strategy = sim.strategy
     if names and (sim.objective.private or strategy.sends_gradients or strategy.companion):
@@ -52,7 +52,7 @@ def warn_of_decay_without_grad(sim: Simulation) -> None:
 
 
 def warn_of_unused_l2(model: nn.Module) -> None:
-    """Warn that a `fedlocal.Method` ignores an attribute that built-in methods read."""
+    """Warn if the model has a positive `l2` attribute, which a `fedlocal.Method` ignores."""
     if isinstance(value := getattr(model, "l2", None), float) and value > 0:
         warn(
             f"the model's attribute l2={value} adds a penalty only under built-in methods; a"
@@ -62,7 +62,12 @@ def warn_of_unused_l2(model: nn.Module) -> None:
 
 
 def warn_of_lost_eval_mode(given: object, train: Callable[[], nn.Module]) -> None:
-    """Warn if a BatchNorm that the user put into eval mode is in train mode after `train()`."""
+    """Warn if training switches a BatchNorm layer that the user put in eval mode to train mode.
+
+    Args:
+        given: The model as the user passed it.
+        train: Returns the run's copy of the model in train mode; called only if needed.
+    """
     layers = given.named_modules() if isinstance(given, nn.Module) and given.training else ()
     still = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}
     trained = train().named_modules() if still else ()
@@ -75,7 +80,7 @@ def warn_of_lost_eval_mode(given: object, train: Callable[[], nn.Module]) -> Non
 
 
 def warn_of_ignored_hooks(model: object, forward: object, method: object) -> None:
-    """Warn of a model's Lightning hooks that the source of `forward` and the method never use."""
+    """Warn if the model has Lightning hooks that neither `forward` nor the strategy mentions."""
     classes = [kind for kind in type(model).__mro__ if kind.__name__ != "LightningModule"]
     hooks = [name for name in _MODEL_HOOKS if any(name in vars(kind) for kind in classes)]
     if not hooks:

@@ -69,6 +69,7 @@ def _configure_allocator(model: nn.Module, num_clients: int) -> None:
 def _try_task(
     problem: Problem, environment: Environment, observation: Observation, data: RunData
 ) -> tuple[Task, Loss]:
+    """Copy the model to the run's device, and return the task and the loss from `try_task`."""
     given = cast(nn.Module, problem.model)
     device = pick_device(environment.device)
     check_model(given)
@@ -78,7 +79,7 @@ def _try_task(
 
 
 def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objective:
-    """Return the objective without trimming if the model reads the padding of any set."""
+    """Disable the removal of padding if the model's output depends on the padding of any set."""
     pairs = [(part.x, part.y) for part in (objective, *sets) if part is not None]
     if objective.trimming and reads_padding(objective.model, objective.trimming, pairs):
         return replace(objective, trimming=None)
@@ -88,7 +89,7 @@ def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objectiv
 def decide_scoring(
     objective: Objective, sets: EvaluationSets, data: RunData, stated: Scoring | None
 ) -> Objective:
-    """Return the objective with the decision on what its outputs and targets mean."""
+    """Return the objective with its scoring: how metrics interpret outputs and targets."""
     placed = {"clients": objective, "validation": sets.validation, "test": sets.test}
     if data.client_test is not None and data.client_test.x is not data.clients.x:
         placed["client_test"] = sets.client_test

@@ -1,4 +1,4 @@
-"""Check that a run can follow a real order of arrivals."""
+"""Check asynchronous runs whose updates arrive in a live or recorded order, not a simulated one."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,10 +21,10 @@ log = get_logger(__name__)
 
 
 def fit_to_real_order(sim: AnySimulation) -> AnySimulation:
-    """Return the run with at most the rounds of its stored order, if it has one.
+    """Validate a run with real arrival times, and cap its rounds to the recording, if any.
 
     Raises:
-        ValueError: The run asks for a real order, and cannot follow one.
+        ValueError: The run uses a feature that real arrival times do not support.
     """
     if not isinstance(sim.clock, RealClock):
         return sim
@@ -42,6 +42,7 @@ def fit_to_real_order(sim: AnySimulation) -> AnySimulation:
 
 
 def _list_obstacles(sim: Simulation) -> Iterator[str]:
+    """Yield a description of each feature of the run that real arrival times do not support."""
     strategy = sim.strategy
     if sim.find(RegionLinks):
         yield "regions, whose servers exist only on the simulated clock"
@@ -61,6 +62,7 @@ def _list_obstacles(sim: Simulation) -> Iterator[str]:
 
 
 def _check_watched_columns(sim: Simulation) -> None:
+    """Reject a goal, best round or period based on client metrics, which live runs lack."""
     watched = {
         "goal.metric": sim.goal.column if sim.goal.is_set else None,
         "checkpoint.best": sim.keep_best.column if sim.keep_best else None,
@@ -75,6 +77,7 @@ def _check_watched_columns(sim: Simulation) -> None:
 
 
 def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
+    """Cap the rounds to those that the recorded arrivals cover, at K arrivals per round."""
     count = len(sim.clients)
     last = max((event.client for event in clock.events), default=0)
     if last >= count:

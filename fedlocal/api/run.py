@@ -192,7 +192,7 @@ def simulate(
             on `torch.backends.cudnn.benchmark`. Both flags are restored after the run. None leaves
             the flags unchanged.
         stream: Read each batch of a Dataset when it is needed, with its transforms drawn anew. A
-            `DataLoader`, and examples that are no plain pairs, are always read in this way.
+            `DataLoader`, and examples that are not plain pairs, are always read in this way.
         public: For a `Method`: unlabeled inputs that all may use, as `server.public` and
             `client.public`.
         workers: Number of processes that read streamed batches ahead; it changes no result. A
@@ -314,7 +314,7 @@ def simulate(
 
 
 def _configure_model_memory(model: Any, *options: Any) -> Any:
-    """Return `apply_memory_options` of a model, or of each model that a function returns."""
+    """Apply `apply_memory_options` to a model, or wrap a model factory so that it does."""
     if isinstance(model, FunctionType | partial):
         return wraps(model)(lambda client: apply_memory_options(model(client), *options))
     return apply_memory_options(model, *options)

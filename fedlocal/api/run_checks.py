@@ -1,4 +1,4 @@
-"""Check that the model, the loss, the method and the clients of a run are compatible."""
+"""Check that the model, the loss, the strategy and the clients of a run are compatible."""
 
 from dataclasses import fields, replace
 from typing import TypeVar
@@ -28,7 +28,7 @@ Run = TypeVar("Run", bound=AnySimulation)
 
 
 def check_run(sim: Simulation) -> None:
-    """Raise ValueError if the method cannot train this model with this loss."""
+    """Raise ValueError if the strategy cannot train this model with this loss."""
     _check_buffers(sim)
     _check_loss_context(sim)
     _warn_of_identical_batches(sim)
@@ -42,7 +42,7 @@ def check_clock(clock: Clock, count: int) -> None:
 
 
 def bind_fitted_clock(sim: Run) -> Run:
-    """Give a fitted clock the run's workload; raise ValueError if it cannot time the run."""
+    """Bind a `FittedClock` to the run's workload; raise ValueError if it cannot time the run."""
     if not isinstance(sim.clock, FittedClock):
         return sim
     workload = read_workload(summarize_workload(sim))
@@ -100,7 +100,7 @@ def check_private_accumulation(sim: Simulation) -> None:
 
 
 def check_private_order(sim: Simulation) -> None:
-    """Raise ValueError if a sequence of batches would void the privacy accounting."""
+    """Raise ValueError if `batch_order` would invalidate the privacy accounting."""
     if sim.batch_order == "round":
         return
     if sim.objective.private is not None:
@@ -143,7 +143,7 @@ def _warn_of_identical_batches(sim: Simulation) -> None:
 
 
 def _check_client_rule(sim: Simulation) -> None:
-    """Raise ValueError for settings that would mistake a rule's own messages for updates."""
+    """Reject settings that need client updates if the aggregation rule runs on the clients."""
     strategy = sim.strategy
     mixing = strategy.mixing
     if not isinstance(mixing, RunsOnClients):

@@ -1,4 +1,4 @@
-"""Open the sets of a run and assign their examples to clients, for both kinds of method."""
+"""Open the training and evaluation data of a run, and assign the examples to clients."""
 
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -26,8 +26,13 @@ class RunData(NamedTuple):
     """The examples of a run, not yet on its device; None for a set that it lacks.
 
     Attributes:
+        clients: The training examples and their assignment to clients.
+        client_test: The per-client test sets.
+        validation: The global validation set.
+        test: The global test set.
         batch_sizes: The run's batch size, or the largest one if all clients have loaders.
         evaluate: The evaluation settings, with `clients` resolved to True or False.
+        origin: Properties of the source datasets, such as whether they are streamed or random.
     """
 
     clients: Clients
@@ -45,7 +50,7 @@ class RunData(NamedTuple):
 
     @property
     def sets(self) -> dict[str, Examples]:
-        """The inputs and targets of the sets that the run has, by their fields' names."""
+        """The inputs and targets of each dataset that the run has, by field name."""
         named = {
             "clients": self.clients,
             "client_test": self.client_test,
@@ -56,20 +61,22 @@ class RunData(NamedTuple):
 
     @property
     def is_collated(self) -> bool:
-        """True if the examples of any set are not plain pairs."""
+        """True if any dataset needs a collate function, as its examples are not (x, y) tensors."""
         inputs = (x for x, _ in self.sets.values())
         return self.lacks_examples or any(isinstance(x, CollatedInputs) for x in inputs)
 
     @property
     def lacks_examples(self) -> bool:
-        """True on a server whose placeholders do not have the form of the sites' examples."""
+        """True on a server that has only placeholders for remote, structured examples."""
         return self.origin.is_structured and are_all_remote(self.clients.here)
 
 
 def open_data(
     problem: Problem, algorithm: Algorithm, observation: Observation, needs_pairs: bool = False
 ) -> RunData:
-    """Return the examples of a run; with `needs_pairs`, a `Method` streams as built-in ones do.
+    """Open the run's datasets, hold out client test sets, and resolve the batch sizes.
+
+    `needs_pairs` opens the data of a `Method` like those of a `Strategy`, as data attacks require.
 
     Raises:
         ValueError: A set is invalid, or the run lacks one that it needs.
@@ -130,6 +137,7 @@ def open_data(
 
 
 def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) -> SetOpener:
+    """Return the `SetOpener` that loads or streams the run's datasets; see `open_data`."""
     method = None if needs_pairs else algorithm.strategy
     return SetOpener(
         stream=problem.stream,
@@ -144,6 +152,7 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) ->
 
 
 def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) -> Clients:
+    """Return the training data as `Clients`, and record newly opened data in `opened`."""
     if isinstance(given, Clients):
         return given
     named = {f"client {k}": one for k, one in enumerate(one_each(given))}
@@ -158,6 +167,7 @@ def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) 
 def _open_client_tests(
     given: Any, count: int, opener: SetOpener, opened: dict[str, JoinedSets]
 ) -> HeldOut | None:
+    """Return the per-client test sets, if any, and record newly opened data in `opened`."""
     if given is None or isinstance(given, HeldOut):
         return given
     listed = [*given]
@@ -170,13 +180,13 @@ def _open_client_tests(
 
 
 def _list_consecutive_rows(sizes: Any) -> list[IntArray]:
-    """Return the rows of consecutive sets with these sizes."""
+    """Return the row indices of each dataset when datasets of these sizes are concatenated."""
     ends = np.cumsum(sizes)
     return np.split(np.arange(ends[-1]), ends[:-1])
 
 
 def _check_evaluations(problem: Problem, observation: Observation) -> None:
-    """Raise ValueError if fine-tuning or a metric lacks examples, where clients have no tests."""
+    """Raise ValueError if, without client test sets, fine-tuning or a metric has no data."""
     if observation.evaluate is not None and observation.evaluate.fine_tune_steps:
         raise ValueError(
             "evaluate.fine_tune_steps is for the evaluation of clients; give evaluate.clients=true"

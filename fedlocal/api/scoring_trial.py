@@ -1,4 +1,4 @@
-"""Decide once what outputs and targets mean, in the same way for both kinds of method."""
+"""Infer from trial batches how metrics should interpret a model's outputs and targets."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -43,7 +43,7 @@ _BATCHES = 4
 
 @dataclass(frozen=True, eq=False)
 class ScoringTrial:
-    """Infers the scoring of a run by calling its model on trial batches.
+    """Infers how metrics interpret outputs and targets, by running the model on trial batches.
 
     Attributes:
         model: The initial model, which is not changed.
@@ -63,10 +63,10 @@ class ScoringTrial:
 
     @torch.no_grad()
     def decide(self, stated: Scoring | None) -> Decision:
-        """Return the decision, and warn of its conflicts.
+        """Complete the user's scoring settings by inference, and warn of conflicting evidence.
 
         Raises:
-            ValueError: The statement does not fit the model's output.
+            ValueError: The user's settings do not fit the model's output.
         """
         stated = stated or Scoring()
         if self.loss is take_scalar_loss:
@@ -82,6 +82,7 @@ class ScoringTrial:
         )
 
     def _infer_decision(self, stated: Scoring, size: int) -> Decision:
+        """Infer the scoring under a fixed seed, from trial batches of `size` examples."""
         device = self.sources["clients"].y.device
         with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
             if (evidence := self._collect_evidence(size)) is None:
@@ -96,7 +97,7 @@ class ScoringTrial:
         return decision
 
     def _collect_evidence(self, smallest: int) -> Evidence | None:
-        """Collect trial outputs; None if the model fails here or only hooks can call it."""
+        """Return trial outputs and targets; None if the model fails or only hooks can call it."""
         if self.task is not None and self.task.output is None:
             return None
         model = deep_copy(self.model).eval()
@@ -168,6 +169,7 @@ class ScoringTrial:
     def _sample_targets(
         self, model: nn.Module, size: int, name: str, rows: IntArray | range
     ) -> list[Tensor]:
+        """Return batches of targets from evenly spaced `rows` of the dataset `name`."""
         y = self.sources[name].y
         if self.task is None or self.task.has_labels:
             count = max(2, _MOST_VALUES // max(1, prod(y.shape[1:])))
@@ -188,6 +190,6 @@ def _are_hard_labels(batches: list[Tensor]) -> bool:
 
 
 def _select_spaced_rows(rows: IntArray | range, count: int) -> IntArray:
-    """Return at most `count` rows at equal distances; a range begins at 0."""
+    """Return at most `count` evenly spaced entries of `rows`; a `range` must start at 0."""
     places = np.linspace(0, len(rows), min(count, len(rows)), endpoint=False).astype(np.int64)
     return places if isinstance(rows, range) else rows[places]

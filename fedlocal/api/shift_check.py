@@ -29,7 +29,7 @@ def check_targets_shifted(
 ) -> None:
     """Refuse targets that copy the inputs of a causal language model; warn for other models.
 
-    A user's own loss is left alone, because it may shift the targets by itself.
+    A custom loss is not checked, because it may shift the targets by itself.
 
     Raises:
         ValueError: Some sequence's targets are its inputs, and the model is a causal one.
@@ -57,7 +57,7 @@ def check_targets_shifted(
 
 
 def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
-    """Return the share of sequences whose targets are their inputs; negative ones do not count."""
+    """Return the fraction of sequences whose non-negative targets equal their input tokens."""
     ignored = y < 0
     is_equal = ((y == x) | ignored).all(1)
     is_next = ((y[:, :-1] == x[:, 1:]) | ignored[:, :-1]).all(1)
@@ -65,7 +65,7 @@ def _compute_copied_fraction(x: Tensor, y: Tensor) -> float:
 
 
 def _are_all_copied(x: Tensor, y: Tensor) -> bool:
-    """Return whether all targets are their inputs, however few of them each sequence has."""
+    """Return whether all non-negative targets, pooled over sequences, equal their input tokens."""
     counted = y >= 0
     is_next = (y[:, :-1] == x[:, 1:])[counted[:, :-1]]
     is_shifted = len(is_next) > 0 and is_next.all()

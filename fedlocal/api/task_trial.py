@@ -1,6 +1,6 @@
 """Try a model on real batches of each set, to choose the loss and to check the targets.
 
-Built-in methods on plain pairs make the same choice and checks inside of `objective_of`.
+For a `Strategy` on plain (x, y) pairs, the same choice and checks are in `objective_of`.
 """
 
 from collections.abc import Mapping
@@ -73,11 +73,11 @@ def try_task(
     has_hooks: bool = False,
     is_method: bool = False,
 ) -> tuple[Task, Loss]:
-    """Return the task, and the given or the default loss, fitted to the training targets.
+    """Run trial batches; return the `Task` that calls the model on a batch, and the run's loss.
 
     Args:
         model: The model on the run's device; it is not changed.
-        sets: The result of `place_sources`.
+        sets: The datasets on the run's device, by name; see `place_sources`.
         data: The examples.
         problem: Gives the loss and `forward`.
         observation: Gives the metrics.
@@ -131,6 +131,7 @@ def try_task(
 
 
 def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
+    """Return the batch size of every user DataLoader behind these datasets."""
     streams = (one.x.stream for one in sets.values() if isinstance(one.x, StreamedInputs))
     return [one.options.batch_size for each in streams for one in each.examples.sets if one.options]
 
@@ -142,7 +143,10 @@ def _fit_task(
     observation: Observation,
     uses_legacy_loss: bool,
 ) -> tuple[Task, Loss] | None:
-    """Return the result of `try_task`; None if only the user's hooks can run the batches."""
+    """Return the task and the loss from one trial; None if only custom hooks can run the batches.
+
+    With `uses_legacy_loss`, float targets of 0 and 1 default to the squared error.
+    """
     if (train := trial.try_set("clients")) is None:
         return None
     if train.output.dim() == 0:
@@ -173,9 +177,16 @@ def _fit_task(
 
 @dataclass
 class _Trial:
-    """A copy of a model in eval mode, and the sets on which it is tried in batches of `size`.
+    """A dry run of a model on sample batches, which chooses and checks the loss.
 
-    The model gets at most `limit` examples of a batch at once.
+    Attributes:
+        task: Calls the model on a batch.
+        model: A copy of the model in eval mode.
+        sets: The datasets by name; the training set "clients" comes first.
+        size: Number of examples in a batch.
+        limit: Maximum number of examples in one forward pass.
+        has_hooks: Whether custom hooks may handle batches and targets, so that checks only warn.
+        logit_count: Largest number of logits per example seen so far.
     """
 
     task: Task
@@ -187,7 +198,7 @@ class _Trial:
     logit_count: int = 0
 
     def try_set(self, name: str) -> SetSample | None:
-        """Return the sample of a set; None if only the user's hooks can run its batches."""
+        """Return sample outputs and targets of a dataset; None if only custom hooks can run it."""
         is_guess = self.has_hooks and self.task.forward is None
         try:
             sample = sample_set(self.task, self.model, self.sets[name], self.size, self.limit)
@@ -202,7 +213,7 @@ class _Trial:
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
     def fit_loss(self, given: Loss | None, train: SetSample) -> Loss:
-        """Return the run's loss after the checks of all sets."""
+        """Return the user's loss or the default loss, after checking it on every dataset."""
         loss = self._choose_loss(given, train)
         try:
             self.check_sets(train, loss)
@@ -218,7 +229,7 @@ class _Trial:
         return loss
 
     def guess_loss(self) -> Loss:
-        """Return the default loss by the targets alone, or by the last entry of a batch."""
+        """Choose the default loss from the training targets alone, without running the model."""
         source = self.sets["clients"]
         if not isinstance(source.x, CollatedInputs):
             return choose_loss(None, source.y)
@@ -229,6 +240,7 @@ class _Trial:
         return compute_squared_error if targets.is_floating_point() else choose_loss(None, targets)
 
     def _choose_loss(self, given: Loss | None, train: SetSample) -> Loss:
+        """Return the user's loss, or a default that suits the sample's outputs and targets."""
         output = train.output
         targets = train.targets
         if given is not None:
@@ -243,6 +255,7 @@ class _Trial:
         return compute_squared_error if chosen is squared_error else chosen
 
     def check_sets(self, train: SetSample, loss: Loss) -> None:
+        """Raise ValueError if the loss does not fit the outputs and targets of some dataset."""
         self._check_set("clients", train, loss)
         for name in [*self.sets][1:]:
             # Balanced class weights must stay those of the training examples.
@@ -250,6 +263,7 @@ class _Trial:
             self._check_set(name, self.try_set(name), copied)
 
     def _check_set(self, name: str, sample: SetSample | None, loss: Loss) -> None:
+        """Raise ValueError if the loss does not fit the sampled outputs and targets of `name`."""
         if sample is None or loss is take_scalar_loss:
             return
         source = self.sets[name]
@@ -267,7 +281,10 @@ class _Trial:
             check_targets_shifted(self.model, loss, {name: (x, y)})
 
     def select_check(self, loss: Any) -> Any:
-        """Return `Task.check`: the classes of a collated batch are known only when it is read."""
+        """Return the function that validates each batch's targets (`Task.check`), or None.
+
+        Collated data need it, because their classes are known only when a batch is read.
+        """
         are_collated = all(isinstance(one.x, CollatedInputs) for one in self.sets.values())
         # The checks of these two losses depend on more than the classes.
         is_fitted = isinstance(loss, NLL) or getattr(loss, "class_weights", None) is not None
@@ -276,7 +293,7 @@ class _Trial:
 
 
 def _choose_binary_float_loss(train: SetSample) -> Loss | None:
-    """Warn and return the squared error for floats 0 and 1 of the output's shape; else None.
+    """Warn and return the squared error if targets are 0.0/1.0 in the output's shape; else None.
 
     Released programs rely on this loss for the lazy examples of a `fedlocal.Method`.
     """
@@ -293,6 +310,7 @@ def _choose_binary_float_loss(train: SetSample) -> Loss | None:
 
 
 def _check_scalar_forward(loss: Loss | None, observation: Observation) -> None:
+    """Reject a loss or metrics that need model outputs, given that `forward` returns the loss."""
     metrics = observation.metrics
     calls_model = isinstance(metrics, Mapping) and all(
         isinstance(one, ModelMetric) for one in metrics.values()
@@ -306,6 +324,7 @@ def _check_scalar_forward(loss: Loss | None, observation: Observation) -> None:
 
 
 def _check_balanced_weights(loss: Any, has_labels: bool) -> None:
+    """Raise ValueError for class_weights="balanced" if the labels are unknown in advance."""
     if isinstance(loss, CrossEntropy) and loss.class_weights == "balanced" and not has_labels:
         raise ValueError(
             "class_weights='balanced' needs a model that returns logits, and all labels: the last"
@@ -314,6 +333,7 @@ def _check_balanced_weights(loss: Any, has_labels: bool) -> None:
 
 
 def _prefix_error_with_set(name: str, error: ValueError) -> ValueError:
+    """Return the error with the dataset's name in front, except for the training set."""
     if name == "clients" or str(error).startswith(name):
         return error
     return ValueError(f"{name}: {error}")

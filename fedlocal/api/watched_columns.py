@@ -1,4 +1,4 @@
-"""Check the column that a goal or the best round reads, and find its direction."""
+"""Validate the metric that a goal or best-round selection monitors, and find its direction."""
 
 from fedlocal.rounds.directions import TRAIN_OBJECTIVE, infer_direction
 from fedlocal.rounds.goal import Mode, choose_mode

@@ -1,4 +1,4 @@
-"""Build the dataset and the clients that a configuration describes."""
+"""Load, cache and preprocess the dataset that a configuration describes."""
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
@@ -52,7 +52,7 @@ _shared: ContextVar[_Cache | None] = ContextVar("shared", default=None)
 
 @contextmanager
 def share_datasets() -> Iterator[None]:
-    """Load equal datasets of this package once inside the context.
+    """Within the context, reuse a built-in dataset across jobs with equal dataset settings.
 
     Jobs of a stacked sweep are prepared in one process, and a dataset may take seconds and
     hundreds of megabytes.
@@ -89,7 +89,7 @@ def build_dataset(
 
 
 def _load_once(shared: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
-    """Return a shared dataset, and record its warnings for the current job."""
+    """Return the cached dataset, loading it if needed, and record its warnings for this job."""
     if key not in shared:
         with collect_warnings() as collected:
             shared[key] = load(), collected.messages
@@ -101,9 +101,12 @@ def _load_once(shared: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset
 def load_data_and_fill_settings(
     cfg: DictConfig, open_keys: Collection[str], stored: Path | None, function: DataFunction | None
 ) -> tuple[Dataset, str]:
-    """Load the data and fill the open settings; also return the advice of `fill_open_settings`.
+    """Load the dataset, and set the `open_keys` of `cfg` (`K`, the partition) from its client ids.
 
-    Data whose own settings refer to `K` are loaded again with the decided value.
+    A dataset whose settings refer to `K` is loaded again with the decided value.
+
+    Returns:
+        The dataset, and a hint on how to get the split of version 0.4 ("" if that is the split).
     """
     before = _format_dataset_settings(cfg)
     with assume_client_count(cfg) if before is None else nullcontext():
@@ -167,7 +170,7 @@ def _loaded(
 
 
 def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
-    """Return the options of `as_dataset` with which a run opens the sets of a user's function."""
+    """Return the keyword arguments of `as_dataset` for the result of a custom data function."""
     return {
         "is_single": max(list_sizes(cfg.batch_size)) == 1,
         "has_forward": bool(find_forward(cfg)),
@@ -178,6 +181,7 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
 
 
 def _load(cfg: DictConfig, function: DataFunction | None, group: DictConfig) -> Dataset:
+    """Call the loader or custom data function of a dataset config, and return a `Dataset`."""
     if function is not None:
         return function.load(group, partial(_bind_loader, cfg))
     call, read = _bind_loader(cfg, group)
@@ -187,7 +191,7 @@ def _load(cfg: DictConfig, function: DataFunction | None, group: DictConfig) -> 
 def _bind_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
-    """Return a group's loader with its arguments, and `as_dataset` with its options."""
+    """Return a function that calls the loader, and one that converts its result to a `Dataset`."""
     chosen = select_shared_options(group)
     options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
     if has_data_function(group):
@@ -208,7 +212,10 @@ def _needs_client_ids(cfg: DictConfig) -> bool:
 
 
 def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:
-    """Warn of `stream` and `workers` where they have no effect, unless a user's loader has them."""
+    """Warn if `dataset.stream` or `dataset.workers` is set but has no effect.
+
+    For a custom loader, only the keys in `chosen` are checked, as it handles the others itself.
+    """
     if isinstance(dataset.x_train, StreamedInputs) or are_all_remote(dataset.here):
         return
     is_ours = str(group._target_).startswith("fedlocal.")
@@ -246,7 +253,7 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
 
 
 def build_digest_function(dataset: Dataset) -> Callable[[], str]:
-    """Return a function that computes a digest of the examples, whatever seed and partition."""
+    """Return a function that hashes the examples, independently of the seed and the partition."""
     table = dataset.unprepared
     if not isinstance(table, Unprepared):
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test

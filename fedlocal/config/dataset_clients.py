@@ -8,7 +8,7 @@ from fedlocal.data.dataset import Dataset, list_client_ids
 
 
 def clients_of(dataset: Dataset, partition: Partition) -> Clients:
-    """Return the clients, whose examples are those of the partition.
+    """Return the `Clients` that hold the dataset's training examples according to the partition.
 
     Raises:
         ValueError: A client would hold examples that are on another machine.
@@ -31,7 +31,10 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
 
 
 def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
-    """Return each client's name, joined from its client ids; None if unnamed or ids are shared."""
+    """Return each client's name: the joined names of the dataset's client ids that it holds.
+
+    Returns None if the dataset has no names, or the partition splits one id across clients.
+    """
     names = dataset.client_names
     ids = dataset.client_ids
     if names is None or ids is None:

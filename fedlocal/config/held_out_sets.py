@@ -28,7 +28,7 @@ ROWS = "test_rows"
 
 
 def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
-    """Return the examples that a run tests on in place of the dataset's own, if any.
+    """Return the cross-validation fold or held-out client that replaces the test set, if any.
 
     Raises:
         ValueError: The settings do not name one part.
@@ -48,7 +48,7 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
 def load_with_test_part(
     part: Fold | Site, group: DictConfig, load: Callable[[DictConfig], Dataset]
 ) -> Dataset:
-    """Return the dataset with a part of all its examples as the test set."""
+    """Load the dataset with a cross-validation fold or one client's examples as its test set."""
     if FRACTION in group:
         group[FRACTION] = 0.0
     whole = load(group)
@@ -76,7 +76,10 @@ def load_with_test_part(
 def split_public_inputs(
     cfg: DictConfig, dataset: Dataset
 ) -> tuple[Tensor | None, tuple[Tensor, Tensor] | None]:
-    """Return the public inputs, a fixed random part of the validation set, and the rest of it.
+    """Split `dataset.public_examples` unlabeled inputs off the validation set, with a fixed seed.
+
+    Returns:
+        The public inputs, and the remaining validation pair (x, y). Each is None if it is empty.
 
     Raises:
         ValueError: The validation set has too few examples.
@@ -106,12 +109,12 @@ def split_public_inputs(
 
 
 def pair(x: Tensor | None, y: Tensor | None) -> tuple[Tensor, Tensor] | None:
-    """Return inputs and targets of a set; None if the dataset has none."""
+    """Return (x, y), or None if either is missing."""
     return None if x is None or y is None else (x, y)
 
 
 def warn_of_overlap(dataset: Dataset, key: str) -> None:
-    """Warn if a setting holds out random examples of a dataset whose examples overlap."""
+    """Warn that the setting `key` leaks training text if it holds out overlapping windows."""
     has_characters = dataset.num_tokens is not None and dataset.num_tokens == dataset.num_classes
     if has_characters and dataset.name in ("shakespeare", "tiny_shakespeare", "text", "leaf"):
         log.warning(
@@ -122,7 +125,7 @@ def warn_of_overlap(dataset: Dataset, key: str) -> None:
 
 
 def select_shared_options(group: DictConfig) -> dict[str, Any]:
-    """Return the settings for any dataset that the loader does not take itself."""
+    """Return the generic dataset options, such as `limit`, that are not loader parameters."""
     keys = [key for key in (*OF_EVERY_DATASET, "seed") if key in group.keys()]
     return {key: group[key] for key in keys if not can_take_parameter("dataset", group, key)}
 

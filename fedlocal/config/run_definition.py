@@ -152,6 +152,7 @@ def _spill(folder: str | None, has_engine: bool) -> str | None:
 
 
 def _dtype(name: str) -> torch.dtype:
+    """Return the torch dtype of this name; raise ValueError if it is not supported."""
     if name not in DTYPES:
         raise ValueError(f"dtype must be one of {', '.join(DTYPES)}, got {name!r}")
     return DTYPES[name]

@@ -1,1 +1,1 @@
-"""A configured run in its folder, for the command and for the Flower server."""
+"""Run, record and resume a configured job in its folder, for the CLI and the Flower server."""

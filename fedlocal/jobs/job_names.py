@@ -44,7 +44,7 @@ def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
 
 @lru_cache(1)
 def _read_shared_keys(file: Path, written: int) -> set[str]:
-    """Return the keys of a sweep that have one value."""
+    """Return the override keys that all jobs of a sweep share; `written` invalidates the cache."""
     record: Any = OmegaConf.to_container(OmegaConf.load(file))
     parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])
     swept = {one.get_key_element() for one in parsed if not _has_one_value(one)}
@@ -60,5 +60,6 @@ def _read_shared_keys(file: Path, written: int) -> set[str]:
 
 
 def _has_one_value(given: Override) -> bool:
+    """Return whether an override is not swept, or is a sweep over a single choice."""
     value = given.value()
     return len(value.list) == 1 if isinstance(value, ChoiceSweep) else not given.is_sweep_override()

@@ -44,13 +44,14 @@ log = get_logger(__name__)
 LENGTH = ("rounds", "steps")
 # Keys for which a run replaces null by a value derived from its data and method, and stores it.
 CHOSEN = ("K", "evaluate.clients", "goal.metric")
+# The `_target_` of dataset=on_nodes.
 ON_NODES = "fedlocal.data.on_nodes"
 # A reference whose value changes when a run is extended, moved or started again.
 _VARYING = re.compile(r"\$\{(rounds\}|steps\}|now:|hydra:)")
 
 
 def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> list[str]:
-    """Give a resumed run the defaults that it began with, and return them as overrides.
+    """Restore in `cfg` the defaults that a resumed run began with; return them as overrides.
 
     A default may follow from the length of the run, or change in a later version.
 
@@ -114,14 +115,14 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
 
 
 def _find_absent_groups(before: Origin, cfg: DictConfig) -> dict[str, str]:
-    """Return "none" for the `_target_` of each group that had no option in the stored run."""
+    """Return {"<group>._target_": "none"} for each config group that the stored run left unset."""
     # Before 0.5, fedlocal still gained groups with a default option.
     groups = () if _is_legacy_version(before.versions["fedlocal"]) else map(str, cfg)
     return {f"{x}.{TARGET}": "none" for x in groups if is_bound(x) and not before.config.get(x)}
 
 
 def _warn_of_mixed_jobs(cfg: DictConfig, earlier: Mapping[str, Any], sweep: Path) -> None:
-    """Warn of the settings of a started job that new jobs of its sweep do not get."""
+    """Warn if new jobs of a sweep get other settings than a resumed job began with."""
     present = _flatten_unresolved(cfg)
     changes = [
         f"{key}: {value} -> {OmegaConf.select(cfg, key, throw_on_resolution_failure=False)}"
@@ -141,7 +142,7 @@ def _warn_of_mixed_jobs(cfg: DictConfig, earlier: Mapping[str, Any], sweep: Path
 def _keep_data(
     cfg: DictConfig, overrides: Sequence[str], folder: Path, first: Origin, began: str | None
 ) -> list[str]:
-    """Keep the clients, added keys and reading that a run or sweep began with; return overrides.
+    """Restore the data-related defaults that a run or sweep began with; return them as overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
@@ -179,7 +180,7 @@ def _keep_data(
 
 
 def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
-    """Return the former value of each of the `CHANGED_SETTINGS` that the command does not give."""
+    """Return the legacy default of each of the `CHANGED_SETTINGS` that is not overridden."""
     settings = _flatten_unresolved(cfg)
     given = set(map(override_key, overrides))
     return {
@@ -192,7 +193,7 @@ def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, 
 
 
 def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
-    """Give a user's `_target_` the keys that it got in the first job; return them as overrides."""
+    """Restore keys that fedlocal added to a custom component in the first job; return overrides."""
     stored = flatten(first.config)
     present = _flatten_unresolved(cfg)
     given = set(map(override_key, first.overrides))
@@ -207,7 +208,7 @@ def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
 
 
 def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
-    """Fix the partition and `K`, so that the data do not decide them again; return overrides.
+    """Pin the partition and `K`, so they are not inferred from the data again; return overrides.
 
     Args:
         cfg: Configuration of the run; changed in place.
@@ -233,7 +234,7 @@ def find_legacy_version(sweep: Path) -> str | None:
 
 
 def record_first_version(sweep: Path) -> str | None:
-    """Return the version that began a sweep; None if the present code of fedlocal began it.
+    """Store and return the fedlocal version that began a sweep; None if it is the current code.
 
     A job that resumes stores the present version, so the sweep's folder keeps the first one.
     """
@@ -248,11 +249,12 @@ def record_first_version(sweep: Path) -> str | None:
 
 
 def _is_legacy_version(version: str) -> bool:
+    """Return whether a fedlocal version is older than 0.5."""
     return parse_release(version) < (0, 5)
 
 
 def _has_other_code(origin: Origin) -> bool:
-    """Return whether another version, or other code in the package `fedlocal`, wrote an origin."""
+    """Return whether a stored run used a different version or source code of fedlocal."""
     ours = {name: sha for name, sha in hash_own_sources().items() if name.startswith("fedlocal/")}
     return origin.versions["fedlocal"] != __version__ or not ours.items() <= origin.code.items()
 
@@ -268,7 +270,7 @@ def _load_first_origin(sweep: Path) -> Origin | None:
 
 
 def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
-    """Return the default `dataset.reading` of the `version` that began the run `first`."""
+    """Return the `dataset.reading` (parser revision) that `version` gave the run `first`."""
     now = OmegaConf.select(cfg, READING)
     target = OmegaConf.select(cfg, f"dataset.{TARGET}")
     if now is None:
@@ -282,6 +284,7 @@ def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int |
 
 
 def _read_origin(folder: Path) -> Origin:
+    """Return `load_origin(folder)`, and raise its errors as `ConfigError`."""
     try:
         return load_origin(folder)
     except ValueError as error:
@@ -303,7 +306,7 @@ def _select_stored_defaults(before: Origin, overrides: Sequence[str]) -> dict[st
 
 
 def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
-    """Return the earlier behavior of each setting that an option has gained since a run began.
+    """Return, for each setting added since a run began, the value that keeps the old behavior.
 
     The run's version is not enough: a later commit of that version may have added the setting.
     """
@@ -316,15 +319,17 @@ def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]
 
 
 def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
+    """Return the settings by dotted key, without resolving interpolations."""
     return flatten(OmegaConf.to_container(cfg, resolve=False))  # pyright: ignore[reportArgumentType]
 
 
 def _select_length_overrides(overrides: Sequence[str]) -> dict[str, str]:
+    """Return the overrides of `rounds` and `steps`, by key."""
     return {override_key(one): one for one in overrides if override_key(one) in LENGTH}
 
 
 def _is_direct_key(cfg: DictConfig, key: str) -> bool:
-    """Return whether a key is in the configuration, and not in a group that it refers to.
+    """Return whether a key is in the configuration itself, not reached through an interpolation.
 
     Settings added in a later version also count, although a user's option may lack them.
     """

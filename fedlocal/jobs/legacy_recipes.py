@@ -1,4 +1,4 @@
-"""Continue a run or sweep with the version of a repaired recipe that it began with."""
+"""Resume runs and sweeps with the original version of an experiment recipe corrected in 0.5."""
 
 from argparse import ArgumentParser
 from collections.abc import Iterator, Sequence
@@ -34,7 +34,7 @@ _REPAIRED_IN = (0, 5)
 
 
 def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]:
-    """Select the earlier version of a recipe if the runs in the output folder began with it.
+    """Return the arguments, selecting a recipe's legacy version if the stored runs began with it.
 
     The arguments may name the recipe, or select a file of the user that extends it.
 
@@ -69,6 +69,7 @@ def _read_origins(folder: Path) -> Iterator[Origin]:
 
 
 def _has_legacy_recipe(origin: Origin) -> bool:
+    """Return whether a stored run selected the legacy version of an experiment recipe."""
     return any(map(is_legacy_override, origin.overrides))
 
 
@@ -82,7 +83,7 @@ def _insert_override(arguments: list[str], override: str) -> list[str]:
 
 
 def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield the earlier version of each repaired recipe that a file of some job includes."""
+    """Yield the legacy name of each corrected recipe that the command's config files include."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--config-dir", "-cd")
     parser.add_argument("--config-name", "-cn", default="config")
@@ -102,7 +103,7 @@ def _find_repaired_recipes(arguments: Sequence[str]) -> Iterator[str]:
 
 
 def _vary_groups(overrides: list[str], loader: Any) -> Iterator[list[str]]:
-    """Yield the overrides without sweeps, and then with each swept value that may name a file."""
+    """Yield the unswept overrides alone, then with each swept choice of a config group added."""
     parsed = OverridesParser.create(loader).parse_overrides(overrides)
     fixed = [
         text for text, one in zip(overrides, parsed, strict=True) if not one.is_sweep_override()

@@ -1,4 +1,4 @@
-"""Bound the rounds that an interrupted private job may have computed, from its folder."""
+"""Bound the rounds that an interrupted private job may have computed, for privacy accounting."""
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
@@ -45,7 +45,7 @@ NOTHING = "fedlocal.config.components.nothing"
 def find_lost_attempt(
     folder: Path, job: Job, origin: Origin, record: RunRecord, unread: Collection[str]
 ) -> str | None:
-    """Return the code that began this private run and saved no checkpoint, or None.
+    """Return the fedlocal version of an earlier private attempt without a checkpoint, or None.
 
     A private run may have computed rounds before its first checkpoint was due. A run with its seed
     would draw the same noise, so after an upgrade it must be that run. The settings that are
@@ -72,6 +72,7 @@ def find_lost_attempt(
 
 
 def _is_private(origin: Origin) -> bool:
+    """Return whether a run was configured with differential privacy."""
     privacy = origin.config.get("privacy")
     return bool(privacy) and not same_part("privacy", privacy.get(TARGET, ""), NOTHING)
 
@@ -79,7 +80,7 @@ def _is_private(origin: Origin) -> bool:
 def list_round_bounds(
     folder: Path, sim: Simulation, before: Origin, now: Origin, progress: Progress
 ) -> Iterator[int]:
-    """Yield, for each earlier command in the folder, the last round that it may have reached.
+    """Yield upper bounds on the last round that each earlier attempt of the run reached.
 
     A command that passed a checkpoint would have replaced the present one.
     """
@@ -129,7 +130,7 @@ def _list_earlier_intervals(origin: Origin) -> list[int]:
 
 
 def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:
-    """Return the simulation with the summary's restarts, whose privacy cost may shorten it."""
+    """Charge a finished private run's restarts to its budget; return the adjusted simulation."""
     if job.simulation.account is None:
         return job.simulation
     report = read_json(folder / SUMMARY).get("privacy") or {}

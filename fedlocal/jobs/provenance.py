@@ -1,4 +1,4 @@
-"""Store and compare the command of a run: its configuration, and the software that ran it."""
+"""Store and compare the provenance of a run: its configuration, source code and versions."""
 
 import hashlib
 import json
@@ -60,10 +60,14 @@ PACKAGES = ("torch", "numpy", "hydra-core")
 
 
 class Origin(NamedTuple):
-    """Origin of a run, as stored in JSON.
+    """The provenance of a run, as stored in origin.json.
 
-    overrides: Overrides as given. config: Resolved configuration. code: Digest of each source file.
-    versions: Versions of the packages that numbers depend on. files: Digest of the initial weights.
+    Attributes:
+        overrides: The command-line overrides as given.
+        config: The resolved configuration.
+        code: Hash of each source file, by name.
+        versions: Versions of the packages that numerical results depend on.
+        files: Hash of the initial weights file, by path.
     """
 
     overrides: list[str]
@@ -74,7 +78,7 @@ class Origin(NamedTuple):
 
 
 def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
-    """Return the origin of a run with this configuration in this process."""
+    """Return the provenance of a run with this configuration and the currently installed code."""
     theirs = sorted({*map(get_package, list_targets(config))})
     code = {**hash_own_sources(), **dict(pair for module in theirs for pair in _files(module))}
     plain = json.loads(json.dumps(dict(config)))
@@ -127,7 +131,7 @@ def load_origin(folder: Path) -> Origin:
 
 
 def _repair_null_overrides(origin: Origin) -> list[str]:
-    """Return the overrides, with null for the None that earlier versions stored for references."""
+    """Return the overrides, with the `key=None` of earlier versions corrected to `key=null`."""
     settings = flatten(origin.config)
     repaired = list[str]()
     for override in origin.overrides:
@@ -138,6 +142,7 @@ def _repair_null_overrides(origin: Origin) -> list[str]:
 
 
 def _digest(content: Mapping[str, Any]) -> str:
+    """Return the SHA-256 of a mapping's JSON form with sorted keys."""
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
@@ -211,11 +216,12 @@ def is_upgrade(before: Origin, now: Origin) -> bool:
 
 
 def _is_in_builtin_package(name: str) -> bool:
+    """Return whether a relative source path lies in a package that fedlocal ships."""
     return name.split("/")[0] in OWN_PACKAGES
 
 
 def _find_shadowing_files(now: Origin) -> set[str]:
-    """Return the files of a user's own package that is named `strategies` or `partitions`."""
+    """Return the files of a user package that shadows `strategies` or `partitions`."""
     ours = hash_own_sources()
     return {
         name
@@ -253,12 +259,12 @@ def is_bound(key: str) -> bool:
 
 
 def is_free_key(key: str) -> bool:
-    """Return whether a key or its group is in `FREE`."""
+    """Return whether a key or its group is listed in `FREE`, the keys that may change on resume."""
     return key in FREE or key.partition(".")[0] in FREE
 
 
 def is_bound_override(override: str) -> bool:
-    """Return whether a resumed run must keep an override; it may move from one GPU to another."""
+    """Return whether a resumed run must keep an override; the choice of GPU may change."""
     key = override_key(override)
     return is_bound(key) and not is_gpu_selection(key, override.partition("=")[2])
 
@@ -269,12 +275,12 @@ def select_bound_overrides(origin: Origin) -> list[str]:
 
 
 def code_sha256(origin: Origin) -> str:
-    """Return one digest of all code of a run."""
+    """Return one SHA-256 over the hashes of all source files of a run."""
     return hashlib.sha256(repr(sorted(origin.code.items())).encode()).hexdigest()
 
 
 def other_settings(before: Origin, now: Origin, unread: Collection[str] = ()) -> list[str]:
-    """Return the settings that differ between two runs and are not `unread`, a short line each."""
+    """Return "key: old -> new" for each change that prevents a resume, except of `unread` keys."""
     changes = _changes(_select_bound_settings(before.config), _select_bound_settings(now.config))
     return [
         f"{key}: {old} -> {new}"
@@ -314,7 +320,10 @@ def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[st
 
 
 def same_part(key: str, old: Any, new: Any) -> bool:
-    """Return whether two paths lead to the same class or function, whose module was renamed."""
+    """Return whether two dotted paths resolve to the same class or function, as after a rename.
+
+    `key` is the config key at which the paths are looked up.
+    """
     with suppress_warnings():  # the folder has the legacy name, not the user
         try:
             return locate_target(key, old) is locate_target(key, new)
@@ -330,6 +339,7 @@ def list_targets(config: Mapping[str, Any]) -> list[str]:
 
 
 def _find_targets(value: Any) -> Iterator[str]:
+    """Yield every `_target_` path in nested mappings and lists."""
     if isinstance(value, Mapping):
         target = value.get(TARGET)
         if isinstance(target, str):
@@ -342,7 +352,10 @@ def _find_targets(value: Any) -> Iterator[str]:
 
 
 def _files(module: str) -> Iterator[tuple[str, str]]:
-    """Yield name and digest of each source file of a package, as runs without a record do."""
+    """Yield (name, hash) of each source file of a user's package; nothing for installed ones.
+
+    Runs without a `RunRecord` rely on these hashes to detect changed code.
+    """
     if module in OWN_PACKAGES and find_shadowing_module(module) is None:
         return
     spec = find_spec(module)

@@ -45,7 +45,7 @@ _UNSEEDED = (
 def resume_job(
     folder: Path, job: Job, origin: Origin, unread: Collection[str]
 ) -> tuple[ActiveRun | None, RunRecord]:
-    """Return the job's run at its start or checkpoint, or None if it is finished, and its record.
+    """Start or resume a job; return its active run (None if already finished) and its record.
 
     Args:
         folder: Folder of the run.
@@ -102,7 +102,15 @@ def _store_reuse_warnings(
 
 @dataclass(frozen=True)
 class _JobRules(ResumeRules):
-    """Rules for a folder with an origin, which `check_command` has compared."""
+    """The checks and error messages for resuming a configured job from its folder.
+
+    They assume that `check_command` has already compared the configuration and the code.
+
+    Attributes:
+        job: The job that resumes the run.
+        origin: Provenance of that job.
+        unread: Top-level settings that the run does not use, which may differ.
+    """
 
     job: Job
     origin: Origin
@@ -171,7 +179,7 @@ class _JobRules(ResumeRules):
 
 
 def _check_data(folder: Path, job: Job) -> None:
-    """Raise ConfigError if the finished run in a folder says that it had other examples."""
+    """Raise ConfigError if the job's data hash differs from that in the finished run's summary."""
     before = read_json(folder / SUMMARY).get(DATA)
     if before is not None and job.digest is not None and before != job.digest():
         advice = "" if job.function is None else _UNSEEDED

@@ -113,6 +113,7 @@ def _lock_run(folder: Path) -> Iterator[None]:
 def _run(
     job: Job, folder: Path, about: dict[str, Any], sweep: str | None, held: Sequence[int]
 ) -> list[Row]:
+    """Start or resume the job in its locked folder, and return its metric rows; see `run_job`."""
     origin = origin_of(about["overrides"], about["config"])
     about = about | {"used": fill_step_counts(about["used"], job.simulation)}
     choose_threads(job.simulation)
@@ -180,7 +181,7 @@ def _write_initial_files(
 
 
 def check_ranks(job: Job) -> None:
-    """Raise ConfigError in one of several processes, unless the run divides its work among them."""
+    """Raise ConfigError if a job that torchrun started does not use the distributed runtime."""
     if not has_ranks(job.simulation):
         raise ConfigError(
             "torchrun started several processes; they need runtime=distributed, with which a"
@@ -189,7 +190,7 @@ def check_ranks(job: Job) -> None:
 
 
 def run_without_files(job: Job) -> None:
-    """Take part in a multi-process run; rank 0 owns the folder and sends the starting point.
+    """Run a job on a rank other than 0; rank 0 writes all files and sends the initial state.
 
     Raises:
         ConfigError: The run has one process, or rank 0 cannot start it.

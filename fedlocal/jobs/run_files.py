@@ -46,7 +46,7 @@ from fedlocal.utils.secret_files import SECRET
 
 log = get_logger(__name__)
 
-# Key in the summary.
+# Key of the dataset's hash in summary.json.
 DATA = "data_sha256"
 
 
@@ -70,7 +70,7 @@ def write_data(job: Job, folder: Path) -> None:
 def write_outcome(
     job: Job, result: Result, origin: Origin, about: dict[str, Any], folder: Path, alone: bool
 ) -> dict[str, Any]:
-    """Write the files and return the summary.
+    """Write a finished run's model, predictions, curves and summary; return the summary.
 
     Only a single run (`alone`) gets a figure. The jobs of a sweep share the sweep's figure, because
     drawing one takes as long as running a short job.
@@ -108,6 +108,7 @@ def write_outcome(
 
 
 def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
+    """Return the results, data description and provenance that summary.json holds."""
     sim = job.simulation
     of_sites = summarize_sites(sim, result.ledger)
     summary: dict[str, Any] = {

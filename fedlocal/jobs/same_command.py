@@ -15,7 +15,7 @@ from fedlocal.utils.formats import LATER_DEFAULTS
 
 
 def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
-    """Return whether each setting that two commands give differently has its stored value.
+    """Return whether the current overrides give the same settings as those of the stored run.
 
     Settings that may change at resume, or that the run does not read, do not count.
 
@@ -37,7 +37,7 @@ def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -
 
 
 def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
-    """Return whether a setting has a stored value; a renamed class or function is the same."""
+    """Return whether the setting `key` equals `value`; a renamed `_target_` counts as equal."""
     now = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
     return repr(now) == repr(value) or (key.endswith(TARGET) and same_part(key, value, now))
 

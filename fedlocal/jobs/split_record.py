@@ -23,7 +23,7 @@ log = get_logger(__name__)
 
 
 def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: bool) -> None:
-    """Write the record of a job with a user's data function; warn if other jobs have other data.
+    """Record the data split of a custom data function; warn if it differs within the sweep.
 
     Args:
         job: The job.
@@ -59,12 +59,13 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: b
 
 
 def _digest_settings(dataset: Mapping[str, Any]) -> str:
+    """Return the SHA-256 of the dataset settings, ignoring `workers`."""
     settings = {key: value for key, value in dataset.items() if key != "workers"}
     return sha256(json.dumps(settings, sort_keys=True).encode()).hexdigest()
 
 
 def _digest_data(job: Job) -> dict[str, str]:
-    """Return digests by what they cover; jobs with equal data agree on the keys that they share."""
+    """Return hashes of a job's data, keyed by what was hashed; compare only under equal keys."""
     sim = job.simulation
     # The model and the loss decide whether examples are collated.
     form = type(sim.clients.x).__name__
@@ -78,7 +79,10 @@ def _digest_data(job: Job) -> dict[str, str]:
 
 
 def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
-    """Compare with the jobs of this command and its forked processes, including private ones."""
+    """Register the data hashes; return whether a job with equal settings had different ones.
+
+    This covers the jobs of the current command and its forked processes, including private jobs.
+    """
     differences = [
         NOTICES.is_new(f"{settings} {key}") != NOTICES.is_new(f"{settings} {key} {value}")
         for key, value in digests.items()
@@ -87,7 +91,7 @@ def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
 
 
 def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
-    """Compare each digest with the first other job that has stored it."""
+    """Return whether a data hash differs from that of the first sibling job that stored it."""
     waiting = dict(digests)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
@@ -101,7 +105,7 @@ def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]
 
 
 def _read_digests(folder: Path, settings: str, keys: Collection[str]) -> dict[str, str]:
-    """Return the digests of a job with these dataset settings; none for other folders.
+    """Return a job's stored data hashes; {} unless its dataset settings have this hash.
 
     Warns of a finished job from before 0.8 that has no digest for these `keys`.
     """

@@ -22,14 +22,14 @@ from fedlocal.utils.user_code import get_package
 
 
 def create_job_record(job: Job, origin: Origin, reads_all: bool = True) -> RunRecord:
-    """Return the record of a job; see `create_record`."""
+    """Return the `RunRecord` of a job; `reads_all=False` skips passes over weights and data."""
     strategy = origin.config.get("strategy", {}).get(TARGET, "")
     targets = list_targets(origin.config)
     return create_record(job.simulation, job.network, targets, strategy, reads_all)
 
 
 def load_origins(folder: Path, now: Origin) -> tuple[Origin, Origin]:
-    """Return the stored and the present origin, without what a stored record compares."""
+    """Return the stored and the current origin, without user code if a `RunRecord` covers that."""
     before = load_origin(folder)
     return omit_user_code(before, now) if (folder / RECORD).is_file() else (before, now)
 
@@ -37,7 +37,7 @@ def load_origins(folder: Path, now: Origin) -> tuple[Origin, Origin]:
 def check_command(
     folder: Path, origin: Origin, record: RunRecord, strict: bool, unread: Collection[str]
 ) -> None:
-    """Refuse another configuration, and edits to the packages that it names; see `check_same`.
+    """Reject a resume if the configuration or the code that it names changed; see `check_same`.
 
     Raises:
         ConfigError: The folder holds another run.
@@ -52,6 +52,9 @@ def check_command(
 
 
 def check_record(folder: Path, stored: RunRecord, record: RunRecord, computes: bool = True) -> None:
-    """Raise ConfigError with the reason of `explain_refusal`, if it has one."""
+    """Raise ConfigError if changed model layers or code forbid using the stored run.
+
+    `computes` says whether further rounds may be trained, or finished results are only reused.
+    """
     if reason := explain_refusal(stored, record, computes):
         raise ConfigError(f"{folder} {reason}")
