@@ -23,7 +23,17 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Adaptation:
-    """The settings that networks of both libraries share; see `fedlocal.models.torchvision`."""
+    """Settings that adapt a torchvision or timm network to a dataset's images.
+
+    Attributes:
+        name: Name of the network, for messages.
+        input_shape: Shape of one image: (3, H, W), (1, H, W) or (H, W).
+        norm: "batch" keeps the network's layers; "group" replaces every BatchNorm by a GroupNorm.
+        groups: Desired number of groups per GroupNorm.
+        image_size: Side to which images are resized; None takes the network's own size, if any.
+        scaling: Per-channel `mean` and `std` with which the dataset has normalized its images;
+            None if they are already normalized as the network expects.
+    """
 
     name: str
     input_shape: Sequence[int]
@@ -52,7 +62,7 @@ class Adaptation:
     def apply(
         self, network: nn.Module, size: tuple[int, int] | None, expected: Pixels | None
     ) -> nn.Module:
-        """Change the network in place, and return it.
+        """Replace BatchNorm if requested and add input conversion, in place; return the network.
 
         Args:
             network: The library's network, with a head for the dataset's classes.
@@ -86,6 +96,7 @@ class Adaptation:
 
     @torch.no_grad()
     def _check_size(self, network: nn.Module, size: Sequence[int]) -> None:
+        """Run a trial forward pass; raise ValueError if the network rejects this image size."""
         try:
             network.eval()(torch.zeros(1, *self.input_shape))
         except (RuntimeError, AssertionError, ValueError) as error:
@@ -102,6 +113,7 @@ class Adaptation:
 
 
 def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> bool:
+    """Return whether `mean` and a positive `std` both have one value, or one per channel."""
     lists = [scaling.get(key) for key in ("mean", "std")]
     fits = all(isinstance(one, Sequence) and len(one) in (1, channels) for one in lists)
     return fits and len(scaling["mean"]) == len(scaling["std"]) and min(scaling["std"]) > 0
@@ -110,7 +122,10 @@ def _is_valid_scaling(scaling: Mapping[str, Sequence[float]], channels: int) -> 
 def make_unknown_name_error(
     library: str, name: str, names: Sequence[str], listing: str
 ) -> ValueError:
-    """Return the error for a name that a library does not know, with the nearest known names."""
+    """Return the error for a model name that a library lacks, with the nearest known names.
+
+    `listing` is the Python call that lists all names, which the message recommends.
+    """
     near = format_suggestions(get_close_matches(name.lower(), names, n=3))
     return ValueError(f"{library} has no model.name={name}{near}; {listing} lists the names")
 

@@ -4,8 +4,7 @@
     Layer normalization before each part, as in GPT-2: Radford et al. 2019.
 
 Fused attention kernels do not support `torch.vmap` on every device, so attention is written out.
-The causal mask is created in the forward pass, because a model must have no buffers. There is no
-dropout, because vmap refuses random calls.
+The causal mask is created in the forward pass, so the model has no buffers. There is no dropout.
 """
 
 from collections.abc import Sequence
@@ -26,7 +25,7 @@ def char_transformer(
     heads: int = 4,
     layers: int = 2,
 ) -> nn.Module:
-    """Return token and position embeddings, causal blocks, and a linear map of the last position.
+    """Return a small causal transformer that classifies a token sequence by its last position.
 
     Args:
         input_shape: (length,); each position has a learned vector.
@@ -74,7 +73,7 @@ class Positions(nn.Module):
 
 
 class Block(nn.Module):
-    """Pre-norm residual block: attention, then a hidden layer."""
+    """Pre-norm transformer block: causal self-attention, then an MLP, each with a residual."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()

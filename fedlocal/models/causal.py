@@ -94,7 +94,7 @@ def causal_lm(
 
 
 def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of peft's `LoraConfig`."""
+    """Validate the `model.lora` settings, and return the arguments of peft's `LoraConfig`."""
     if not isinstance(lora, Mapping) or lora.keys() - LORA.keys():
         raise ValueError(f"model.lora has the keys {', '.join(LORA)} or is null, got {lora!r}")
     r, alpha, targets, dropout = (lora.get(key, default) for key, default in LORA.items())
@@ -112,27 +112,29 @@ def _settings(lora: Mapping[str, Any]) -> dict[str, Any]:
 @contextmanager
 def _silence_hugging_face() -> Iterator[None]:
     """Keep the libraries' progress bars, reports and retries out of a run's log."""
-    from huggingface_hub.utils import logging as of_hub
-    from transformers.utils import logging as own
+    from huggingface_hub.utils import logging as hub_logging
+    from transformers.utils import logging as transformers_logging
 
-    levels = own.get_verbosity(), of_hub.get_verbosity()
-    had_bars = own.is_progress_bar_enabled()
-    own.set_verbosity_error()
-    of_hub.set_verbosity_error()
-    own.disable_progress_bar()
+    transformers_level = transformers_logging.get_verbosity()
+    hub_level = hub_logging.get_verbosity()
+    had_bars = transformers_logging.is_progress_bar_enabled()
+    transformers_logging.set_verbosity_error()
+    hub_logging.set_verbosity_error()
+    transformers_logging.disable_progress_bar()
     try:
         with warnings.catch_warnings():
             # peft corrects `fan_in_fan_out` for each layer type itself.
             warnings.filterwarnings("ignore", "fan_in_fan_out")
             yield
     finally:
-        own.set_verbosity(levels[0])
-        of_hub.set_verbosity(levels[1])
+        transformers_logging.set_verbosity(transformers_level)
+        hub_logging.set_verbosity(hub_level)
         if had_bars:
-            own.enable_progress_bar()
+            transformers_logging.enable_progress_bar()
 
 
 def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
+    """Load a causal language model from a folder or the Hub; reject adapters or missing weights."""
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, AutoModelForCausalLM
 
     folder = Path(name).expanduser()
@@ -163,6 +165,10 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
 
 
 def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
+    """Raise ValueError if the data exceed the model's context length or vocabulary.
+
+    A much smaller vocabulary in the data suggests another tokenizer, and gives a warning.
+    """
     positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
     if positions is not None and 0 < positions < length:
         raise ValueError(
@@ -198,6 +204,7 @@ def _check_causal(name: str, model: Any) -> None:
 
 
 def _describe_non_causal(name: str, why: str) -> str:
+    """Return the error message for a model that is not a causal language model."""
     return (
         f"model.name={name} is not a causal language model: {why}; use a model that generates"
         " text, such as distilbert/distilgpt2"

@@ -9,7 +9,11 @@ from fedlocal.models.shapes import check_choice
 
 
 class FlatLinear(nn.Module):
-    """A linear map of the flattened input, initialized to zero or as `nn.Linear` is."""
+    """A linear map of the flattened input.
+
+    Its parameters start at zero if `zeros` is true, and else as in `nn.Linear`. `l2` only stores
+    the deprecated `model.l2` setting; the forward pass does not use it.
+    """
 
     def __init__(
         self, num_inputs: int, num_outputs: int, bias: bool, l2: float, zeros: bool = True

@@ -86,9 +86,11 @@ def cnn(input_shape: Sequence[int], num_outputs: int, padding: bool = True) -> n
     Raises:
         ValueError: Not an image, or too small an image.
     """
-    smallest = (4, "model=logistic") if padding else (16, "model.padding=true")
-    channels, height, width = parse_image_shape(input_shape, "cnn", *smallest)
-    pad, lost = (2, 0) if padding else (0, 3)
+    min_side = 4 if padding else 16
+    alternative = "model=logistic" if padding else "model.padding=true"
+    channels, height, width = parse_image_shape(input_shape, "cnn", min_side, alternative)
+    pad = 2 if padding else 0
+    lost = 0 if padding else 3
     return nn.Sequential(
         *build_channel_layers(input_shape),
         nn.Conv2d(channels, 32, 5, padding=pad),
@@ -181,6 +183,7 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
 
 
 def _build_he_conv(before: int, after: int) -> nn.Conv2d:
+    """Build a size-preserving 3x3 convolution with He-normal weights and zero bias."""
     conv = nn.Conv2d(before, after, 3, padding=1)
     nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
     nn.init.zeros_(conv.get_parameter("bias"))

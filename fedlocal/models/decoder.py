@@ -78,6 +78,7 @@ def gpt(
 
 
 def _check_length(length: int, context: int) -> None:
+    """Raise ValueError if a sequence is longer than the model's context."""
     if length > context:
         raise ValueError(
             f"model gpt: windows of {length} tokens are longer than model.context={context}; give"
@@ -86,7 +87,10 @@ def _check_length(length: int, context: int) -> None:
 
 
 class GPT(nn.Module):
-    """Embeddings, blocks and an output layer, tied to the token embedding if `outputs` is None."""
+    """GPT-2-style decoder: token and position embeddings, transformer blocks and an output layer.
+
+    The output layer is tied to the token embedding if `outputs` is None.
+    """
 
     def __init__(
         self,
@@ -114,7 +118,11 @@ class GPT(nn.Module):
 
 
 class DecoderBlock(nn.Module):
-    """Pre-norm residual block; the rows of `project` are queries, keys and values."""
+    """Pre-norm transformer block of GPT-2: causal self-attention, then an MLP.
+
+    The rows of `project` are queries, keys and values. `layers`, the depth of the whole model,
+    scales the initial weights; `checkpointing` enables gradient checkpointing.
+    """
 
     def __init__(self, width: int, heads: int, layers: int, checkpointing: bool) -> None:
         super().__init__()
@@ -141,6 +149,7 @@ class DecoderBlock(nn.Module):
 
 
 def _linear(inputs: int, outputs: int, deviation: float) -> nn.Linear:
+    """Build a linear layer with normally distributed weights and zero bias."""
     layer = nn.Linear(inputs, outputs)
     nn.init.normal_(layer.weight, std=deviation)
     nn.init.zeros_(layer.bias)
@@ -148,7 +157,7 @@ def _linear(inputs: int, outputs: int, deviation: float) -> nn.Linear:
 
 
 def _block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
-    """Compute a block from the weight and the bias of each of its layers."""
+    """Apply a `DecoderBlock` as a pure function; `weights` has each layer's weight, then bias."""
     norm1, project, out, norm2, up, down = zip(weights[::2], weights[1::2], strict=True)
     batch, length, width = x.shape
     parts = F.linear(F.layer_norm(x, (width,), *norm1), *project)
@@ -177,7 +186,7 @@ class Recomputed(torch.autograd.Function):
 
     @staticmethod
     def setup_context(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
-        """Keep the arguments, and the precision in which they were used."""
+        """Save the function, its inputs and the autocast state for the backward pass."""
         ctx.function, *tensors = inputs
         ctx.save_for_backward(*tensors)
         device = output.device.type

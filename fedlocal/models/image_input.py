@@ -45,7 +45,10 @@ class ImageInput:
 
 
 def _rescale_pixels(x: Tensor, given: Pixels, expected: Pixels) -> Tensor:
-    """Undo one scaling and apply another; Python floats fit every device and dtype."""
+    """Convert RGB images from the `given` mean/std normalization to the `expected` one.
+
+    The statistics stay Python floats, which work with every device and dtype.
+    """
     channels = [
         (channel * old_std + (old_mean - mean)) / std
         for channel, (old_mean, old_std), (mean, std) in zip(

@@ -59,6 +59,7 @@ def _convert_to_group_norm(norm: nn.BatchNorm1d | nn.BatchNorm2d, groups: int) -
         new = nn.GroupNorm(groups, channels, norm.eps, norm.affine)
     if norm.affine:
         # The same parameters and not copies, which keeps device, dtype and requires_grad.
-        new.weight, new.bias = norm.weight, norm.bias
+        new.weight = norm.weight
+        new.bias = norm.bias
     new.training = norm.training
     return new

@@ -92,7 +92,7 @@ def _stacked(
 
 
 class _Gated(nn.Module):
-    """The linear maps of a recurrent layer's input and state, with PyTorch's initialization."""
+    """Base of GRU and LSTM: the linear maps from input and state to gates, with torch's init."""
 
     def __init__(self, num_inputs: int, hidden: int, gates: int) -> None:
         super().__init__()
@@ -155,7 +155,7 @@ class LSTM(_Gated):
 
 
 class Last(nn.Module):
-    """Selection of the last position of a sequence."""
+    """Layer that selects the last time step of a sequence."""
 
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, length, width] -> [batch, width]."""

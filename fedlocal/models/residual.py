@@ -60,7 +60,7 @@ def resnet18_gn(
 
 
 class PadShortcut(nn.Module):
-    """Shortcut A of the paper: every second pixel, zero padding for new channels."""
+    """Parameter-free ResNet shortcut (option A): subsample by 2, and zero-pad the new channels."""
 
     def __init__(self, before: int, after: int) -> None:
         super().__init__()
@@ -73,7 +73,10 @@ class PadShortcut(nn.Module):
 
 
 class Block(nn.Module):
-    """Residual block: two 3x3 convolutions and a shortcut."""
+    """Residual block: two 3x3 convolutions with GroupNorm, and a shortcut.
+
+    With a stride, the shortcut is a 1x1 convolution if `project` is true, else a `PadShortcut`.
+    """
 
     def __init__(self, before: int, after: int, stride: int, groups: int, project: bool) -> None:
         super().__init__()
@@ -104,6 +107,10 @@ def _build_resnet(
     blocks_per_width: int,
     project: bool,
 ) -> nn.Module:
+    """Build a GroupNorm ResNet with one stage per width; `name` is for error messages.
+
+    `project` selects 1x1 convolutions instead of zero padding for the downsampling shortcuts.
+    """
     channels, _, _ = parse_image_shape(input_shape, name, at_least=8)
     if groups < 1:
         raise ValueError(f"model {name}: groups must be at least 1, got {groups}")
@@ -125,10 +132,12 @@ def _build_resnet(
 
 
 def _build_conv(before: int, after: int, size: int, stride: int = 1) -> nn.Conv2d:
+    """Build a padded convolution with He-normal weights and no bias."""
     conv = nn.Conv2d(before, after, size, stride, padding=size // 2, bias=False)
     nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
     return conv
 
 
 def _norm(groups: int, channels: int) -> nn.GroupNorm:
+    """Build a GroupNorm with gcd(groups, channels) groups."""
     return nn.GroupNorm(math.gcd(groups, channels), channels)

@@ -23,8 +23,8 @@ def text_cnn(
 
     Source: Kim. Convolutional Neural Networks for Sentence Classification. 2014.
     https://arxiv.org/abs/1408.5882; used by VRL-SGD, 2019. https://arxiv.org/abs/1912.12844 (word
-    vectors of 50, 100 filters per width). Differences from both: no dropout, because vmap refuses
-    random calls; and no norm constraint (Kim).
+    vectors of 50, 100 filters per width). Differences from both: no dropout; and no norm
+    constraint (Kim).
 
     Args:
         input_shape: (length,).
@@ -53,7 +53,7 @@ def text_cnn(
 
 
 class TextCNN(nn.Module):
-    """TextCNN, in which token 0 has a vector of zeros whatever its row holds."""
+    """Kim's convolutional text classifier; the padding token 0 is always embedded as zeros."""
 
     def __init__(
         self,
@@ -79,6 +79,7 @@ class TextCNN(nn.Module):
 
 
 def _load_word_vectors(path: str, words: nn.Embedding) -> None:
+    """Copy pretrained vectors into the embedding, after its rows for padding and unknown words."""
     _, vectors = read_word_vectors(path, limit=words.num_embeddings - 2)
     wanted = (words.num_embeddings - 2, words.embedding_dim)
     if vectors.shape != wanted:

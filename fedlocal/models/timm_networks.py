@@ -74,6 +74,7 @@ def timm(
 
 
 def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: int | None) -> Any:
+    """Create a timm network, passing `image_size` only to one whose input size is fixed."""
     from timm import create_model
 
     def create(advice: str, **size: Any) -> Any:
@@ -81,11 +82,8 @@ def _create_network(name: str, num_outputs: int, pretrained: bool, image_size: i
             return create_model(name, pretrained, num_classes=num_outputs, **size)
 
     if ":" not in name:
-        size = (
-            {"img_size": image_size}
-            if _get_pretrained_config(name, pretrained).fixed_input_size
-            else {}
-        )
+        config = _get_pretrained_config(name, pretrained)
+        size = {"img_size": image_size} if config.fixed_input_size else {}
         return create(_OFFLINE if pretrained else "check model.image_size", **size)
     # A name with a source is not in timm's registry; only its network tells which sizes fit.
     random_state = torch.get_rng_state()

@@ -92,7 +92,7 @@ def _resolve_model_name(name: str) -> tuple[str, Any]:
 def _build_untrained(
     name: str, num_outputs: int, side: int
 ) -> tuple[nn.Module, tuple[int, int] | None]:
-    """Return a network, and its input size if that is fixed: `side` x `side`."""
+    """Return a randomly initialized network, and its fixed input size (side, side) or None."""
     from torchvision.models import get_model
 
     if name.startswith(("vit_", "maxvit_")):
@@ -104,12 +104,12 @@ def _build_untrained(
 
 
 def _load_pretrained(name: str, weights: Any) -> nn.Module:
+    """Load a torchvision network with pretrained weights, and remove its auxiliary heads."""
     from torchvision.models import get_model
 
     folder = Path(torch.hub.get_dir(), "checkpoints")
-    with explain_load_errors(
-        name, f"check the connection, or download {weights.url} into {folder}"
-    ):
+    advice = f"check the connection, or download {weights.url} into {folder}"
+    with explain_load_errors(name, advice):
         network = get_model(name, weights=weights, progress=False)
     # torchvision loads these weights only into a network that has the auxiliary heads.
     if name in _AUXILIARY:

@@ -1,4 +1,4 @@
-"""The table of a classifier's predictions."""
+"""Convert a classifier's outputs to a table of predictions."""
 
 import re
 from collections.abc import Sequence
@@ -11,7 +11,14 @@ from fedlocal.utils.arrays import FloatArray
 
 
 def tabulate_classes(outputs: FloatArray, classes: Sequence[str], name: str, index: Any) -> Frame:
-    """Return the predicted class and all probabilities; see `Preparation.answers`."""
+    """Return a data frame with each row's predicted class and the probability of every class.
+
+    Args:
+        outputs: Logits or log-probabilities, [n, classes], or the second class's logit, [n, 1].
+        classes: Class names. Predictions are integers if all names are integers.
+        name: Name of the column of predictions.
+        index: Index of the returned frame.
+    """
     import pandas as pd
 
     if outputs.shape[1] == 1:

@@ -11,19 +11,24 @@ from fedlocal.data.tables.files.cells import parse_cell
 from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.checks import did_you_mean
 
-# A frame of pandas and one of its columns. By pandas' annotations a column may be a frame.
+# A pandas DataFrame and a Series. They are `Any`, as pandas types `frame[name]` as either of them.
 Frame = Any
 Column = Any
 # Maximum number of names in a message.
 SHOWN = 8
-# Truth values in text, which a column with missing values has.
+# A Boolean column with missing values is read as text; these are its cells' values.
 TRUTH = {"true": 1, "false": 0}
-# Cells that are worked on at once; they fit into a processor's cache.
+# Number of cells to process at once, so that they fit into the CPU cache.
 BLOCK = 1 << 17
 
 
 class BadCell(ValueError):
-    """Error for a cell that is invalid for its column; `row` is its index label in the frame."""
+    """Error for a cell that is invalid for its column; it reports the first of `cells`.
+
+    Attributes:
+        row: The cell's index label in the data frame.
+        column: Name of the cell's column.
+    """
 
     def __init__(self, cells: Column, why: str) -> None:
         super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {why}")
@@ -32,7 +37,7 @@ class BadCell(ValueError):
 
 
 def listed(names: Collection[str], most: int = SHOWN) -> str:
-    """Join names for a message; a long list is truncated."""
+    """Join up to `most` names with commas for a message, followed by "and N more" if needed."""
     shown = ", ".join([*names][:most])
     return shown + (f" and {len(names) - most} more" if len(names) > most else "")
 
@@ -41,7 +46,7 @@ def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
     """Return the name of a column that is given by name, in any letter case, or by number from 1.
 
     Raises:
-        ValueError: There is none.
+        ValueError: No such column; the message names `setting`, the option that asked for it.
 
     >>> find_column(["age", "sex"], 2, "target"), find_column(["age", "sex"], "AGE", "target")
     ('sex', 'age')
@@ -59,7 +64,7 @@ def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
 def find_columns(
     columns: Sequence[str], given: Sequence[str | int] | str | int, setting: str
 ) -> list[str]:
-    """Return the names of the columns that are given, one or several; see `find_column`.
+    """Resolve column names, 1-based numbers or glob patterns to names; see `find_column`.
 
     >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
     ['pixel0', 'pixel1']
@@ -71,12 +76,10 @@ def find_columns(
 
 
 def meant(columns: Collection[str], given: str) -> list[str]:
-    """Return the table's columns that match a stored name or pattern; there may be none."""
-    return (
-        [given]
-        if given in columns
-        else matching(columns, given) or [*match_ignoring_case(columns, [given])]
-    )
+    """Return the columns that match exactly, else as a glob pattern, else ignoring case; or []."""
+    if given in columns:
+        return [given]
+    return matching(columns, given) or [*match_ignoring_case(columns, [given])]
 
 
 def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
@@ -105,7 +108,7 @@ def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
 
 
 def filter_by_dtype(frame: Frame, names: Collection[str], kinds: str) -> list[str]:
-    """Return those of these columns whose type is one of numpy's `kinds`, such as "if"."""
+    """Return the `names` whose NumPy dtype kind is in `kinds`; "if" selects integers and floats."""
     found = {name for name, kind in frame.dtypes.items() if kind.kind in kinds}
     return [name for name in names if name in found]
 
@@ -113,7 +116,7 @@ def filter_by_dtype(frame: Frame, names: Collection[str], kinds: str) -> list[st
 def blocks(frame: Frame, names: Sequence[str]) -> Iterator[tuple[Sequence[str], FloatArray]]:
     """Yield numeric columns in blocks: their names, and read-only values [columns, n].
 
-    An operation of pandas for each column would take minutes for a wide table.
+    One pandas operation per column would take minutes for a wide table.
     """
     chosen = frame[names]
     step = max(1, 8 * BLOCK // max(len(frame), 1))
@@ -123,10 +126,10 @@ def blocks(frame: Frame, names: Sequence[str]) -> Iterator[tuple[Sequence[str], 
 
 
 def numbers_of(column: Column) -> FloatArray:
-    """Return a column as float64, NaN where a value is missing; truth values are 0 and 1.
+    """Return a column as float64, NaN where a value is missing; Booleans are 0 and 1.
 
     Raises:
-        BadCell: Text that is no number, or an infinite value.
+        BadCell: Non-numeric text, or an infinite value.
     """
     import pandas as pd
 
@@ -147,7 +150,7 @@ def numbers_of(column: Column) -> FloatArray:
 
 
 def texts_of(column: Column) -> Column:
-    """Return a column as text; a whole number is the same text as integer and as float."""
+    """Convert a column to strings, keeping missing values; both 1 and 1.0 become "1"."""
     import pandas as pd
 
     if isinstance(column.dtype, pd.StringDtype):
@@ -158,14 +161,14 @@ def texts_of(column: Column) -> Column:
 
 
 def fold_case(column: Column) -> Column:
-    """Return a column in which texts that differ in letter case alone are equal."""
+    """Uppercase a text column for case-insensitive comparison; leave other columns unchanged."""
     return column if column.dtype.kind in "bif" else texts_of(column).str.upper()
 
 
 def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64]:
     """Return the index of each cell among the given values; -1 if it is unknown or missing.
 
-    1.0 is 1, and TRUE is True, unless both are among them.
+    Equivalent spellings match (1.0 and 1, TRUE and True), unless `values` contains both.
     """
     import pandas as pd
 
@@ -177,5 +180,5 @@ def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64
         alone = {each: k for k, each in enumerate(meanings) if meanings.count(each) == 1}
         others = np.array([alone.get(parse_cell(text), -1) for text in texts], dtype=np.int64)
         places = np.where(places < 0, others, places)
-    # The code of a missing value is -1, the last place.
+    # The code of a missing value is -1, which selects the appended entry.
     return np.append(places, -1)[codes]

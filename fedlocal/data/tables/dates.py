@@ -13,17 +13,17 @@ from fedlocal.data.tables.sheets import locate_cell_errors
 from fedlocal.utils.arrays import FloatArray
 
 _ISO = "write dates as 2024-01-31"
-# Forms that pandas does not guess.
+# Date formats that pandas does not guess.
 _SHORT = ("%d.%m.%y", "%d/%m/%y", "%m/%d/%y", "%y/%m/%d", "%m/%Y", "%b %Y", "%B %Y")
-# Other years stand for a missing date.
+# Range of plausible years; a date outside it is a placeholder for a missing date.
 YEARS = 1700, 2200
 
 
 def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, bool]:
-    """Return the time of each row of all files, [n], and whether these are dates, in seconds.
+    """Return each row's time over all files, [n], and whether the column holds dates.
 
-    Each file may have its own date format. Numbers that are not of the form 20240131, such as
-    years, stay as they are.
+    Dates become seconds since 1970, and each file may have its own date format. Numbers that are
+    not of the form 20240131, such as years, stay as they are.
 
     Raises:
         ValueError: A cell that is not a date, an ambiguous order of day and month, or dates mixed
@@ -60,7 +60,7 @@ def _as_date_strings(cells: Column) -> Column | None:
 
 
 def _seconds(cells: Column) -> FloatArray:
-    """Return dates of one form as seconds since 1970.
+    """Parse date strings that share one format into seconds since 1970.
 
     >>> import pandas as pd
     >>> _seconds(pd.Series(["02/01/1970", "13/01/1970"])) / 86400
@@ -99,7 +99,7 @@ def _guess_date_formats(some: list[str]) -> list[str]:
 
 
 def parse_split_time(given: str | float, are_dates: bool) -> float:
-    """Return the time of `test_from`, on the scale of `parse_time_column`.
+    """Parse the `test_from` setting into a time on the scale of `parse_time_column`.
 
     Raises:
         ValueError: A date for a column of numbers, or another value for a column of dates.

@@ -27,21 +27,22 @@ NUMBERS = 5
 CHANCE = 1e-3
 # A category is rare below this share of its clients' rows, in a column with more than `FEW`.
 _RARE = 0.05
-# With this many values, a median's place in the usual range varies by about 0.02 by chance.
+# With this many values, the median's position in the typical range has a noise of about 0.02.
 _FOR_SKEWNESS = 1000
-# A difference between these places that counts as another shape.
+# Distributions have different shapes if these positions differ by more than this.
 _OTHER_SKEWNESS = 0.15
 
+# A range of values: (low, high).
 Span = Sequence[float]
 
 
 def sample_evenly(values: NDArray[Any]) -> NDArray[Any]:
-    """Return an evenly spread sample of each row of values, [..., n]."""
+    """Subsample the last axis with a constant stride, to roughly `ENOUGH` values."""
     return values[..., :: max(1, values.shape[-1] // ENOUGH)]
 
 
 def usual(ordered: FloatArray) -> FloatArray:
-    """Return the range of sorted values, [..., n], without a tenth at each end, [..., 2].
+    """Return the 10th and 90th percentiles, [..., 2], of sorted values, [..., n].
 
     >>> usual(np.arange(20.0))
     array([ 2., 17.])
@@ -51,7 +52,7 @@ def usual(ordered: FloatArray) -> FloatArray:
 
 
 def compute_typical_range(values: FloatArray) -> Span | None:
-    """Return the `usual` range of the values that are not missing; None for too few."""
+    """Estimate the 10th and 90th percentiles, ignoring NaN; None if there are too few values."""
     known = sample_evenly(values[~np.isnan(values)])
     return usual(np.sort(known)).tolist() if len(known) >= FEW else None
 
@@ -73,7 +74,14 @@ def apart(spans: Mapping[str, Span | None]) -> str:
 def between(
     frame: Frame, columns: Sequence[str], owners: IntArray, names: Sequence[str]
 ) -> list[str]:
-    """Return warnings about the columns that differ between clients."""
+    """Return warnings about columns whose ranges or categories differ between clients.
+
+    Args:
+        frame: The rows of all clients.
+        columns: Names of the columns to compare.
+        owners: Client index of each row, [n].
+        names: Name of each client.
+    """
     largest: list[int] = np.argsort(-np.bincount(owners), kind="stable")[:CLIENTS].tolist()
     rows = {names[k]: sample_evenly(np.flatnonzero(owners == k)) for k in sorted(largest)}
     ranges = dict[str, str]()
@@ -95,9 +103,9 @@ def between(
 
 
 def _has_different_shapes(clients: Sequence[FloatArray]) -> bool:
-    """Return whether the clients share values, and differ in a way that no unit explains.
+    """Return whether the clients' distributions overlap, and differ by more than a change of unit.
 
-    A factor keeps the signs. An offset, as between temperatures, keeps the skewness.
+    Scaling by a factor preserves signs, and an offset, as between temperatures, preserves skewness.
     """
     known = [values[np.isfinite(values)] for values in clients]
     if min(map(len, known)) < _FOR_SKEWNESS:
@@ -112,7 +120,12 @@ def _has_different_shapes(clients: Sequence[FloatArray]) -> bool:
 def describe_mismatches(
     ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]
 ) -> list[str]:
-    """Return warnings about disjoint ranges, and about categories that only some clients have."""
+    """Return warnings about disjoint ranges, and about categories that only some clients have.
+
+    Args:
+        ranges: For each column, a description of its disjoint ranges, or "".
+        lone: For each unshared category, as "COLUMN = VALUE", the clients that have it.
+    """
     found = {
         "ranges that do not overlap; are the units the same?": [
             f"{name} ({spans})" for name, spans in ranges.items() if spans
@@ -127,7 +140,11 @@ def describe_mismatches(
 def _find_unshared_categories(
     column: Column, owners: IntArray, names: Sequence[str]
 ) -> dict[str, list[str]]:
-    """Map each category that only one client has, or one improbably lacks, to its clients."""
+    """Map each suspicious category, as "COLUMN = VALUE", to the clients that have it.
+
+    A category is suspicious if only one client has it, or if its absence from a client is unlikely
+    to be chance.
+    """
     import pandas as pd
 
     codes, values = pd.factorize(column, sort=True)

@@ -24,14 +24,14 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Texts with more different values are names or sentences, and no categories.
+# A text column with more distinct values holds names or sentences, not categories.
 MOST_CATEGORIES = 100
 # A column's preprocessing rule, or the reason why the column is not an input.
 Fitted = Number | Category | str
 
 
 def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dict[str, Fitted]:
-    """Fit the preprocessing rule of each of these columns.
+    """Fit each column's preprocessing rule; an unusable column maps to the reason, a string.
 
     Args:
         frame: The training examples of all clients.
@@ -51,6 +51,7 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
             name = names[place]
             known = values[place][~np.isnan(values[place])]
             if np.isinf(known).any():
+                # Raises the error for the infinite cell.
                 numbers_of(frame[name])
             fitted |= _numbers([name], known[None], len(frame) - len(known), (), kept)
     return {
@@ -81,7 +82,15 @@ def _numbers(
     whole: Collection[str],
     kept: Collection[str],
 ) -> Iterator[tuple[str, Fitted]]:
-    """Fit and yield the rule of each numeric column from non-missing values, [columns, m]."""
+    """Yield each numeric column's name with its fitted rule, or with the reason to exclude it.
+
+    Args:
+        names: Names of the columns.
+        values: Their non-missing values, [columns, m].
+        missing: Number of missing values in each of these columns.
+        whole: Integer columns, which are checked for having no repeated value.
+        kept: Columns that stay inputs even if they are constant.
+    """
     if not values.size:
         yield from ((name, "empty") for name in names)
         return
@@ -103,6 +112,7 @@ def _numbers(
 
 
 def _count_distinct(ordered: NDArray[np.floating]) -> FloatArray:
+    """Count the distinct values along the last axis, which must be sorted."""
     return 1 + (ordered[..., 1:] != ordered[..., :-1]).sum(axis=-1)
 
 
@@ -118,9 +128,8 @@ def _compute_medians(values: FloatArray, some: FloatArray) -> FloatArray:
     if size == count:
         return some[:, middle].mean(axis=1)
     found = []
-    for line, (low, high) in zip(
-        values, some[:, [size * 48 // 100, size * 52 // 100]], strict=True
-    ):
+    brackets = some[:, [size * 48 // 100, size * 52 // 100]]
+    for line, (low, high) in zip(values, brackets, strict=True):
         below = line < low
         near = line.compress(below != (line <= high))
         places = middle - np.count_nonzero(below)
@@ -132,7 +141,10 @@ def _compute_medians(values: FloatArray, some: FloatArray) -> FloatArray:
 
 
 def _fit_text_column(column: Column, kept: bool) -> Fitted:
-    """Fit the preprocessing rule of a text or Boolean column."""
+    """Fit the rule of a text or Boolean column, or return the reason to exclude the column.
+
+    With `kept`, the column stays an input even if it is constant or has many values.
+    """
     name = str(column.name)
     missing = int(column.isna().sum())
     values = sorted(texts_of(column.drop_duplicates().dropna()).unique())

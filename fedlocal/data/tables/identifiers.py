@@ -22,7 +22,7 @@ PERSON = re.compile(
     r"|(.*[\W_])?(mrn|ssn)|medical.?record.*|usubjid|row.?names?"
     r"|(sur|last|first|family|given|full|nach|vor|familien)[\W_]?name"
 )
-# Column names that identify persons if values are numbered or many; "subject" may be a school one.
+# Column names that identify persons if values are numbered or many; "subject" may mean a topic.
 WHO = re.compile(rf"(?i){_WHO}")
 NAMELESS = "has no name, like an index that pandas wrote"
 # Minimum number of rows for which consecutive integers in any order are a row counter.
@@ -86,7 +86,7 @@ def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
         for place, name in enumerate(names, start=1)
         if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
     ]
-    # Without a header no column has one.
+    # If no column has a name, the file simply has no header.
     return {} if len(found) == len(names) else dict.fromkeys(found, NAMELESS)
 
 
@@ -114,4 +114,5 @@ def _records(column: Column) -> int:
 
 
 def _is_unique(column: Column) -> bool:
+    """Return whether a column has no repeated value; always False for floats."""
     return column.dtype.kind != "f" and column.is_unique

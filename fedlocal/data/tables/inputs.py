@@ -23,18 +23,18 @@ from fedlocal.utils.arrays import FloatArray
 
 @dataclass(frozen=True)
 class Number:
-    """Column of numbers, or of truth values: (value - mean) / scale.
+    """Preprocessing rule for a numeric or Boolean column: impute, then (value - mean) / scale.
 
     Attributes:
         name: Name of the column.
         fill: Median of the training examples, in place of missing values.
         mean: Mean, which is subtracted.
-        scale: Standard deviation; 1 for truth values, which stay 0 and 1.
+        scale: Standard deviation; 1 for Booleans, which stay 0 and 1.
         missing: Number of training examples without a value.
         merged: Whether float32 cannot tell some of its values apart.
         unique: Whether each training example has a different integer, as in a column of
             identifiers.
-        usual: Range of most training examples, with which other rows are compared; or None.
+        usual: 10th and 90th percentiles of the training values, to check other rows; or None.
     """
 
     name: str
@@ -48,18 +48,18 @@ class Number:
 
     @property
     def features(self) -> list[str]:
-        """Names of its inputs."""
+        """Names of the model input features that this column produces."""
         return [self.name]
 
     @property
     def terms(self) -> list[Term]:
-        """Meaning of its inputs."""
+        """The source column, category and scaling of each feature that this column produces."""
         return [Term(self.name, None, self.mean, self.scale, self.missing)]
 
 
 @dataclass(frozen=True)
 class Range:
-    """Numeric column with known bounds, which are scaled to -1 and 1.
+    """Preprocessing rule for a numeric column with known bounds, which are scaled to -1 and 1.
 
     Attributes:
         name: Name of the column.
@@ -75,12 +75,12 @@ class Range:
 
     @property
     def features(self) -> list[str]:
-        """Names of its inputs."""
+        """Names of the model input features that this column produces."""
         return [self.name]
 
     @property
     def terms(self) -> list[Term]:
-        """Meaning of its inputs."""
+        """The source column, category and scaling of each feature that this column produces."""
         return [Term(self.name, None, (self.low + self.high) / 2, (self.high - self.low) / 2)]
 
     def encode(self, column: Column) -> FloatArray:
@@ -97,7 +97,7 @@ class Range:
 
 @dataclass(frozen=True)
 class Category:
-    """Categorical column, which is one-hot encoded.
+    """Preprocessing rule for a categorical column: one-hot encoding.
 
     Attributes:
         name: Name of the column.
@@ -110,7 +110,7 @@ class Category:
 
     @property
     def features(self) -> list[str]:
-        """Names of its inputs."""
+        """Names of the model input features that this column produces."""
         return [
             f"{self.name} missing" if value is None else f"{self.name}={value}"
             for value in self.values
@@ -118,7 +118,7 @@ class Category:
 
     @property
     def terms(self) -> list[Term]:
-        """Meaning of its inputs."""
+        """The source column, category and scaling of each feature that this column produces."""
         return [Term(self.name, MISSING if one is None else one) for one in self.values]
 
     @property
@@ -139,7 +139,7 @@ class Category:
         return codes[:, None] == np.arange(len(self.values))
 
 
-# Rule by which a column becomes inputs.
+# A preprocessing rule, which converts one column to input features.
 Kind = Number | Range | Category
 
 
@@ -151,7 +151,9 @@ def parse_column_rule(stored: Mapping[str, Any]) -> Kind:
 
 
 def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDArray[np.float32]:
-    """Return the inputs of these columns, then missing-value indicators of `marked`, [n, d].
+    """Apply the columns' preprocessing rules to a frame, and return the model inputs, [n, d].
+
+    Missing-value indicators for the columns in `marked` follow all other features.
 
     Raises:
         BadCell: Text in place of a number, or an infinite one.
@@ -171,7 +173,10 @@ def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDA
 
 
 def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, Number]) -> None:
-    """Impute and standardize numeric columns into `x` at the keys of `numbers`, in row blocks."""
+    """Impute and standardize numeric columns, and write them into `x` in blocks of rows.
+
+    `numbers` maps a feature's index in `x` to its rule, in the order of the frame's columns.
+    """
     texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
     fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T
@@ -183,6 +188,7 @@ def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, N
         values = frame.iloc[start : start + step].to_numpy(np.float64, copy=True, na_value=np.nan)
         if not np.isfinite(values).all():
             for place in np.flatnonzero(np.isinf(values).any(axis=0)):
+                # Raises the error for the infinite cell.
                 numbers_of(frame.iloc[:, place])
             np.copyto(values, fill, where=np.isnan(values))
         # Scaled in float64: large numbers with small differences stay apart.

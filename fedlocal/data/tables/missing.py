@@ -30,7 +30,7 @@ _SPARSE = 0.8
 
 
 def parse_missing_codes(given: Any) -> tuple[str, ...]:
-    """Return a user's codes as `COLUMN:VALUE`, with `*` for all columns.
+    """Normalize the user's missing-value codes to `COLUMN:VALUE`, with `*` for all columns.
 
     >>> parse_missing_codes([-999, "chol: 0"]), parse_missing_codes({"age": [-1, 999]})
     (('*:-999', 'chol:0'), ('age:-1', 'age:999'))
@@ -42,6 +42,7 @@ def parse_missing_codes(given: Any) -> tuple[str, ...]:
 
 
 def _as_collection(given: Any) -> Collection[Any]:
+    """Wrap a scalar or string in a list; None becomes empty, and a collection is unchanged."""
     if isinstance(given, Collection) and not isinstance(given, str):
         return given
     return () if given is None else [given]
@@ -50,7 +51,7 @@ def _as_collection(given: Any) -> Collection[Any]:
 def mask_missing_codes(
     sheet: Sheet, codes: Sequence[str], columns: Collection[str], texts: Collection[str]
 ) -> Sheet:
-    """Return a table in which the codes are missing values.
+    """Return the table with missing-value codes, such as -999, replaced by NaN.
 
     Args:
         sheet: The table.
@@ -70,13 +71,15 @@ def mask_missing_codes(
             changed[name] = column.mask(coded)
             if column.dtype.kind not in "if" and name not in texts:
                 changed[name], unit = parse_text_column(changed[name], sheet.layout.get("decimal"))
-                units |= {name: unit} if unit else {}
+                if unit:
+                    units[name] = unit
     frame = with_columns(sheet.frame, changed)
     odd = {name: cells for name, cells in sheet.odd.items() if frame[name].dtype.kind not in "bif"}
     return sheet._replace(frame=frame, units=units, odd=odd)
 
 
 def _match_codes(column: Column, values: Collection[Any]) -> Column:
+    """Return a mask of the cells that equal one of the missing-value codes in `values`."""
     numbers = [value for value in values if not isinstance(value, str)]
     if column.dtype.kind in "if":
         return column.isin(numbers)
@@ -108,7 +111,12 @@ def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
 
 
 def _screen_for_codes(block: FloatArray, ends: FloatArray) -> FloatArray:
-    """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap."""
+    """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap.
+
+    Args:
+        block: Values of numeric columns, [columns, n].
+        ends: Minimum and maximum of each column, [columns, 2].
+    """
     some = sample_evenly(block)
     low, high = ends.T[:, :, None]
     inner = np.where((some > low) & (some < high), some, np.nan)
@@ -120,7 +128,7 @@ def _screen_for_codes(block: FloatArray, ends: FloatArray) -> FloatArray:
 
 
 def _find_suspect_codes(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
-    """Yield the values of a column that may be missing-value codes, with their counts."""
+    """Yield (value, count) for a column's minimum or maximum if it may be a missing-value code."""
     suspects = np.union1d(ends, CODES[(ends[0] <= CODES) & (ends[1] >= CODES)])
     some = sample_evenly(values)
     for end in ends:

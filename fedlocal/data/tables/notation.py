@@ -15,7 +15,7 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Notation:
-    """Codes for missing values, and units.
+    """How a table writes its values: missing-value codes, units and unit conversions.
 
     Attributes:
         missing: Codes, as `COLUMN:VALUE`.
@@ -48,7 +48,7 @@ class Notation:
         return Notation(missing, conversions, {**self.units, **other.units})
 
     def for_columns(self, columns: list[str]) -> "Notation":
-        """Return the notation with names as the table writes them.
+        """Return a copy whose column names are spelled as in the table's `columns`.
 
         Raises:
             ValueError: It names a column that is not among these columns.
@@ -101,9 +101,9 @@ class Notation:
             )
             and not any(part._finds(sheet, columns) for sheet in sheets)
         ]
-        return [(f"these settings match no cell, so they have no effect: {listed(idle)}")] * bool(
-            idle
-        )
+        if not idle:
+            return []
+        return [f"these settings match no cell, so they have no effect: {listed(idle)}"]
 
     def _finds(self, sheet: Sheet, columns: Collection[str]) -> bool:
         """Return whether this notation's single code or conversion matches any cell."""

@@ -1,4 +1,4 @@
-"""A paper's Table 1: the rows, groups, events and missing values of each client."""
+"""Summarize each client's rows, groups, classes and missing values, as in a paper's Table 1."""
 
 import csv
 import io
@@ -17,14 +17,14 @@ from fedlocal.utils.escaping import csv_cell
 # Maximum numbers of individually printed clients, and of printed lines per kind.
 EACH = 10
 LINES = 12
-# Kinds of lines: a number of rows or groups, those of a class, a sum, and cells without a value.
+# Kinds of statistics: a count of rows or groups, a class count, a sum, a count of missing cells.
 COUNT = "count"
 CLASS = "class"
 SUM = "sum"
 MISSING = "missing"
 ROWS = (COUNT, "rows")
 GROUPS = "groups by "
-# A number for all rows and one for each client, by the kind and the name of its line.
+# Maps a statistic's (kind, label) to its value over all rows and for each client, [1 + K].
 Counts = dict[tuple[str, str], NDArray[Any]]
 
 
@@ -49,14 +49,14 @@ class Overview(NamedTuple):
         return np.where(self.counts[ROWS], self.counts[ROWS], np.nan)
 
     def _values(self) -> dict[tuple[str, str], FloatArray]:
-        """Return the lines in their order, with means for sums and shares for missing cells."""
+        """Return the statistics in display order; sums become means, and missing counts shares."""
         rows = self._rows
         order = (COUNT, CLASS, SUM, MISSING)
         keys = sorted(self.counts, key=lambda key: (order.index(key[0]), key[1].startswith(GROUPS)))
         return {key: self.counts[key] / (rows if key[0] in (SUM, MISSING) else 1) for key in keys}
 
     def to_csv(self) -> str:
-        """Return a line for all rows and one for each client."""
+        """Return the statistics as CSV, with a line for the whole table and one per client."""
         values = self._values()
         text = io.StringIO()
         lines = zip(["all", *self.names], np.transpose([*values.values()]).tolist(), strict=True)
@@ -69,7 +69,11 @@ class Overview(NamedTuple):
         return text.getvalue()
 
     def lines(self, each: bool = True) -> list[str]:
-        """Return the table to print, for all rows and for `each` client or their extremes."""
+        """Format the statistics as the lines of an aligned text table.
+
+        If `each` is true, every client has a column; for many clients only the minimum and
+        maximum are shown. Otherwise there is only the column for all rows.
+        """
         values = self._values()
         names = self.names if each else ()
         heads = ["all", *names] if len(names) <= EACH else ["all", "least", "most"]
@@ -107,12 +111,16 @@ class Overview(NamedTuple):
 
 
 def _format_percent(share: float) -> str:
-    """Return a share in whole percent; only none and all are 0 and 100.
+    """Format a share as a whole percentage, without rounding to 0% or 100%.
 
     >>> [_format_percent(share) for share in (0, 0.001, 0.5, 0.999)]
     ['0%', '<1%', '50%', '>99%']
     """
-    return "<1%" if 0 < share < 0.01 else ">99%" if 0.99 < share < 1 else f"{share:.0%}"
+    if 0 < share < 0.01:
+        return "<1%"
+    if 0.99 < share < 1:
+        return ">99%"
+    return f"{share:.0%}"
 
 
 def counted(
@@ -122,7 +130,15 @@ def counted(
     group: object,
     parts: Sequence[IntArray],
 ) -> Counts:
-    """Return the statistics of some parts of a frame, each given by its row positions."""
+    """Count rows, groups, classes and missing values in each subset of a frame's rows.
+
+    Args:
+        frame: The table.
+        target: Column to predict. A regression target is summed instead of counted.
+        inputs: Columns whose missing values are counted.
+        group: Name of the grouping column, or None.
+        parts: Row positions of each subset.
+    """
     import pandas as pd
 
     rows = np.concatenate(parts)

@@ -28,9 +28,9 @@ from fedlocal.utils.arrays import FloatArray
 from fedlocal.utils.formats import FORMAT, check_format
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_json
 
-# File next to the data of each machine.
+# Name of the shared preprocessing file, which lies next to each machine's data.
 COLUMNS = "columns.json"
-# Most columns that are named one by one when they are left out.
+# Maximum number of excluded columns that the log lists by name.
 REASONS = 40
 TRAINED = "the training examples"
 
@@ -41,7 +41,7 @@ class Preparation:
 
     Attributes:
         target: Column to predict.
-        columns: Inputs, in the order of the table, or of the file that states them.
+        columns: Rule of each input column, in the order of the table or of the file stating them.
         left_out: Reason for each column that is not an input, and for rows that are dropped.
         source: The file, and how it was read.
         learnt: Exact statistics of the rows that the preprocessing uses; see `Dataset.learnt`.
@@ -69,7 +69,7 @@ class Preparation:
 
     @property
     def terms(self) -> list[Term]:
-        """Meaning of the inputs, [d]."""
+        """The source column, category and scaling of each input feature, [d]."""
         terms = [term for column in self.columns for term in column.terms]
         return terms + [Term(f"{name} missing") for name in self.marked]
 
@@ -79,7 +79,7 @@ class Preparation:
         return [column.name for column in self.columns if isinstance(column, Category)]
 
     def inputs(self, frame: Frame) -> NDArray[np.float32]:
-        """Return the inputs of a model for other rows, [n, d].
+        """Preprocess the raw rows of a data frame into model inputs, [n, d].
 
         Args:
             frame: The rows. Columns may be in any order, and columns that are not inputs are
@@ -114,11 +114,11 @@ class Preparation:
         return sheet._replace(units=units)
 
     def encoded(self, frame: Frame) -> NDArray[np.float32]:
-        """Return the inputs for rows to which the notation has been applied, [n, d]."""
+        """Encode rows as model inputs, [n, d]; `adopted` must have been applied to them."""
         return encoded(frame, self.columns, self.marked)
 
     def answers(self, outputs: FloatArray, index: Any = None) -> Frame:
-        """Convert model outputs to predictions in the terms of the table.
+        """Convert model outputs to a frame of predicted class names or unscaled target values.
 
         Args:
             outputs: Logits or log-probabilities, [n, classes], or one logit of the second class,

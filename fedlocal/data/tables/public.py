@@ -25,18 +25,18 @@ _NO_TARGET = 'there is no "target"; add "target": {"outcome": ["no", "yes"]}'
 
 @dataclass(frozen=True)
 class Public:
-    """Ranges and categories of columns, and the classes of the target.
+    """Publicly known ranges, categories and classes, which replace statistics of private rows.
 
     Attributes:
         name: Name of the file, for messages.
-        columns: Inputs. `pixel*` stands for all columns of such names.
+        columns: Preprocessing rule of each input column; a name may be a pattern such as `pixel*`.
         target: Column to predict; None where the dataset knows it.
-        empty: Columns that the file names without saying more.
+        empty: Columns that the file lists without a range or categories.
         learnt: Statistics taken from the rows of `source`; empty if the user wrote the file.
         source: The table that these statistics come from.
         notation: Codes for missing values, and units.
         marked: Columns with a missing-value indicator.
-        group: Column whose rows stay together on machines.
+        group: Grouping column; a machine's splits keep rows with the same value together.
     """
 
     name: str
@@ -55,7 +55,7 @@ class Public:
         return [column.name for column in self.columns if isinstance(column, Category)]
 
     def target_for(self, given: str | int | None = None) -> Target:
-        """Return the target.
+        """Return the file's target, checking it against the user's `target` setting, if any.
 
         Raises:
             ValueError: The file has no target, or the user has set a different target.
@@ -68,7 +68,7 @@ class Public:
         return self.target
 
     def alone(self) -> Preparation:
-        """Return the preprocessing for a table that is on another machine."""
+        """Build the preprocessing from this file alone, for a table that is on another machine."""
         made = Preparation(self.target_for(), self.columns, {}, self.name)
         return replace(made, notation=self.notation, marked=self.marked, group=self.group)
 
@@ -104,7 +104,14 @@ class Public:
         left_out |= {name: f"empty in {self.name}" for name in self.empty if name in left_out}
         stated = {"*"} if indicators else {*self.marked}
         patterns = [each for each in stated if _PATTERN.search(each)]
-        marked = [name for name, column in inputs.items() if not isinstance(column, Category)]
+        numeric_columns = [
+            name for name, column in inputs.items() if not isinstance(column, Category)
+        ]
+        marked = [
+            name
+            for name in numeric_columns
+            if name in stated or any(fnmatchcase(name, each) for each in patterns)
+        ]
         return Preparation(
             self.target_for(),
             tuple(inputs.values()),
@@ -112,16 +119,12 @@ class Public:
             path.name,
             self._learnt_from(path),
             self.notation,
-            tuple(
-                name
-                for name in marked
-                if name in stated or any(fnmatchcase(name, each) for each in patterns)
-            ),
+            tuple(marked),
             self.group,
         )
 
     def check(self, path: Path, rows: Rows, made: Preparation) -> None:
-        """Warn about what this preprocessing loses in the rows of a table; see `prepares`.
+        """Validate rows against the preprocessing; warn of clipped, unknown or imputed values.
 
         Raises:
             ValueError: An unknown class, text where the file states numbers, or another unit.
@@ -165,7 +168,7 @@ class Public:
         )
 
     def _learnt_from(self, path: Path) -> tuple[str, ...]:
-        """Return the statistics that the file took from the table itself."""
+        """Return, with a warning, the statistics that this file took from the table at `path`."""
         if not self.learnt or path.name not in re.split(r", | \(", self.source):
             return ()
         log.warning(

@@ -31,7 +31,7 @@ _TARGET = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 10
 
 
 def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") -> Public:
-    """Read public knowledge about a table.
+    """Read a table's publicly known column ranges, categories and classes from JSON.
 
     Args:
         given: A JSON file, or its content.
@@ -100,14 +100,17 @@ def _parse_stored_preparation(name: str, content: Mapping[str, Any]) -> Public:
 
 
 def _named(name: str, key: str, given: Any) -> dict[str, Any]:
-    """Return the entry of each column, with names normalized like those of a table."""
+    """Return the file's section `key` as a dict by column, with normalized column names."""
     if not isinstance(given, Mapping):
         raise ValueError(f'{name}: {key} must be {{"NAME": [...]}}, got {json.dumps(given)[:40]}')
     return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in given.items()}
 
 
 def _parse_column(place: str, name: str, spec: Any) -> Kind | None:
-    """Return a column, None for an empty entry; `place` is for messages."""
+    """Parse a column's JSON entry into a preprocessing rule; None for an empty entry.
+
+    `place` names the file and the key in error messages.
+    """
     if spec in ([], None):
         return None
     if isinstance(spec, Mapping):
@@ -155,6 +158,10 @@ def _target(name: str, given: Any, task: str) -> Target:
 def _parse_numeric_rule(
     place: str, name: str, spec: Mapping[str, Any], advice: str
 ) -> Range | Number:
+    """Parse {low, high} into a `Range`, or {mean, scale} into a `Number`.
+
+    `place` and `advice` are the start and the end of an error message.
+    """
     keys = {*spec} - {"fill", "unit"}
     stated = [spec[key] for key in spec if key != "unit"]
     if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(stated):
@@ -176,13 +183,14 @@ def _parse_numeric_rule(
 
 
 def _are_numbers(given: Any) -> bool:
+    """Return whether a value is a list or tuple of finite numbers."""
     return isinstance(given, list | tuple) and all(
         isinstance(each, int | float) and isfinite(each) for each in given
     )
 
 
 def _is_quoted_range(given: Any) -> bool:
-    """Return whether two texts are numbers that are more than 1 apart."""
+    """Return whether a list looks like a range in quotes, ["0", "100"], with a width above 1."""
     if not isinstance(given, list | tuple) or [*map(type, given)] != [str, str]:
         return False
     try:
@@ -205,7 +213,7 @@ def _parse_categories(place: str, given: Any, advice: str) -> list[str | None]:
 
 
 def _text(value: str | float | None) -> str | None:
-    """Return a value as the cells of a table have it; 1.0 is 1."""
+    """Convert a category to text as a table's cells are converted; 1.0 becomes "1"."""
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     return None if value is None else normalize("NFC", str(value)).strip()

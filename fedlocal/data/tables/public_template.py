@@ -16,9 +16,10 @@ ABOUT = (
 
 
 def build_public_template(dataset: Dataset) -> str:
-    """Return a file that names the columns of a table as its header does, and holds nothing else.
+    """Return a JSON template of a table's column names, for the user to add public ranges.
 
-    `fedlocal.data.tables.public_file` reads it; "" for data without columns.
+    It holds nothing from the rows, and `fedlocal.data.tables.public_file` reads it. The result is
+    "" for data without columns.
     """
     table = dataset.unprepared
     if isinstance(table, Unprepared):
@@ -37,14 +38,12 @@ def build_public_template(dataset: Dataset) -> str:
 
 
 def _format_template(columns: Mapping[str, Sequence[Any]], target: str | None = None) -> str:
-    """Return the file, with a column in each line."""
+    """Format the template as JSON, with one column per line."""
     lines = [f"  {_dump_json(name)}: {_dump_json(values)}" for name, values in columns.items()]
     content = f'{{\n "about": {_dump_json(ABOUT)},\n "columns": {{\n' + ",\n".join(lines) + "\n }"
-    return (
-        content
-        + ("" if target is None else f',\n "target": {{{_dump_json(target)}: []}}')
-        + "\n}\n"
-    )
+    if target is not None:
+        content += f',\n "target": {{{_dump_json(target)}: []}}'
+    return content + "\n}\n"
 
 
 def _dump_json(value: Any) -> str:

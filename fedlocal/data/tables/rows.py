@@ -40,17 +40,26 @@ log = get_logger(__name__)
 _CLIENT = re.compile(r"client([ _-]?(id|name))?", re.IGNORECASE)
 _SPLITS = {"train", "training", "test", "testing", "val", "valid", "validation", "dev"}
 
-# Name of the client whose rows have none.
+# Name of the client that gets the rows whose client cell is empty.
 UNNAMED = "without a name"
 
 
 @dataclass(frozen=True)
 class Roles:
-    """A user's settings for the columns; see `fedlocal.data.csv`.
+    """The user's settings for what each column is used for; see `fedlocal.data.csv`.
+
+    A column is given by its name or its 1-based number.
 
     Attributes:
-        inputs: Target and inputs if a file has chosen them; they are then not inferred.
-        chosen_by: Name of that file.
+        target: Column to predict.
+        client: Column that names the client of each row.
+        drop: Columns to exclude from the inputs.
+        keep: Columns to keep as inputs although they look like record identifiers.
+        group: Grouping column. Rows with the same value stay together in every split.
+        split_by: Column of dates or numbers; the latest rows form the test set.
+        notation: Missing-value codes and unit conversions.
+        inputs: The target, then the inputs, if a preprocessing file fixes them; None infers them.
+        chosen_by: Name of that preprocessing file.
         texts: Columns whose cells are read as text.
     """
 
@@ -72,7 +81,7 @@ class Roles:
 
 @dataclass(frozen=True)
 class Rows:
-    """Examples with a target, and what their columns are for.
+    """The rows of a table that have a target value, with their clients and the column roles.
 
     Attributes:
         sheets: The table of each file.
@@ -100,7 +109,7 @@ class Rows:
         return str(self.roles.target)
 
     def only(self, kept: NDArray[np.bool_], why: str) -> "Rows":
-        """Keep only these examples, and record why the others were dropped."""
+        """Return a copy with the rows in a mask, and record why the other rows were dropped."""
         if kept.all():
             return self
         count = f"{(~kept).sum()} {'more ' * len(self.lost)}rows"
@@ -222,7 +231,10 @@ def _describe_unused_roles(rows: Rows, inputs: Sequence[str]) -> list[str]:
 
 
 def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
-    """Return the notation with the units of target and inputs; warn about suspicious values.
+    """Check the units of the target and inputs, and warn about suspicious values and columns.
+
+    Returns:
+        The user's missing-value codes and conversions, with the units found in the table.
 
     Raises:
         ValueError: Files have different units.

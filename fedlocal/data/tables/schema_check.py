@@ -46,14 +46,13 @@ def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
         if isinstance(column, Number) and place < COLUMNS:
             if column.usual and name in sheet.units and name not in made.notation.units:
                 lines.append(f"{name} is in {sheet.units[name]}, and has no unit in {TRAINED}")
-            ranges[name] = _describe_disjoint_ranges(
-                sheet, column, made.notation.units.get(name, "")
-            )
+            train_unit = made.notation.units.get(name, "")
+            ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
     return [*lines, *describe_mismatches(ranges, {})]
 
 
 def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
-    """Return the ranges of a table's numbers and of the training examples if they are disjoint."""
+    """Describe a column's ranges in `sheet` and in the training rows if disjoint; else ""."""
     values = numbers_of(sheet.frame[column.name])
     here = str(sheet.path)
     spans = {TRAINED: column.usual, here: compute_typical_range(values)}
@@ -68,7 +67,7 @@ def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
 
 
 def _describe_new_codes(frame: Frame, column: Number, trained: Frame | None) -> list[str]:
-    """Return warnings about missing-value codes that only the training statistics reveal."""
+    """Return warnings about likely missing-value codes that lie far from the training values."""
     values = numbers_of(frame[column.name])
     is_code = np.isin(values, CODES) & (abs(values - column.mean) > FAR * column.scale)
     if (
@@ -103,8 +102,6 @@ def log_schema_warnings(sheet: Sheet, made: Preparation, trained: Frame | None =
         if isinstance(column, Number) and column.usual:
             lines += _describe_new_codes(sheet.frame, column, trained)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
-    for line in (
-        *lines,
-        *suggest_missing_codes(sheet.frame, [column.name for column in made.columns]),
-    ):
+    lines += suggest_missing_codes(sheet.frame, [column.name for column in made.columns])
+    for line in lines:
         log.warning("%s: %s", sheet.path, line)

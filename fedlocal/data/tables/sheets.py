@@ -24,12 +24,12 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 SUFFIXES = (".csv", ".tsv", ".txt", ".data", ".arff", ".gz", ".xlsx", ".parquet")
-# Names of files in a folder that are parts of one table, and no clients.
+# File names that denote splits of one table rather than clients.
 PARTS = ("train", "test", "training", "testing", "valid", "validation")
 
 
 def files_of(path: Path) -> list[Path]:
-    """Return the file, or those in a folder, in the order of their names."""
+    """Return the table files in a folder, sorted by name; or [path] if it is not a folder."""
     if not path.is_dir():
         return [path]
     visible = sorted(each for each in path.iterdir() if not each.name.startswith((".", "~$")))
@@ -48,7 +48,7 @@ def files_of(path: Path) -> list[Path]:
 
 
 def name_of(file: Path) -> str:
-    """Return the name of a file without its endings."""
+    """Return a file's name without its table suffixes: "bern" for bern.csv.gz."""
     name = file.name
     while Path(name).suffix.lower() in SUFFIXES:
         name = Path(name).stem
@@ -69,7 +69,7 @@ def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
 
 
 def assign_client(sheet: Sheet, owner: str | None) -> Sheet:
-    """Return a sheet of the client `owner`; None leaves the sheet a client of its own."""
+    """Return the sheet with its client's name recorded; with None it stays a separate client."""
     return sheet if owner is None else sheet._replace(layout={**sheet.layout, "owner": owner})
 
 
@@ -82,7 +82,10 @@ def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ..
 
 
 def check_columns(sheets: Sequence[Sheet], needed: Collection[str], others: str = "") -> None:
-    """Raise ValueError if a file lacks one of these columns; `others` says what needs it."""
+    """Raise ValueError if a file lacks one of the `needed` columns.
+
+    `others` completes the message "there is no column X, which ...".
+    """
     for sheet in sheets:
         present = {*sheet.frame.columns}
         for name in [name for name in needed if name not in present]:
@@ -150,7 +153,7 @@ def joined(sheets: Sequence[Sheet]) -> Frame:
 
 @contextmanager
 def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
-    """Prefix an error about a cell of the `joined` rows with its file and line."""
+    """Prefix a `BadCell` about the sheets' concatenated rows with its file and line."""
     try:
         yield
     except BadCell as error:
@@ -163,7 +166,7 @@ def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
 
 
 def frame_to_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
-    """Wrap a user's data frame as a `Sheet`; its `numbers` columns may be text with a unit."""
+    """Wrap a user's data frame as a `Sheet`, parsing cells like "5 kg" in `numbers`."""
     frame = frame.rename(columns=str)
     wanted = {name.casefold() for name in numbers}
     texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]

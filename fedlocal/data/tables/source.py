@@ -37,10 +37,15 @@ TEST = "test/"
 
 @dataclass(frozen=True)
 class Source:
-    """A table with all of its settings; see `fedlocal.data.csv`.
+    """Reader of a table's training and test files, with the settings of `fedlocal.data.csv`.
 
     Attributes:
-        reading: `header`, `encoding` and `decimal`.
+        path: The training file, or a folder with one file per client.
+        roles: The user's settings for the columns.
+        reading: The arguments `header`, `encoding` and `decimal` of `read_sheet`.
+        task: "classes", "numbers" or "auto".
+        positive: The positive class in binary classification; None for the default.
+        indicators: Whether to add missing-value indicators for numeric columns.
         public: Public knowledge that replaces statistics of the rows.
         stored: The preprocessing of a resumed run, which replaces all guesses.
         joins_files: Whether files of a folder that have the same name are one client.
@@ -57,7 +62,7 @@ class Source:
     joins_files: bool = True
 
     def rows(self) -> Rows:
-        """Read the examples."""
+        """Read the rows at `path`; public or stored preprocessing, if any, selects the columns."""
         roles = self.roles
         known = self.public or self.stored
         if known is not None:
@@ -104,7 +109,10 @@ class Source:
         ]
 
     def draft(self, rows: Rows) -> Draft:
-        """Return the known preprocessing, except for its target, which `with_target` adds."""
+        """Validate the rows, and collect the preprocessing that is known before they are split.
+
+        `with_target` completes the draft's target.
+        """
         if self.public is not None:
             self.public.target_for(rows.target)
             names = rows.frame.columns.tolist()
@@ -134,7 +142,11 @@ class Source:
         return replace(draft, known=replace(known, target=target.with_positive(self.positive)))
 
     def tests(self, path: Path, draft: Draft) -> tuple[Draft, Rows]:
-        """Read test examples with the same columns; the draft records how they were read."""
+        """Read separate test files, which must have the training table's columns.
+
+        Returns:
+            The draft, updated with the test files' layouts and dropped rows; and the test rows.
+        """
         rows = draft.rows
         known = draft.known
         roles = rows.roles
@@ -147,9 +159,9 @@ class Source:
         bare = replace(known, columns=())
         sheets = [bare.adopted(sheet, *needed) for sheet in sheets]
         resolve_column_units(sheets, needed)
-        for line in describe_duplicate_files([*rows.sheets, *sheets])[
-            len(describe_duplicate_files(rows.sheets)) :
-        ]:
+        duplicates = describe_duplicate_files([*rows.sheets, *sheets])
+        num_already_logged = len(describe_duplicate_files(rows.sheets))
+        for line in duplicates[num_already_logged:]:
             log.warning("%s", line)
         tests = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
         tests = tests.only(tests.frame[rows.target].notna().to_numpy(), f"no {rows.target}")
@@ -168,6 +180,8 @@ class Source:
         return replace(draft, rows=rows, known=replace(known, layouts=layouts)), tests
 
     def say_lost(self, rows: Rows) -> None:
-        """Log the dropped rows, whose number public preprocessing does not store."""
-        for line in describe_left_out(rows.lost) if self.public is not None else ():
+        """With public preprocessing, which does not record dropped rows, log their number."""
+        if self.public is None:
+            return
+        for line in describe_left_out(rows.lost):
             log.warning("%s: %s", self.path, line)

@@ -57,9 +57,10 @@ def build_split_constraints(rows: Rows) -> Ties | None:
             log.warning(
                 "%d values of %s occur at several clients; each is one group", shared, group
             )
-    return Ties(
-        groups, None if date is None else parse_time_column(rows.sheets, str(date))[0][frame.index]
-    )
+    if date is None:
+        return Ties(groups, None)
+    times, _ = parse_time_column(rows.sheets, str(date))
+    return Ties(groups, times[frame.index])
 
 
 def split_at_random(
@@ -69,16 +70,18 @@ def split_at_random(
 
     Args:
         labels: Class of each example, [n]; None if labels must not affect the split.
-        owners: Client of each, [n].
+        owners: Client of each example, [n].
         ties: If given, whole groups are split in place of examples.
         fraction: Share to test on.
         seed: Seed of the split.
+
+    Returns:
+        The indices of the training examples, and those of the test examples.
     """
     if ties is not None:
         each = None if labels is None else ties.rarest(labels)
-        train, test = ties.examples(
-            *split_at_random(each, ties.rarest(owners), None, fraction, seed)
-        )
+        train_groups, test_groups = split_at_random(each, ties.rarest(owners), None, fraction, seed)
+        train, test = ties.examples(train_groups, test_groups)
         return train, test
     if labels is None:
         return split_by_position(owners, len(owners), fraction, seed)
@@ -96,7 +99,10 @@ def split_by_date(
         rows: The examples.
         ties: Their groups and times.
         fraction: Share of the groups to test on, where `start` is None.
-        start: The time, as the user has given it.
+        start: The cutoff time, as given in the `test_from` setting.
+
+    Returns:
+        The indices of the training examples, and those of the test examples.
 
     Raises:
         ValueError: The training or the test set would be empty.
@@ -131,7 +137,7 @@ def split_by_date(
 def find_test_client_ids(
     path: Path, sheets: Sequence[Sheet], frame: Frame, rows: Rows
 ) -> IntArray | None:
-    """Return the client of each row of a test file, or of a folder; None if nobody is named.
+    """Return the client index of each test row; None if no row belongs to a known client.
 
     A file names clients by the same column, a folder by its files. Rows of unknown clients get the
     number after the last client.

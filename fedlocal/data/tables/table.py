@@ -231,7 +231,12 @@ def csv(
         lost = rows.only(kept, f"later rows of a {rows.roles.group} in the training set").lost
         draft = replace(draft, rows=replace(rows, lost=lost))
     else:
-        labels = None if draft.public else y if goal.classes else np.zeros(len(y), np.int64)
+        if draft.public:
+            labels = None
+        elif goal.classes:
+            labels = y
+        else:
+            labels = np.zeros(len(y), np.int64)
         owners = np.zeros(len(y), np.int64) if rows.owners is None else rows.owners
         train, tested = split_at_random(labels, owners, ties, test_fraction, seed)
         if ties is not None and test_fraction and not len(tested):
@@ -268,6 +273,7 @@ def csv(
 
 
 def _check_split(test: Any, split_by: Any, test_from: Any, preparation: Any) -> None:
+    """Raise ValueError if the settings that define the test set are incomplete or conflict."""
     if split_by is None and test_from is not None:
         raise ValueError(f"test_from={test_from} needs the column of dates; give split_by=COLUMN")
     if split_by is not None and test is not None:
@@ -287,6 +293,7 @@ def _targets(target: Target, rows: Rows) -> NDArray[Any]:
 
 
 def _warn_of_untrained(what: str, names: Sequence[str], trained: IntArray) -> None:
+    """Warn about the classes or clients in `names` whose index is not in `trained`."""
     present = {*np.unique(trained).tolist()} if names else ()
     if lacking := [name for place, name in enumerate(names) if place not in present]:
         log.warning("%s without a training example: %s", what, listed(lacking))

@@ -24,9 +24,14 @@ MOST_CLASSES = 20
 
 @dataclass(frozen=True)
 class Target:
-    """Column that a model predicts: classes by name, or numbers as (value - mean) / scale.
+    """The column that a model predicts, with its classes or its regression scaling.
 
-    In binary classification the second class is the positive one.
+    Attributes:
+        name: Name of the column.
+        classes: Class names in label order, or None for regression. In binary classification the
+            second class is the positive one.
+        mean: Offset of a regression target, which is encoded as (value - mean) / scale.
+        scale: Divisor of a regression target.
     """
 
     name: str
@@ -50,7 +55,7 @@ class Target:
         return codes
 
     def scaled_by(self, column: Column) -> "Target":
-        """Return the target with the scale that its numbers have in these training examples."""
+        """Return a regression target with the mean and std of `column`; classes are unchanged."""
         if self.classes is not None:
             return self
         values = numbers_of(column)
@@ -60,7 +65,7 @@ class Target:
         return Target(self.name, None, float(values.mean()), float(values.std()))
 
     def with_positive(self, given: object) -> "Target":
-        """Return the target with this class as the second one; None leaves it as it is.
+        """Return a binary target with this class as the positive one; None changes nothing.
 
         Raises:
             ValueError: The target is not binary, or does not have this class.
@@ -96,11 +101,11 @@ def find_target(columns: Sequence[str]) -> str:
 
 
 def fit_target(column: Column, task: str) -> Target:
-    """Decide whether a column has classes or numbers.
+    """Decide between classification and regression, and return the target with any classes.
 
     Args:
         column: Target values of all examples, without missing values.
-        task: "classes", "numbers", or "auto": text, truth values and few whole numbers that
+        task: "classes", "numbers", or "auto": text, Booleans and few whole numbers that
             repeat are classes.
 
     Raises:
@@ -128,6 +133,7 @@ def fit_target(column: Column, task: str) -> Target:
 
 
 def _are_classes(different: Column, rows: int) -> bool:
+    """Return whether a numeric target's distinct values are few integers, and so class labels."""
     values = numbers_of(different)
     few = len(values) <= max(2, min(MOST_CLASSES, rows // 2))
     return few and bool((values == values.round()).all())

@@ -11,14 +11,22 @@ from fedlocal.data.tables.differences import Span, apart
 from fedlocal.data.tables.files.cells import parse_text_column
 from fedlocal.data.tables.files.frames import Sheet
 
-# A number as a table writes it, with money before it or a unit after it.
+# A number as a table writes it, with a currency sign before it or a unit after it.
 _CELL = re.compile(r"(?P<before>[$\u20ac\xa3\xa5]?)\s*(?P<number>[-+]?[\d.,']*\d)\s*(?P<after>.*)")
 _SIDE = r"\s*([-+]?[\d.]+(?:e[-+]?\d+)?)\s*([^=,;]*?)\s*"
 _EQUATION = re.compile(f"{_SIDE}={_SIDE}")
 
 
 class Conversion(NamedTuple):
-    """Unit conversion: a number in the unit `source` is `factor * number + shift` in `unit`."""
+    """A linear unit conversion: converted = factor * value + shift.
+
+    Attributes:
+        columns: Name or glob pattern of the columns to convert.
+        source: Unit to convert from.
+        unit: Unit to convert to.
+        factor: Multiplier.
+        shift: Offset, for units with different zero points.
+    """
 
     columns: str
     source: str
@@ -44,7 +52,9 @@ def parse_conversion(text: str) -> Conversion:
         (a, b), (c, d) = points if len(points) > 1 else [(0.0, 0.0), *points]
         factor = (d - b) / (c - a)
     except (ValueError, ZeroDivisionError):
-        source, unit, factor, a, b = "", "", 0, 0, 0
+        # The factor 0 fails the check below.
+        source = unit = ""
+        factor = a = b = 0
     if not (columns and all(found) and factor > 0) or same(source, unit):
         raise ValueError(
             f"units: cannot read {text!r}; write 'weight: 1 lb = 0.4536 kg', or with two points"
@@ -59,16 +69,17 @@ def same(one: str, other: str) -> bool:
     >>> same("mg/dL", "mg/dl"), same("°C", "C"), same("lbs", "lb"), same("ms", "m")
     (True, True, True, False)
     """
-    # Capitals count in mega units and giga per litre.
+    # Capitals count in mega units and giga per liter.
     marked = (re.sub(r"^(M(?=I?U)|G(?=/[lL]))", r"\1!", unit).casefold() for unit in (one, other))
     one, other = (re.sub(r"[\s.\xb0]|(?<=\w\w)s$", "", unit) for unit in marked)
     return one == other
 
 
 def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]) -> Sheet:
-    """Return a table whose numbers in these columns have the units that the conversions give.
+    """Apply conversions such as `weight: 1 lb = 0.4536 kg` to these columns of a table.
 
-    Cells of one column may have different units. It stays text unless all become one.
+    Cells of one column may have different units. The column stays text unless all of its cells
+    end up in the same unit.
     """
     rules = dict[str, list[Conversion]]()
     changed = {}
@@ -90,7 +101,8 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
             values[rows] = numbers
             reached.append(unit)
         if reached and all(same(unit, reached[0]) for unit in reached):
-            changed[name], units[name] = values, reached[0]
+            changed[name] = values
+            units[name] = reached[0]
     odd = {name: cells for name, cells in sheet.odd.items() if name not in changed}
     units = {name: unit for name, unit in units.items() if unit}
     return sheet._replace(frame=with_columns(sheet.frame, changed), units=units, odd=odd)
@@ -107,7 +119,10 @@ def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
 
 
 def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
-    """Return the rows and numbers of each unit in a column; nothing if a cell is no number."""
+    """Map each unit in a column to (row positions, values); {} if a cell is not a number.
+
+    `unit` is used for a column that is already numeric.
+    """
     if column.dtype.kind in "bif":
         return {unit: (slice(None), numbers_of(column))}
     cells = (
@@ -147,13 +162,13 @@ def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
 def resolve_unit(
     name: str, units: Mapping[str, str], span: Callable[[str], Span | None] = lambda _: None
 ) -> str:
-    """Return the unit of a column, or "".
+    """Return the unit that all tables must share for a column; "" if no table states one.
 
     Args:
         name: Name of the column.
         units: The column's unit in each table where it has numbers, keyed by a name for messages;
             "" for none.
-        span: Returns the usual range of a table.
+        span: Returns the column's typical range in the table with a given name.
 
     Raises:
         ValueError: Two different units; or tables with and without a unit, with ranges that do not
@@ -177,6 +192,7 @@ def resolve_unit(
 
 def _advice(name: str, source: str, unit: str) -> str:
     """Suggest the `dataset.units` setting that converts a column between two units."""
-    source, unit = (unit, source) if not unit else (source, unit)
+    if not unit:
+        source, unit = unit, source
     equation = " ".join(f"1 {source} = FACTOR {unit}".split())
     return f"to convert, set 'dataset.units=[\"{name}: {equation}\"]'"

@@ -16,7 +16,12 @@ NAME = re.compile(r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[^\s{
 
 
 def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
-    """Convert ARFF to CSV with a header, and count the extra header lines; None for other text."""
+    """Convert an ARFF file to CSV with a header.
+
+    Returns:
+        The CSV content, and the offset to add to its line numbers to get those of the ARFF file;
+        None if the file is not ARFF.
+    """
     first = next((line for line in _lines(file, 1 << 16) if line.strip()[:1] not in "%"), "")
     if not re.match(r"\W*@relation\s", first, re.I):
         return None

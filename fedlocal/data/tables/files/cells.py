@@ -8,36 +8,76 @@ from typing import Any
 
 # Missing values in any column, in addition to empty cells: a question mark, and pandas' NA words.
 MISSING = (
-    *("?", "NA", "N/A", "n/a", "<NA>", "#N/A", "#N/A N/A", "#NA", "NULL", "null", "None", "NaN"),
-    *("nan", "-NaN", "-nan", "1.#IND", "1.#QNAN", "-1.#IND", "-1.#QNAN"),
+    "?",
+    "NA",
+    "N/A",
+    "n/a",
+    "<NA>",
+    "#N/A",
+    "#N/A N/A",
+    "#NA",
+    "NULL",
+    "null",
+    "None",
+    "NaN",
+    "nan",
+    "-NaN",
+    "-nan",
+    "1.#IND",
+    "1.#QNAN",
+    "-1.#IND",
+    "-1.#QNAN",
 )
 # A missing value where all other cells are numbers; in a column of text these may be categories.
 MISSING_NUMBERS = {
-    *("-", "--", "---", "\u2013", "\u2014", ".", "..", "null", "none", "nil", "missing", "unknown"),
-    *("na", "n.a.", "n.a", "n. a.", "n/a", "n/d", "nd", "nan", "#n/a", "#value!", "#div/0!"),
-    *("k.a.", "k.a", "k. a."),  # keine Angabe
+    "-",
+    "--",
+    "---",
+    "\u2013",
+    "\u2014",
+    ".",
+    "..",
+    "null",
+    "none",
+    "nil",
+    "missing",
+    "unknown",
+    "na",
+    "n.a.",
+    "n.a",
+    "n. a.",
+    "n/a",
+    "n/d",
+    "nd",
+    "nan",
+    "#n/a",
+    "#value!",
+    "#div/0!",
+    "k.a.",
+    "k.a",
+    "k. a.",  # keine Angabe
 }
 
-# Exports of fixed width fill up with zero bytes.
+# Characters to strip from a cell. Fixed-width exports pad with zero bytes.
 _BLANK = "".join(map(chr, range(33))) + "\x85\xa0\u2007\u202f\u3000\ufeff"
-# Spaces that look like the common one. The lookbehind keeps a long run of spaces linear.
+# Unicode variants of the space. The lookbehind keeps matching linear in a long run of spaces.
 _SPACES = re.compile("(?:(?<! ) +)?[\xa0\u1680\u2000-\u200a\u202f\u205f\u3000]+ *")
-# Up to here float64 holds every whole number.
+# float64 represents every integer up to this value exactly.
 LARGEST = 1 << 53
 
 _GROUPED = r"[1-9]\d{{0,2}}(?:[{0} '\u2019\u00a0\u202f]\d{{3}})+"
 _NUMBER = r"[+-]?(?:" + _GROUPED + r"|\d+|(?=[{1}]\d))(?P<rest>(?:[{1}]\d*)?(?:[eE][+-]?\d+)?)"
 _OTHER = {".": ",", ",": "."}
 _NUMBERS = {sign: re.compile(_NUMBER.format(_OTHER[sign], sign), re.ASCII) for sign in _OTHER}
-# Letters and digits as Japanese and Chinese keyboards write them, and minus signs.
+# Maps full-width characters, from Japanese and Chinese keyboards, and the minus sign to ASCII.
 _TYPED = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)} | {0x2212: "-"}
-# A number in money or percent, or with a unit after a space.
+# A number with a currency or percent sign, or with a unit after a space.
 _MONEY = "$\u20ac\xa3\xa5"
 _WITH_UNIT = re.compile(
     rf"(?P<before>[{_MONEY}]?)[^{_MONEY}]*?\d"
     rf"(?P<after>\s?[%{_MONEY}]|\s?°[CF]|\s(?:[^\W\d]|/|1/|10[*^])\S{{0,15}}(?: Hg)?|)"
 )
-# 12 May is no number with a unit.
+# Month names are not units: "12 May" is a date.
 _MONTHS = re.compile(
     r"jan(uary?|vier)?|feb(ruary?)?|février|mar(ch|s)?|märz|apr(il)?|avril|ma[iy]|jun[ei]?|juin"
     r"|jul[iy]?|juillet|aug(ust)?|août|sept?|o[ck]t|nov|de[cz]"
@@ -71,21 +111,27 @@ def is_boolean(cell: str) -> bool:
 
 
 def decimal_sign(cells: Iterable[str]) -> str | None:
-    """Return the decimal sign that these cells must have, or None if any would do.
+    """Infer the decimal separator by majority vote of the cells; None if no cell decides it.
 
     >>> decimal_sign(["5,8", "1.234"]), decimal_sign(["1,234", "7"])
     (',', None)
     """
     signed = (cell for cell in cells if "." in cell or "," in cell)
     votes = [is_number(cell, ".") - is_number(cell, ",") for cell in signed]
-    return None if not any(votes) else "." if sum(votes) >= 0 else ","
+    if not any(votes):
+        return None
+    return "." if sum(votes) >= 0 else ","
 
 
 def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
-    """Return a column of text as float64, int64, bool, or text in NFC without outer spaces.
+    """Parse a text column as float64, int64 or bool if possible, else as stripped text in NFC.
 
-    A unit that all numbers share is returned separately: 20 % is 20. `decimal` is the file's
-    decimal separator, or None if no cell shows it.
+    Args:
+        column: A pandas Series of text.
+        decimal: The file's decimal separator, or None if no cell shows it.
+
+    Returns:
+        The parsed column, and the unit that all of its numbers share, or "": 20 % gives 20 and "%".
 
     Raises:
         ValueError: The cells are numbers, and their values depend on the unknown decimal separator.
@@ -99,7 +145,7 @@ def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
     numbers = _parse_numbers(bare, decimal)
     if numbers is None:
         return _build_text_column(cells, codes, column), ""
-    # The last one is for code -1, a missing cell.
+    # The appended entry is for code -1, a missing cell.
     complete = None not in numbers and (codes >= 0).all()
     found = np.array(numbers) if complete else np.array([*numbers, None], float)
     return pd.Series(found[codes], column.index), unit
@@ -118,11 +164,11 @@ def as_text(column: Any) -> Any:
 
 
 def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
-    """Rebuild a text column from factorized cells and codes; see `merge_width_variants`."""
+    """Build the text column `cells[codes]` with the index of `column`; code -1 is missing."""
     import pandas as pd
 
     meant = merge_width_variants(cells)
-    # The last one is for code -1, a missing cell.
+    # The appended entry is for code -1, a missing cell.
     text = pd.Series([cell or None for cell in (*meant, "")], dtype=pd.Series(["text"]).dtype)
     return pd.Series(text.array.take(codes), column.index, copy=False)
 
@@ -168,7 +214,10 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
 
 
 def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
-    """Return the values of cells that are all numbers, or all truth values, None for missing."""
+    """Parse cells as all numbers or all Booleans, with None for each missing cell.
+
+    Returns None instead of a list if the column must stay text.
+    """
     plain = [cell.translate(_TYPED) for cell in cells]
     present = [*filterfalse(is_missing, plain)]
     if present and all(map(is_boolean, present)):

@@ -18,16 +18,20 @@ from fedlocal.data.tables.files.packing import Source
 
 
 def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, str], str]:
-    """Return the parsed columns with a name or a value, their names by position, and a note.
+    """Match a parsed frame's columns to the header, and drop those that are unnamed and empty.
+
+    Returns:
+        The remaining frame, whose columns are still labeled by position; the column names by
+        position; and a log note on the dropped columns, or "".
 
     Raises:
-        ValueError: A row is damaged.
+        ValueError: A row has too few or too many cells, or the file is truncated.
     """
     width = next((place + 1 for place in frame.columns[::-1] if frame[place].count()), 1)
     names = layout.names or [f"column {k + 1}" for k in range(min(width, layout.usual))]
     beyond = layout.names and width == len(names) + 1 and names[-1]
     if beyond and not frame[width - 1].hasnans and _is_index_column(frame[0]):
-        # R names all columns but this one.
+        # R writes no name for the index column.
         names = ["", *names]
     elif width > len(names):
         check_row_widths(source, layout, len(names))
@@ -69,7 +73,13 @@ def unique(given: Iterable[str]) -> list[str]:
 
 
 def places_of(names: list[str], *wanted: str | int | None, patterns: bool = False) -> set[int]:
-    """Return column positions for names or numbers from 1; ignore case if no name is exact."""
+    """Return the 0-based positions of the `wanted` columns; unknown columns are skipped.
+
+    Args:
+        names: The table's column names.
+        wanted: Names or 1-based numbers. A name without an exact match is matched ignoring case.
+        patterns: Whether a wanted name may be a glob pattern.
+    """
     exact = {name: place for place, name in enumerate(names)}
     folded: dict[str, list[int]] = {}
     for name, place in exact.items() if any(wanted) else ():

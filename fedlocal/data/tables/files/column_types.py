@@ -18,7 +18,17 @@ _FORMS = {
 
 
 def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple[Any, Units]:
-    """Infer float64, int64, bool or text columns; return frame and units. `texts` stay text."""
+    """Convert each column to float64, int64, bool or text, whichever fits its cells.
+
+    Args:
+        path: The file, for error messages.
+        frame: The parsed table.
+        decimal: The file's decimal separator, or None if it is unknown.
+        texts: Columns that stay text.
+
+    Returns:
+        The converted frame, and the unit of each column whose cells state one.
+    """
     import numpy as np
     import pandas as pd
 
@@ -53,7 +63,10 @@ def iterate_float_blocks(frame: Any) -> Iterator[tuple[Any, Any]]:
 
 
 def cast_integral_floats(frame: Any) -> Any:
-    """Convert columns of 1.0, 2.0, ... to integers; programs write these after a missing cell."""
+    """Convert float columns that hold only whole numbers to int64.
+
+    Programs write integers as 1.0, 2.0, ... once a column has had a missing cell.
+    """
     import pandas as pd
 
     def whole(values: Any) -> Any:
@@ -80,7 +93,10 @@ def _replace_columns(frame: Any, parts: list[Any]) -> Any:
 def describe_non_numeric(
     frame: Any, decimal: str, lines: Callable[[list[int]], list[int]]
 ) -> dict[str, str]:
-    """Describe the cells that make numeric columns text; `lines` gives the rows' line numbers."""
+    """Map each almost numeric text column to a message about its non-numeric cells.
+
+    `lines` converts row indices to line numbers in the file.
+    """
     found = {
         name: odd
         for name, column in frame.items()
@@ -93,7 +109,11 @@ def describe_non_numeric(
 
 
 def _find_non_numeric(column: Any, decimal: str) -> Any:
-    """Return the non-numeric cells, if most cells are numbers or all of these stand for numbers."""
+    """Return the non-numeric cells of an almost numeric column; no cells for other columns.
+
+    A column is almost numeric if at least half of its cells are numbers, or if all of its other
+    cells are number-like, such as `<5`.
+    """
     # Check the first rows first, to skip text columns quickly.
     for some in ((present := column.dropna()).head(1000), present):
         others = [cell for cell in some.unique() if not is_number(cell, decimal)]
@@ -109,6 +129,7 @@ def _advice(cell: str) -> str:
 
 
 def _describe_cells(odd: Any, line: int) -> str:
+    """Describe a column's first non-numeric cell, found in `line`, and suggest a fix."""
     cell = odd.iloc[0]
     advice = "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):

@@ -45,7 +45,10 @@ def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]
 
 
 def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
-    """Return whether all rows clearly have equal widths, counting separators outside quotes."""
+    """Quickly check that all rows are equally wide, by counting separators outside quotes.
+
+    False may also mean that this check does not apply; `check_row_widths` is the exact check.
+    """
     import numpy as np
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
@@ -71,9 +74,10 @@ def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
 
 
 def check_row_widths(source: Source, layout: Layout, width: int) -> None:
-    """Reject a row with more than `width` cells, or with too few, as any cell may be missing.
+    """Raise FileRefused for a row with more than `width` cells, or with fewer than other rows.
 
-    A single text below the table is a note, not a row.
+    A short row cannot be padded, since any of its cells may be the missing one. A single text cell
+    below the table is accepted as a footnote.
     """
 
     def refused(row: Row, others: int, advice: str) -> FileRefused:

@@ -22,7 +22,7 @@ _OTHER = re.compile(
     re.IGNORECASE,
 )
 
-# Files of other programs by their first bytes.
+# Patterns for the first bytes of unsupported file types, and a description for the error message.
 _KINDS = {
     r"\$FL[23]@": "an SPSS file; save it as CSV there",
     "<stata_dta>": "a Stata file; save it as CSV there",
@@ -42,7 +42,7 @@ def read_text_sample(path: Path, file: BinaryIO, given: str | None) -> tuple[int
     """Return the length of the byte order mark, the encoding, and the start of the text.
 
     Raises:
-        ValueError: The file is of a kind that cannot be a table of text.
+        ValueError: The file is not a text table, but binary data, HTML or JSON, for example.
     """
     file.seek(0)
     sample = file.read(SAMPLE_BYTES)
@@ -59,9 +59,10 @@ def read_text_sample(path: Path, file: BinaryIO, given: str | None) -> tuple[int
 
 
 def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
-    """Reject a file that is not in this encoding, unless it is clearly cp1252 and not UTF-8.
+    """After decoding with `encoding` has failed, raise FileRefused unless cp1252 clearly fits.
 
-    Spreadsheets write cp1252 in western Europe and in America.
+    Spreadsheets write cp1252 in western Europe and in America. A file that is partly valid UTF-8,
+    or for which another encoding than UTF-8 was tried, is always rejected.
     """
     file.seek(0)
     where = 0
@@ -92,7 +93,7 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
 
 
 def _describe_decodings(line: bytes) -> str:
-    """Return a word as each likely encoding reads it.
+    """Show how each likely encoding decodes a non-ASCII word of the line, for an error message.
 
     >>> _describe_decodings("7,Größe".encode("mac_roman"))
     "Grš§e with encoding='cp1252', Größe with encoding='mac_roman', Grљ§e with encoding='cp1251'"

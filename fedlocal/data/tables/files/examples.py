@@ -5,12 +5,29 @@ from typing import Any
 
 from fedlocal.data.tables.files.cells import as_text, clean_text, is_number
 
+# Options for reading a file: the keys of `Sheet.layout`, and arguments of `read_sheet`.
 Choices = Mapping[str, Any]
-# Names of a last row with totals, without a colon.
+# Labels of a final row of totals, without a colon.
 TOTALS = {
-    *("total", "totals", "grand total", "sum", "average", "mean"),
-    *("summe", "gesamt", "gesamtsumme", "insgesamt", "durchschnitt", "mittelwert"),
-    *("somme", "moyenne", "totale", "somma", "media", "suma", "totaal"),
+    "total",
+    "totals",
+    "grand total",
+    "sum",
+    "average",
+    "mean",
+    "summe",
+    "gesamt",
+    "gesamtsumme",
+    "insgesamt",
+    "durchschnitt",
+    "mittelwert",
+    "somme",
+    "moyenne",
+    "totale",
+    "somma",
+    "media",
+    "suma",
+    "totaal",
 }
 
 
@@ -20,16 +37,16 @@ def is_total(cell: str) -> bool:
 
 
 def counted(count: int, noun: str, rest: str) -> str:
-    """Return a note such as `2 lines left out`; empty for none."""
+    """Return a note such as `2 lines left out`, pluralizing the noun; "" if the count is 0."""
     return f"{count} {noun}{'s' * (count > 1)} {rest}" * (count > 0)
 
 
 def drop_empty_rows(frame: Any) -> Any:
-    """Return the rows that have a value."""
+    """Return the frame without the rows in which every cell is missing."""
     import numpy as np
 
     empty = np.ones(len(frame), bool)
-    # Few columns leave few rows to look at.
+    # The first columns rule out most rows cheaply.
     for _, column in frame.iloc[:, :20].items():
         empty &= column.isna().to_numpy()
         if not empty.any():
@@ -48,7 +65,17 @@ def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
 
 
 def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Choices, list[str]]:
-    """Return the example rows, the given or guessed counts of `below` and `totals`, and notes."""
+    """Drop repeated headers, empty rows, and trailing footnotes and rows of totals.
+
+    Args:
+        frame: The parsed rows, with columns labeled by position.
+        names: The header's column names by position.
+        given: Has `decimal`. The numbers of footnotes, `below`, and of rows of totals, `totals`,
+            are guessed if they are absent.
+
+    Returns:
+        The remaining rows, the counts `below` and `totals`, and log notes on the dropped rows.
+    """
     others = _drop_repeated_headers(frame, names)
     rows = drop_empty_rows(others)
     ends = {"below": list[str](), "totals": list[str]()}
@@ -71,7 +98,7 @@ def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Ch
 
 
 def _is_note(frame: Any, decimal: str) -> bool:
-    """Return whether the last row has a single text, where others have three cells or more."""
+    """Return whether the last row is a footnote: one text cell in a table of 3 or more columns."""
     cells = frame.iloc[-1].dropna().tolist()
     single = frame.shape[1] > 2 and len(cells) == 1
     return single and isinstance(cells[0], str) and not is_number(cells[0], decimal)

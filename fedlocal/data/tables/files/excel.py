@@ -11,7 +11,7 @@ from fedlocal.utils.reading import FileRefused, explain_parse_errors
 
 
 def require(path: Path, package: str) -> None:
-    """Refuse a file whose reader is not installed."""
+    """Raise ModuleNotFoundError with install advice if the package that reads `path` is missing."""
     try:
         import_module(package)
     except ModuleNotFoundError as error:
@@ -20,7 +20,12 @@ def require(path: Path, package: str) -> None:
 
 
 def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int], str, str]:
-    """Return the text, the first line of each row, the sheet's name, and a note on other sheets."""
+    """Convert the worksheet `name` to CSV; None selects the first sheet that looks like a table.
+
+    Returns:
+        The CSV content in UTF-8; the CSV line at which each worksheet row starts; the worksheet's
+        name; and a log note on which sheet was read, or "" if only one has content.
+    """
     import pandas as pd
 
     require(path, "openpyxl")
@@ -39,10 +44,10 @@ def convert_sheet_to_csv(path: Path, name: str | None) -> tuple[bytes, list[int]
 
 
 def _plain(cell: Any) -> Any:
-    """Format a number so that its decimals are not mistaken for a thousands group."""
-    return (
-        f"{cell}0" if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)) else cell
-    )
+    """Append a zero to a float with three decimals, so that 1.234 is not mistaken for 1234."""
+    if isinstance(cell, float) and re.fullmatch(r"-?\d+\.\d{3}", str(cell)):
+        return f"{cell}0"
+    return cell
 
 
 def _has_merged_cells(path: Path) -> bool:
@@ -66,6 +71,6 @@ def _fill_merged_cells(path: Path, sheets: dict[str, Any]) -> None:
 
 
 def _is_table(sheet: Any) -> bool:
-    """Return whether two rows or more have several cells; notes have one in a row."""
+    """Return whether at least two rows have several filled cells, unlike in a sheet of notes."""
     cells = (sheet.notna() & (sheet != "")).sum(axis=1)
     return (cells > 1).sum() > 1

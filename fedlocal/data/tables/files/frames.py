@@ -32,7 +32,7 @@ log = get_logger(__name__)
 
 
 class Sheet(NamedTuple):
-    """Table of one file.
+    """The parsed table of one file, with a record of how it was read.
 
     Attributes:
         path: The file.
@@ -40,13 +40,15 @@ class Sheet(NamedTuple):
             ... where the file has none. Missing values are NaN; dates are text.
         notes: One line on how the file differs from an ordinary CSV file.
         units: Unit of each column of numbers whose cells, or a line below the names, state one.
-        odd: For each column name, the cells that make a numeric column text, with line and remedy.
-        layout: Choices by which the file was read, as JSON holds them. Parquet has `decimal`;
+        odd: For each almost numeric text column, a message that names its first
+            non-numeric cell, the line and the remedy.
+        layout: JSON-compatible options with which the file was read. Parquet has `decimal`;
             others also `encoding`, `separator`, lines `above` the table, whether it has a `header`
             and `units`, its rows of `totals` and of notes `below`; a workbook its `sheet`.
             Files of a folder that are one client have its name as `owner`.
-        line: Returns the line, or the sheet's row, at which a row of the frame begins; reads again.
-        places: Positions of the frame's rows below the header, counting empty rows; or None.
+        line: Maps a row of the frame to its first line in the file, or its worksheet row.
+            A call may reread the file.
+        places: Position of each row below the header, counting empty rows; or None.
     """
 
     path: Path
@@ -73,18 +75,18 @@ def read_sheet(
     """Read a table of text (.csv, .tsv, .txt, .data, .arff; gzipped or not), .xlsx or .parquet.
 
     Args:
-        path: The file. Its content decides, not its name.
-        header: Whether the first line names the columns. By default its cells decide.
+        path: The file. Its format is detected from its content, not its name.
+        header: Whether the first line names the columns. By default inferred from its cells.
         encoding: Encoding of text that is neither UTF-8 nor UTF-16, for example "cp1250". By
             default cp1252 where the letters are those of western languages.
-        decimal: The decimal sign, "." or ",". By default the numbers decide.
+        decimal: The decimal sign, "." or ",". By default inferred from the numbers.
         texts: Names or patterns of columns that stay text, whatever their cells mean. Here and
             below, a name without an exact match is matched ignoring case.
         target: Column of classes, by name or number. The log says how many words for missing values
             it has, such as None and NA.
         client: Column that names clients; as `target`, and 01234 and 1234 are different clients.
         keep: The target or client columns in which such words are names, not missing values.
-        layout: Choices of an earlier reading of this file, which are not guessed again. `header`,
+        layout: `Sheet.layout` of an earlier read of this file, which replaces guessing. `header`,
             `encoding` and `decimal` take precedence.
 
     Raises:
@@ -111,7 +113,10 @@ def read_sheet(
 
 
 def warn_of_non_numeric(path: Path, odd: Mapping[str, str]) -> None:
-    """Warn about the cells that make numeric columns text; see `Sheet.odd`."""
+    """Warn about columns that are read as text because of a few non-numeric cells.
+
+    `odd` maps each such column to a description of those cells.
+    """
     told = [f"column {name} is text because of {why}" for name, why in odd.items()]
     if told:
         more = f"; {len(told) - 5} more columns are also text" * (len(told) > 5)
@@ -145,6 +150,7 @@ def _text(source: Source, given: Choices) -> Sheet:
 
 
 def _build_sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
+    """Parse a text table of known layout, drop non-data rows, and infer the column types."""
     frame, codes = _parse_rows(source, layout, given)
     frame, called, gaps = columns(source, layout, frame)
     frame, ends, rows = examples(frame, called if layout.names else {}, {**given, **layout.chosen})
@@ -168,7 +174,12 @@ def _build_sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
 
 
 def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:
-    """Return all rows, and the positions of class or client columns whose names are codes."""
+    """Parse all rows, treating the cells of the class and client columns as names.
+
+    Returns:
+        The frame, and the positions of the class or client columns that must stay text, because
+        distinct names such as 01234 and 1234 would become the same number.
+    """
     names = unique([""] * layout.shifted + (layout.names or [""] * layout.width))
     find = partial(places_of, names)
     # A target of numbers is left to pandas.
@@ -179,15 +190,22 @@ def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, li
         cells = mask_missing_names(
             source.path, names[place], frame[place], place in find(*given["keep"])
         )
-        codes += [place] if has_numeric_collisions(cells) else []
-        frame[place] = (
-            cells if place in {*codes, *find(*given["texts"])} else parse_if_numeric(cells)
-        )
+        if has_numeric_collisions(cells):
+            codes.append(place)
+        stays_text = place in {*codes, *find(*given["texts"])}
+        frame[place] = cells if stays_text else parse_if_numeric(cells)
     return frame, codes
 
 
 def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
-    """Infer the sheet's column types; `lines` maps row indices to line numbers."""
+    """Return the sheet with inferred column types, units and messages on non-numeric cells.
+
+    Args:
+        sheet: The parsed table.
+        given: Has `texts`, the names or patterns of columns that stay text.
+        codes: Further columns that stay text.
+        lines: Maps row indices to line numbers in the file.
+    """
     names = sheet.frame.columns.tolist()
     decimal = sheet.layout["decimal"]
     kept = codes | {names[place] for place in places_of(names, *given["texts"], patterns=True)}
@@ -200,6 +218,6 @@ def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
 
 
 def _line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:
-    """Reopen the file, and return the line number at which a row begins."""
+    """Reopen the file, and return the first line of the data row `rows[row]`."""
     with unpacked(path, sheet) as source:
         return lines_of(source, layout, [rows[row]])[0]

@@ -7,15 +7,20 @@ from fedlocal.data.tables.files.examples import Choices, is_total
 from fedlocal.data.tables.files.packing import Source
 from fedlocal.data.tables.files.separator import Row, usual
 
-# A column with this share of numbers is one of numbers, whose other cells may be missing values.
+# A column with this share of numbers counts as numeric; its other cells may be missing values.
 MOSTLY = 0.9
-# A part of a date or of a time, a number beyond a limit, or an accountant's negative one.
+# Data that is not a plain number: a date, a time, a censored value (<5), or (12) or 12- for -12.
 VALUE = re.compile(r"\d([-./])\d+\1\d|\d:\d\d|^[<>\u2264\u2265]|^\([\d.,]{2,}\)$|^[\d.,]+-$")
 BRACKETS = re.compile(r"\[([^][]*)\]|\(([^()]*)\)")
 
 
 def find_header(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row, bool, bool]:
-    """Return the title row count, the next row, whether it is a header, and if units follow."""
+    """Locate the header among a file's first rows, unless `given` already specifies it.
+
+    Returns:
+        The number of title rows above the table, the table's first row, whether that row is a
+        header, and whether a row of units follows it.
+    """
     header = given.get("header")
     titles = sum(row.line <= given.get("above", 0) for row in rows[:-1])
     if "above" not in given and header is not False:
@@ -67,7 +72,7 @@ def _has_full_header(rows: list[Row], width: int) -> bool:
 
 
 def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
-    """Return the rows without repeated names, and without totals or notes at the end."""
+    """Return the rows below `first`, without repeated headers, trailing totals or footnotes."""
     if not any(map(is_numeric, first.some)):
         rows = rows[:1] + [row for row in rows[1:] if row.cells != first.cells]
     while len(rows) > 1:
@@ -84,7 +89,9 @@ def _has_header(row: Row, rows: list[Row]) -> bool | None:
     count = _count(row.cells)
     texts = not any(map(is_numeric, row.some))
     below = [each.some for each in rows[_has_units(rows) :] if each.some != first or not texts]
-    names = examples = certain = 0
+    names = 0
+    examples = 0
+    certain = 0
     for place, cell in enumerate(first):
         column = _present(below, place)
         if is_numeric(cell) or cell == "?":
@@ -105,9 +112,10 @@ def _has_header(row: Row, rows: list[Row]) -> bool | None:
 
 
 def _has_units(rows: list[Row]) -> bool:
-    """Return whether row 0 has units: no numbers, and bracketed or above two numeric columns.
+    """Return whether the first of the rows below the header is a row of units.
 
-    A date, a time of day, `<5` or a value of its column is no unit: that row is an example.
+    Such a row has no numbers, and its cells are bracketed or stand above two numeric columns. A row
+    with a date, a time of day, `<5` or a value that recurs in its column is an example instead.
     """
     if len(rows) < 2 or any(map(is_numeric, first := rows[0].some)):
         return False

@@ -19,35 +19,53 @@ from fedlocal.data.tables.files.separator import (
 )
 from fedlocal.utils.reading import FileRefused
 
-# Cells in a line. A column takes far more time and memory than a row.
+# Maximum number of cells in a line. A column takes far more time and memory than a row.
 MAX_COLUMNS = 10_000_000
-# Bytes of a sample, the lines that it has at least, as those of wide tables are long, and the lines
-# of it that count.
+# Size of the sample from which the layout is inferred: minimum bytes, minimum lines (those of wide
+# tables are long), and maximum lines.
 SAMPLE = 1 << 18
 LINES = 20
 MOST_LINES = 500
 
 
 class Layout(NamedTuple):
-    """The layout with which the examples of a text table are read."""
+    """The format of a delimited text file, as given or inferred from a sample of its first lines.
+
+    Attributes:
+        encoding: Text encoding.
+        separator: Delimiter between cells; a space means any run of white space.
+        decimal: Decimal separator; None if no number shows it.
+        start: Number of bytes before the first example.
+        lines: Number of lines before the first example.
+        names: Column names; None without a header.
+        shifted: Whether rows have one more cell than the header, as R writes them.
+        units: Unit of each column, from a line below the header.
+        width: Largest number of cells in a row of the sample.
+        usual: Most common number of cells in the sample's examples.
+        texts: Positions of the columns that have only text in the sample.
+        chosen: The options that reproduce this layout; see `Sheet.layout`.
+        notes: Log notes on how the file differs from an ordinary CSV file.
+    """
 
     encoding: str
     separator: str
-    decimal: str | None  # None if no number shows it
-    start: int  # bytes before the first example
-    lines: int  # lines before it
-    names: list[str] | None  # None without a header
-    shifted: bool  # whether examples have a cell more than there are names, as R writes them
-    units: list[str]  # from a line below the names
-    width: int  # most cells of a row in the sample
-    usual: int  # cells of most examples in the sample
-    texts: list[int]  # places of columns that have only text in the sample
-    chosen: dict[str, Any]  # see `Sheet.layout`
-    notes: list[str]  # what is unlike an ordinary file
+    decimal: str | None
+    start: int
+    lines: int
+    names: list[str] | None
+    shifted: bool
+    units: list[str]
+    width: int
+    usual: int
+    texts: list[int]
+    chosen: dict[str, Any]
+    notes: list[str]
 
 
 def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Layout:
-    """Infer the layout that is not `given` from the first lines, after `mark` bytes of BOM.
+    """Infer a text table's layout from its first lines; entries of `given` take precedence.
+
+    `mark` is the length of the file's byte order mark.
 
     Raises:
         ValueError: An empty file, or an ambiguity that the user must resolve.
@@ -58,11 +76,11 @@ def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Lay
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
     shown = ["\n", *lines[1:]] if declared else lines
     separator = given.get("separator") or (declared[1] if declared else find_separator(shown))
-    rows = [
-        row
-        for row in split_stripped_rows(shown, separator)[: None if whole else -1]
-        if any(row.cells)
-    ]
+    rows = split_stripped_rows(shown, separator)
+    if not whole:
+        # The sample may end in the middle of a row.
+        rows = rows[:-1]
+    rows = [row for row in rows if any(row.cells)]
     if not rows:
         raise FileRefused(f"{source.path}: holds no table")
     titles, first, header, units = find_header(source, rows, given)
@@ -123,12 +141,15 @@ def _check_width(source: Source, lines: list[str]) -> None:
 
 
 def _detect_decimal_sign(rows: list[Row], separator: str) -> str | None:
+    """Infer the decimal separator; if no cell shows it, "." for comma-separated rows, else None."""
     sign = decimal_sign(cell for row in rows for cell in row.some)
     sign = sign or decimal_sign(cell for row in rows for cell in row.cells)
     return sign or ("." if separator == "," else None)
 
 
 def _find_text_columns(rows: list[Row]) -> list[int]:
+    """Return the positions of the non-empty columns that have no number or Boolean in `rows`."""
+
     def is_text(place: int) -> bool:
         cells = {row.cells[place] for row in rows if place < len(row.cells)}
         known = [cell for cell in cells if not is_missing(cell)]

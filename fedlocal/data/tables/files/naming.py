@@ -13,7 +13,7 @@ def mask_missing_names(path: Path, name: str, column: Any, kept: bool) -> Any:
     """Return a column with words such as NA as missing values, and warn about these words.
 
     R writes NA for a missing label, and others write None for a class: only a user knows.
-    `kept` says that the words are names.
+    If `kept` is true, the column is returned unchanged.
     """
     words = column.isin(MISSING)
     if kept or not words.any():
@@ -32,12 +32,13 @@ def mask_missing_names(path: Path, name: str, column: Any, kept: bool) -> Any:
 
 
 def parse_if_numeric(column: Any) -> Any:
-    """Return a column of text as pandas parses it, as numbers if it has only these."""
+    """Convert a text column to numbers if pandas can parse all cells; else return it unchanged."""
     import pandas as pd
 
     try:
         # Try the first rows first, so that text columns fail quickly.
-        numbers: Any = [pd.to_numeric(some) for some in (column.head(100), column)][-1]
+        pd.to_numeric(column.head(100))
+        numbers: Any = pd.to_numeric(column)
     except ValueError:
         return column
     # Keep large numbers as text, since float64 rounding would merge them.
@@ -47,7 +48,7 @@ def parse_if_numeric(column: Any) -> Any:
 def has_numeric_collisions(column: Any) -> bool:
     """Return whether distinct texts parse to the same number: 01234 and 1234, or 7E1 and 70.
 
-    Programs write 1.0 for 1 where a cell was missing once.
+    1.0 and 1 do not count as distinct: programs write 1.0 once a column has had a missing cell.
     """
     different = column.drop_duplicates().dropna().str.replace(r"\.0*$", "", regex=True)
     return bool(parse_if_numeric(different.drop_duplicates()).duplicated().any())

@@ -22,16 +22,24 @@ from fedlocal.utils.reading import (
 
 
 class Source(NamedTuple):
-    """An open, unpacked table file, with the mapping to its original line numbers."""
+    """An open, unpacked table file, with the mapping to its original line numbers.
+
+    Attributes:
+        path: The original file.
+        file: The table as a stream of delimited text.
+        note: Log note on the original format, such as "ARFF".
+        fixed: Layout options that the original format determines; see `Sheet.layout`.
+        line: Maps a line of `file` to the original file's line or worksheet row.
+    """
 
     path: Path
     file: BinaryIO
-    note: str = ""  # what it is packed in
-    fixed: Mapping[str, Any] = {}  # choices of the layout that the packing settles
-    line: Callable[[int], int] = int  # maps a text line to the file's line or the sheet's row
+    note: str = ""
+    fixed: Mapping[str, Any] = {}
+    line: Callable[[int], int] = int
 
     def refused(self, line: int, cause: str) -> FileRefused:
-        """Return the error about a line of the text."""
+        """Build an error about a line of the unpacked text, citing the original file and line."""
         return FileRefused(f"{self.path}, line {self.line(line)}: {cause}")
 
 
@@ -56,7 +64,10 @@ def read_magic_bytes(path: Path) -> bytes:
 
 @contextmanager
 def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
-    """Open a file by its content, not its name; `sheet` selects a worksheet, None detects it."""
+    """Open a text, gzip, ARFF or Excel file as delimited text; the content decides the format.
+
+    `sheet` selects a worksheet; None detects it.
+    """
     magic = read_magic_bytes(path)
     check_unpacked(path)
     if magic == b"\xd0\xcf\x11\xe0":

@@ -22,16 +22,17 @@ from fedlocal.utils.reading import FileRefused
 # A decimal sign that no number has. Spreadsheets write semicolons where it is a comma, and there
 # 1.234 may be a whole number.
 _NONE = "\x1f"
-# Columns of a wide table, in which the time for each column counts, and the bytes of one that
-# pandas may hold at once.
+# A table with more columns is wide: the overhead per column dominates its parsing time.
 WIDE = 1000
+# Size in bytes up to which pandas parses a wide table in one chunk.
 AT_ONCE = 1 << 28
 
 
 def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     """Parse the examples, with one more column than the sample has, to detect longer rows.
 
-    Columns are labeled by position. Cells of `named` columns stay as they are written, `NA` too.
+    Columns are labeled by position. The cells of the columns at `named` stay as
+    they are written, even `NA`.
     """
     import pandas as pd
 
@@ -47,7 +48,7 @@ def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
     # Skipping spaces takes a third more time.
     options: dict[str, Any] = {"skipinitialspace": spaces, "na_values": MISSING}
     if wide:
-        # A mark before each cell hides the words for missing values.
+        # A prefix on each cell keeps pandas from treating words such as NA as missing.
         options["converters"] = dict.fromkeys(named, "'{}".format)
     elif named:
         words = {place: ("", *MISSING) for place in range(layout.width + 1)}
@@ -81,13 +82,15 @@ def _is_rounded(column: Any) -> bool:
 
 
 def _read(source: Source, layout: Layout, texts: Collection[int], **options: Any) -> Any:
+    """Run `pandas.read_csv` on the table body; columns at `texts` are read as text."""
     import pandas as pd
 
     source.file.seek(layout.start)
-    # pandas decodes UTF-8 in less time.
-    opened = (
-        nullcontext(source.file) if layout.encoding == "utf-8" else open_table_body(source, layout)
-    )
+    if layout.encoding == "utf-8":
+        # pandas decodes UTF-8 faster itself.
+        opened = nullcontext(source.file)
+    else:
+        opened = open_table_body(source, layout)
     try:
         with opened as content, warnings.catch_warnings():
             # Only warnings say that cells are lost, or of mixed types.

@@ -16,7 +16,13 @@ ENDS = 100
 
 
 class Row(NamedTuple):
-    """Cells of a row, none for a blank line, and the numbers of its first and its last line."""
+    """One row of a delimited text file; quoted cells may make it span several lines.
+
+    Attributes:
+        cells: The row's cells; empty for a blank line.
+        line: Number of the row's first line, from 1.
+        last: Number of the row's last line.
+    """
 
     cells: list[str]
     line: int
@@ -37,7 +43,10 @@ class Row(NamedTuple):
 
 
 def split(lines: Iterable[str], separator: str, strict: bool = False) -> Iterator[Row]:
-    """Split lines into rows, as pandas does; a quoted cell may span several, of any length."""
+    """Split lines into rows as pandas does; a quoted cell may span lines and have any length.
+
+    With `strict`, malformed quoting raises `csv.Error`.
+    """
     blank = " \t\r\n".replace(separator, "")
     if separator == " ":
         lines = (line.replace("\t", " ").strip(" \r\n") + "\n" for line in lines)
@@ -58,7 +67,7 @@ def split_stripped_rows(lines: list[str], separator: str) -> list[Row]:
 
 
 def usual(rows: list[Row]) -> int:
-    """Return the commonest number of cells."""
+    """Return the most common number of cells in a row."""
     return Counter(len(row.cells) for row in rows).most_common(1)[0][0]
 
 
@@ -79,10 +88,9 @@ def find_separator(lines: list[str]) -> str:
         other = max([*SEPARATORS][:-1], key=lambda each: regularity[each])
         words = [cell for row in rows[" "] for cell in row.some if " " not in cell]
         joined = [word for word in words if other in word and not is_numeric(word)]
-        if 2 * len(joined) > len(rows[" "]) and _count_leading_numbers(
-            rows[other]
-        ) >= _count_leading_numbers(rows[" "]):
-            return other
+        if 2 * len(joined) > len(rows[" "]):
+            if _count_leading_numbers(rows[other]) >= _count_leading_numbers(rows[" "]):
+                return other
     return best if any(regularity[best]) else ","
 
 

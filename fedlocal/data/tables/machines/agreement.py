@@ -25,8 +25,9 @@ _DOCTOR = "`fedlocal-deploy doctor` prints"
 
 
 def outline(preparation: Preparation | None, tested: int | None = None, **facts: object) -> str:
-    """Return what all machines must agree on, as JSON: names, categories and scaling; no rows.
+    """Return a machine's data outline: JSON of the columns, classes and scaling, without rows.
 
+    All machines of a deployment must agree on these. The result is "" without a `preparation`.
     `tested` is how many examples the machine holds out, if its data determine that number.
     Further `facts` are included unless they are empty or false.
     """
@@ -39,7 +40,7 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
     scaling = [*map(_describe_scaling, columns), preparation.marked, sorted(notation.missing)]
     return json.dumps(
         {
-            # Indices need no names: a machine may have them, and another one names.
+            # Omit the names "0", "1", ...: another machine may have real names for these classes.
             "classes": [] if classes == [*map(str, range(len(classes)))] else classes,
             "scaling": [*scaling, (target.mean, target.scale)] if columns else [],
             "columns": [each.name for each in columns],
@@ -52,6 +53,7 @@ def outline(preparation: Preparation | None, tested: int | None = None, **facts:
 
 
 def _describe_scaling(column: Kind) -> tuple[Any, ...]:
+    """Return the parameters of a column's rule that must be equal on all machines."""
     if isinstance(column, Number):
         return column.mean, column.scale
     return column.values if isinstance(column, Category) else (column.low, column.high, column.fill)
@@ -65,8 +67,10 @@ def read_outline(text: str) -> dict[str, Any]:
     """
     told = json.loads(text or "{}")
     texts = ("classes", "columns", "learnt") if isinstance(told, dict) else ()
+    # A malformed part adds a 0, which fails the final check for strings.
     names = [name for key in texts for name in told.get(key, [])] if texts else [0]
-    units, tested = (told.get("units", {}), told.get("tested") or 0) if texts else (None, 0)
+    units = told.get("units", {}) if texts else None
+    tested = (told.get("tested") or 0) if texts else 0
     names += [*units.values()] if isinstance(units, dict) and isinstance(tested, int) else [0]
     if not all(isinstance(name, str) for name in names):
         raise ValueError(f"no outline of columns and classes: {text[:80]}")
@@ -74,7 +78,14 @@ def read_outline(text: str) -> dict[str, Any]:
 
 
 class _Machine(NamedTuple):
-    """A machine's outline. If it states no schema, its classes and columns give one."""
+    """A machine's parsed data outline, for comparison with other machines.
+
+    Attributes:
+        name: The machine's name, for messages.
+        facts: The result of `read_outline`.
+        schema: The schema that the machine sent, or one derived from its classes and columns.
+        has_schema: Whether the machine sent a schema.
+    """
 
     name: str
     facts: dict[str, Any]
@@ -83,11 +94,13 @@ class _Machine(NamedTuple):
 
     @property
     def numbering(self) -> Numbering:
+        """The machine's mapping from class names to label indices."""
         is_strict = bool(self.facts.get("classes"))
         return Numbering(self.name, self.schema.classes, is_strict, self.schema.is_short)
 
 
 def _read_machine(name: str, text: str) -> _Machine:
+    """Parse the JSON data outline of the machine `name`, deriving a schema if it has none."""
     facts = read_outline(text)
     stated = read_schema(text)
     schema = stated or Schema(
@@ -101,7 +114,7 @@ def check_machines_agree(outlines: Mapping[str, str]) -> None:
     """Reject the last machine if it would encode an example differently from an earlier one.
 
     Args:
-        outlines: See `outline`, by the machines' names for messages.
+        outlines: Each machine's result of `outline`, keyed by its name for messages.
 
     Raises:
         ValueError: One line that names two machines and the remedy.
@@ -116,6 +129,7 @@ def check_machines_agree(outlines: Mapping[str, str]) -> None:
 
 
 def _check_scaling(one: _Machine, other: _Machine) -> None:
+    """Raise ValueError if two machines preprocess their tables with different statistics."""
     if _are_different(one.facts.get("scaling"), other.facts.get("scaling")):
         raise ValueError(
             f"{one.name} and {other.name} preprocess their tables with different statistics; each"
@@ -124,6 +138,7 @@ def _check_scaling(one: _Machine, other: _Machine) -> None:
 
 
 def _check_classes(one: _Machine, other: _Machine) -> None:
+    """Raise ValueError if two machines assign conflicting label indices to their classes."""
     if not (conflict := find_conflict(one.numbering, other.numbering)):
         return
     if one.schema.is_function or other.schema.is_function:
@@ -139,6 +154,7 @@ def _check_classes(one: _Machine, other: _Machine) -> None:
 
 
 def _check_columns(one: _Machine, other: _Machine) -> None:
+    """Raise ValueError if two machines have the same columns in different orders."""
     for kind, first, second in _pair_columns(one, other):
         if not are_permuted(first, second):
             continue
@@ -152,17 +168,19 @@ def _check_columns(one: _Machine, other: _Machine) -> None:
 
 
 def _pair_columns(one: _Machine, other: _Machine) -> Iterator[tuple[str, str, str]]:
+    """Yield ("input" or "target", the column digest of `one`, the column digest of `other`)."""
     yield "input", one.schema.input_columns, other.schema.input_columns
     yield "target", one.schema.target_columns, other.schema.target_columns
 
 
 def _name_columns(one: _Machine, other: _Machine) -> str:
-    """Return the columns of two tables; "" if a machine has sent only digests."""
+    """List both machines' column names for a message; "" if a machine has sent only digests."""
     first, second = (listed(each.facts.get("columns", ())) for each in (one, other))
     return first and second and f"{one.name} has the columns {first}, and {other.name} has {second}"
 
 
 def _are_different(one: object, other: object) -> bool:
+    """Return whether both values are non-empty and differ."""
     return bool(one and other and one != other)
 
 
@@ -180,11 +198,13 @@ def warn_of_differences(outlines: Mapping[str, str]) -> None:
 
 
 def _describe_other_classes(one: _Machine, other: _Machine) -> str:
+    """Return a warning if two machines name or number their classes differently; else ""."""
     found = find_difference(one.numbering, other.numbering)
     return found and f"{found}; labels are joined by number, so both must mean the same class"
 
 
 def _describe_other_columns(one: _Machine, other: _Machine) -> str:
+    """Return a warning if two machines have different column names; else ""."""
     for kind, first, second in _pair_columns(one, other):
         if _are_different(first, second):
             found = _name_columns(one, other) or (
@@ -215,6 +235,7 @@ def _warn_of_short_lists(machines: Sequence[_Machine]) -> None:
 
 
 def _warn_of_mixed_images(machines: Sequence[_Machine]) -> None:
+    """Warn if only some machines standardize their images with ImageNet's mean and std."""
     standardized = [one.name for one in machines if one.schema.is_standardized]
     others = [one.name for one in machines if not one.schema.is_standardized]
     if standardized and others:

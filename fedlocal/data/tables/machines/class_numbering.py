@@ -1,4 +1,4 @@
-"""Compare the numbers that two sets or machines give to their classes."""
+"""Compare the label indices that two datasets or machines assign to their classes."""
 
 from collections.abc import Iterable, Mapping
 from itertools import permutations
@@ -7,11 +7,11 @@ from unicodedata import normalize
 
 
 class Numbering(NamedTuple):
-    """The stated classes of a set or a machine.
+    """The mapping from class names to label indices that a dataset or a machine declares.
 
     Attributes:
-        source: The set or the machine, for messages.
-        numbers: The number of each name. Numbers may be missing, and names may share a number.
+        source: Name of the dataset or the machine, for messages.
+        numbers: Label index of each class name. Indices may have gaps or be shared.
         is_strict: True if another strict numbering must also use the same names.
         is_short: True if it numbers fewer classes than the run has, from 0 and without a gap, as a
             loader does that counts only the classes that it finds.
@@ -24,23 +24,26 @@ class Numbering(NamedTuple):
 
 
 def number_names(names: Iterable[object]) -> dict[str, int]:
-    """Return the position of each name."""
+    """Map each class name to its position, which is its label index."""
     return {str(name): number for number, name in enumerate(names)}
 
 
 def is_short(numbers: Mapping[str, int], num_classes: int | None) -> bool:
-    """Return the attribute `is_short` of a numbering."""
+    """Return whether the label indices are exactly 0, ..., k - 1, with 0 < k < `num_classes`."""
     used = {*numbers.values()}
     return 0 < len(used) < (num_classes or 0) and max(used) < len(used)
 
 
 def find_difference(one: Numbering, other: Numbering) -> str:
-    """Describe a number with different names, or a name with different numbers; "" for none."""
+    """Describe a label index with two class names, or a class with two indices; "" for none."""
     return _find_renamed_class(one, other) or _find_moved_class(one, other)
 
 
 def find_conflict(one: Numbering, other: Numbering) -> str:
-    """Describe a difference unless it may be a mere translation of the names; "" for none."""
+    """Describe how two class numberings contradict each other; "" if they are compatible.
+
+    Unlike `find_difference`, this accepts class names that may be translations of each other.
+    """
     if (one.is_strict and other.is_strict) or one.is_short or other.is_short:
         return find_difference(one, other)
     for indices, names in permutations((one.numbers, other.numbers)):
@@ -51,10 +54,12 @@ def find_conflict(one: Numbering, other: Numbering) -> str:
 
 
 def _are_indices(numbers: Mapping[str, int]) -> bool:
+    """Return whether every class is named after its own label index: "0", "1", ..."""
     return all(name == str(number) for name, number in numbers.items())
 
 
 def _find_moved_class(one: Numbering, other: Numbering) -> str:
+    """Describe a class name that has different label indices in two numberings; "" for none."""
     first, second = _match_spellings(one, other)
     for name, number in first.items():
         if second.get(name, number) != number:
@@ -66,6 +71,7 @@ def _find_moved_class(one: Numbering, other: Numbering) -> str:
 
 
 def _find_renamed_class(one: Numbering, other: Numbering) -> str:
+    """Describe a label index that has different class names in two numberings; "" for none."""
     first, second = _match_spellings(one, other)
     agreed = {number for _, number in first.items() & second.items()}
     names = {number: name for name, number in second.items() if number not in agreed}
@@ -94,5 +100,5 @@ def _match_spellings(one: Numbering, other: Numbering) -> tuple[Mapping[str, int
 
 
 def fold_name(name: str) -> str:
-    """Return a name without its letter case, Unicode form and surrounding spaces."""
+    """Normalize a name for comparison: apply Unicode NFKC, strip spaces and fold the case."""
     return normalize("NFKC", name).strip().casefold()

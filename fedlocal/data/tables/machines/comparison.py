@@ -21,7 +21,7 @@ from fedlocal.data.tables.overview import (
 )
 from fedlocal.data.tables.preparation import Preparation
 
-# Descriptions, or a column in those that have it, by their names.
+# Each machine's description of its table, or of one column, keyed by the description's file name.
 Parts = Mapping[str, Mapping[str, Any]]
 
 
@@ -51,7 +51,7 @@ def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
 
 
 def _find_unshared_categories(parts: Parts) -> dict[str, list[str]]:
-    """Return the machines that list each text which other machines may spell differently."""
+    """Map each category that some machine may spell differently to the machines that list it."""
     named = {file: part for file, part in parts.items() if "values" in part}
     texts = collect_categories(parts)
     # Descriptions have no frequencies, and among many categories some are absent by chance.
@@ -74,7 +74,10 @@ def _find_unshared_categories(parts: Parts) -> dict[str, list[str]]:
 
 
 def _has_substitute(part: Mapping[str, Any], known: set[str]) -> bool:
-    """Return whether a machine seems to use a text of its own for a known one that it omits."""
+    """Return whether a machine seems to use another word for one of the `known`.
+
+    `part` is that machine's description of the column.
+    """
     own = set(part["values"])
     if own <= known:
         return False
@@ -98,7 +101,7 @@ def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
 
 
 def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
-    """Return the overview of all machines, as far as their descriptions allow."""
+    """Build per-machine counts of rows, classes and missing values from the table descriptions."""
     told = [*descriptions.values()]
     target = made.target
     rows = np.array([each["rows"] for each in told])

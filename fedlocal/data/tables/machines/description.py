@@ -29,15 +29,15 @@ from fedlocal.utils.reading import explain_parse_errors, read_json
 
 # Rows that must share a text before a description names it: few rows may be one person.
 LEAST = 5
-# Columns whose texts name persons, however often each stands there.
+# Names of columns whose values identify persons, however often each value occurs.
 PERSONS = re.compile(r"(?i).*(name|patient|person)")
 
-# Kinds of columns, and their fields in addition to name, kind and number of known values. The last
-# one goes with all others.
+# Kinds of columns. The last kind is compatible with any kind on another machine.
 NUMBERS = "numbers"
 TEXTS = "texts"
 CLASSES = "classes"
 FEW = "too few values"
+# The keys of a column's description, by its kind, in addition to name, kind and known.
 TOLD = {
     NUMBERS: ("mean", "std", "median", "truth", "unique"),
     TEXTS: ("values", "unnamed"),
@@ -49,7 +49,10 @@ WITHHELD = "withheld"
 
 
 def describe(path: str | Path, *given: Any, **named: Any) -> dict[str, Any]:
-    """Return what the coordinator of a deployment needs to know of a table; see `described`."""
+    """Return a table's summary statistics, for the coordinator of a deployment.
+
+    The arguments are those of `described`.
+    """
     return described(path, *given, **named)[0]
 
 
@@ -66,7 +69,7 @@ def described(
     positive: str | None = None,
     indicators: bool = False,
 ) -> tuple[dict[str, Any], Overview]:
-    """Return the description of a table, and its overview, which stays where the rows are.
+    """Return a table's shareable summary statistics, and an overview for local display only.
 
     `least` rows, or groups, must share a text or class before the description lists it, and must
     differ from a column's most common value before it has statistics. See `fedlocal.data.csv`.
@@ -77,7 +80,8 @@ def described(
     """
     import pandas as pd
 
-    path, expected = Path(path).expanduser(), [] if target is None else [target.lower()]
+    path = Path(path).expanduser()
+    expected = [] if target is None else [target.lower()]
     roles = Roles(target, None, drop, keep, group, None, Notation.of(missing, units))
     rows = read_rows(
         path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
@@ -96,8 +100,10 @@ def described(
     with locate_cell_errors(rows.sheets):
         # A machine may hold one class only.
         one = goal.nunique() < 2 and task != "numbers"
-        here = Target(rows.target, (*texts_of(goal[:1]),)) if one else fit_target(goal, task)
-        here = here if one else here.with_positive(positive)
+        if one:
+            here = Target(rows.target, (*texts_of(goal[:1]),))
+        else:
+            here = fit_target(goal, task).with_positive(positive)
         found = {
             "format": FORMAT,
             "about": "statistics of a table, for `fedlocal-deploy describe`; it holds no rows, and"
@@ -134,9 +140,17 @@ def _explain_private_column(column: Column) -> str:
 def _describe_column(
     column: Column, who: Column, least: int, classes: bool = False
 ) -> dict[str, Any]:
-    """Describe a column, by its most common value alone if fewer than `least` persons differ.
+    """Return a column's shareable statistics, withholding any that could expose a few persons.
 
-    A constant column gets the same description, or withholding would show that somebody differs.
+    If fewer than `least` persons differ from the most common value, only that value is
+    described. A constant column gets the same description, or withholding would show that somebody
+    differs.
+
+    Args:
+        column: The column's cells.
+        who: The person, or group, of each row.
+        least: Minimum number of persons behind any reported value.
+        classes: Whether the column is a classification target.
     """
     known = column.dropna()
     holders = who[column.notna()]
@@ -157,7 +171,10 @@ def _describe_column(
 
 
 def _mark_most_common(known: Column, who: Column) -> NDArray[np.bool_]:
-    """Mark the rows with the value from which the fewest persons differ in any of their rows."""
+    """Return a mask of the rows that have the most common value, counted by persons.
+
+    A person counts for a value only if all of that person's rows have it.
+    """
     import pandas as pd
 
     codes = known.factorize()[0]
@@ -166,6 +183,10 @@ def _mark_most_common(known: Column, who: Column) -> NDArray[np.bool_]:
 
 
 def _compute_statistics(column: Column, who: Column, least: int, classes: bool) -> dict[str, Any]:
+    """Return a column's numeric statistics, or the categories that enough persons share.
+
+    The arguments are those of `_describe_column`.
+    """
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
     known = column.dropna()
@@ -223,11 +244,11 @@ def lines(description: Mapping[str, Any]) -> list[str]:
 
 
 def read_description(path: Path) -> dict[str, Any]:
-    """Read what `describe` has returned, from a JSON file.
+    """Read and validate a JSON file with a table's summary statistics; see `describe`.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: No description.
+        ValueError: The file is not the description of a table.
     """
     stored = read_json(path)
     with explain_parse_errors(

@@ -11,11 +11,11 @@ from fedlocal.utils.reading import FileRefused
 
 
 def read_with_header_hint(path: Path, expected: Collection[str], **named: Any) -> Sheet:
-    """Read a table, also where its header looks like an example: 0, 1, 2, y.
+    """Read a table, using expected column names to detect a header such as `0, 1, 2, y`.
 
     Args:
         path: The file.
-        expected: Names in lower case, one of which such a header has.
+        expected: Lowercase column names; any of them marks the first line as a header.
         named: Arguments of `read_sheet`.
 
     Raises:
@@ -37,7 +37,10 @@ def read_with_header_hint(path: Path, expected: Collection[str], **named: Any) -
 
 
 def _is_header(frame: Frame, expected: Collection[str]) -> bool:
-    """Return whether the first line names the columns: by a target's name, or text over numbers."""
+    """Return whether the frame's column names are a real header rather than a data row.
+
+    The evidence is text above a numeric column, or an `expected` name that no cell below repeats.
+    """
     texts = [name for name in map(str, frame) if not is_number(name, ".")]
     # y and n may be classes.
     return any(

@@ -66,12 +66,9 @@ def join(
     notation = _merge_notations(descriptions, columns)
     for line in describe_differences(columns):
         log.warning("%s", line)
-    chosen = (
-        _merge_setting("positive", (each.get("positive") for each in told))
-        if positive is None
-        else positive
-    )
-    target = _merge_target(goal, columns.pop(goal)).with_positive(chosen)
+    if positive is None:
+        positive = _merge_setting("positive", (each.get("positive") for each in told))
+    target = _merge_target(goal, columns.pop(goal)).with_positive(positive)
     rows = sum(each["rows"] for each in told)
     fitted = {name: _merge_column(name, parts, rows) for name, parts in columns.items()}
     inputs, left_out = select_fitted_inputs(fitted, goal, left_out)
@@ -89,7 +86,12 @@ def join(
 
 
 def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
-    """Return the target's name and each column's parts, spelled as in the first description."""
+    """Regroup the machines' table descriptions by column.
+
+    Returns:
+        The target's name, and {column name: {file: the column's description}}. Names are spelled as
+        in the first description that has them.
+    """
     columns = dict[str, dict[str, Any]]()
     goals = dict[str, str]()
     for file, each in descriptions.items():
@@ -126,6 +128,7 @@ def _merge_setting(setting: str, given: Iterable[str | None]) -> str | None:
 
 
 def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
+    """Unite all machines' missing-value codes and conversions; check that their units agree."""
     own = {file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()}
     if len({frozenset(each.missing) for each in own.values()}) > 1:
         log.warning(
@@ -142,7 +145,10 @@ def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notat
 
 
 def _kind(name: str, parts: Parts) -> str:
-    """Return the kind of a column on all machines; "" if none has enough values."""
+    """Return the column kind (numbers, texts or classes) on which all machines must agree.
+
+    The result is "" if no machine has enough values.
+    """
     kinds = {part["kind"]: file for file, part in parts.items() if part["kind"] != FEW}
     if len(kinds) > 1:
         (one, first), (other, second), *_ = kinds.items()
@@ -154,6 +160,7 @@ def _kind(name: str, parts: Parts) -> str:
 
 
 def _merge_target(name: str, parts: Parts) -> Target:
+    """Merge the machines' descriptions of the target into its classes or its regression scale."""
     if (kind := _kind(name, parts)) not in (CLASSES, TEXTS):
         mean, std, _ = _pool_statistics(parts) if kind else (0.0, 0.0, 0.0)
         if not std and any(map(is_withheld, parts.values())):

@@ -12,11 +12,13 @@ _KEY = "schema"
 
 @dataclass(frozen=True)
 class Schema:
-    """Facts by which machines are compared. They leave the site, so none may be a statistic.
+    """A machine's classes, columns and input scaling, sent to check that all machines agree.
+
+    These facts leave the site, so none may be a statistic of its data.
 
     Attributes:
-        classes: See `Numbering.numbers`.
-        is_short: See `Numbering.is_short`.
+        classes: Label index of each class name.
+        is_short: True if the machine numbers fewer classes than the run has, from 0 without a gap.
         input_columns: `digest_columns` of the inputs.
         target_columns: `digest_columns` of the targets, if there are several.
         is_function: True if the data come from a site's function.
@@ -49,14 +51,16 @@ def are_permuted(one: str, other: str) -> bool:
 
 
 def add_schema(outline: str, schema: Schema | None) -> str:
-    """Return an outline with this schema in place of its own; unchanged for None."""
+    """Set the schema entry of a machine's JSON data outline; None leaves the outline unchanged."""
     if schema is None:
         return outline
     return json.dumps(json.loads(outline or "{}") | {_KEY: asdict(schema)})
 
 
 def read_schema(outline: str) -> Schema | None:
-    """Return an outline's schema; None for versions up to 0.7, and for a site with a budget.
+    """Parse the schema entry of a machine's JSON data outline.
+
+    Returns None if there is none: versions up to 0.7 and sites with a privacy budget omit it.
 
     Raises:
         ValueError: The entry is not a schema.
