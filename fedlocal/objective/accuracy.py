@@ -64,9 +64,9 @@ def count_right(output: Tensor, targets: Tensor, rule: Rule) -> Count:
     """Count the correct predictions, excluding the elements whose target is ignored."""
     labels = read_labels(output, targets, rule)
     counted = is_counted(labels, rule)
-    right = (predict_classes(output, labels, rule) == labels) & counted
+    correct = (predict_classes(output, labels, rule) == labels) & counted
     is_known = has_predictions(output, labels, rule)
-    return Count(int(right.sum()) if is_known else nan, int(counted.sum()))
+    return Count(int(correct.sum()) if is_known else nan, int(counted.sum()))
 
 
 def has_predictions(output: Tensor, targets: Tensor, rule: Rule | None) -> bool:

@@ -266,28 +266,34 @@ class ResizedCrop(Augment, MovesTargets):
     ) -> IntArray:
         """Draw top, left, height, width and whether to mirror, [steps, batch, 5]."""
         uniforms = rng.random((steps, batch, 2 * _TRIES + 3))
-        share, ratio = np.split(uniforms[..., : 2 * _TRIES], 2, axis=-1)
-        area = (self.least_area + (1 - self.least_area) * share) * size[0] * size[1]
+        area_fraction, ratio = np.split(uniforms[..., : 2 * _TRIES], 2, axis=-1)
+        area = (self.least_area + (1 - self.least_area) * area_fraction) * size[0] * size[1]
         stretch = np.exp((2 * ratio - 1) * log(4 / 3) / 2)
         sides = np.rint(np.sqrt(area)[..., None] * np.stack([1 / stretch, stretch], -1))
         fits = ((sides >= 1) & (sides <= size)).all(-1, keepdims=True)
         first = np.argmax(fits, axis=-2)[..., None]
-        kept = np.take_along_axis(np.where(fits, sides, size), first, -2).squeeze(-2)
-        choices = np.concatenate([size - kept + 1, np.full((steps, batch, 1), 1 + self.flip)], -1)
+        crop_size = np.take_along_axis(np.where(fits, sides, size), first, -2).squeeze(-2)
+        choices = np.concatenate(
+            [size - crop_size + 1, np.full((steps, batch, 1), 1 + self.flip)], -1
+        )
         drawn = np.floor(uniforms[..., -3:] * choices)
-        return np.concatenate([drawn[..., :2], kept, drawn[..., 2:]], -1).astype(np.int64)
+        return np.concatenate([drawn[..., :2], crop_size, drawn[..., 2:]], -1).astype(np.int64)
 
     def apply(self, x: Tensor, draws: Tensor) -> Tensor:
-        top, left, tall, wide, mirrored = draws.unbind(-1)
+        top, left, crop_height, crop_width, mirrored = draws.unbind(-1)
         height, width = x.shape[-2:]
         rows = torch.arange(height, device=x.device)
-        upper, lower, down = _find_lerp_indices(top, tall, rows, height, x)
-        stretched = torch.lerp(take_rows(x, upper), take_rows(x, lower), down[:, None, :, None])
-        first, second, across = _find_lerp_indices(left, wide, _order(width, mirrored), width, x)
+        upper, lower, row_weight = _find_lerp_indices(top, crop_height, rows, height, x)
+        stretched = torch.lerp(
+            take_rows(x, upper), take_rows(x, lower), row_weight[:, None, :, None]
+        )
+        first, second, column_weight = _find_lerp_indices(
+            left, crop_width, _order(width, mirrored), width, x
+        )
         return torch.lerp(
             take_columns(stretched, first),
             take_columns(stretched, second),
-            across[:, None, None, :],
+            column_weight[:, None, None, :],
         )
 
     def apply_with_targets(
@@ -295,10 +301,12 @@ class ResizedCrop(Augment, MovesTargets):
     ) -> tuple[Tensor, Tensor]:
         if not targets.are_masks:
             return self.apply(x, draws), self.apply(y, draws)
-        top, left, tall, wide, mirrored = draws.unbind(-1)
+        top, left, crop_height, crop_width, mirrored = draws.unbind(-1)
         height, width = y.shape[-2:]
-        rows = _find_nearest_indices(top, tall, torch.arange(height, device=y.device), height)
-        columns = _find_nearest_indices(left, wide, _order(width, mirrored), width)
+        rows = _find_nearest_indices(
+            top, crop_height, torch.arange(height, device=y.device), height
+        )
+        columns = _find_nearest_indices(left, crop_width, _order(width, mirrored), width)
         return self.apply(x, draws), take_pixels(y, rows[:, :, None], columns[:, None, :])
 
 
@@ -342,10 +350,10 @@ def _find_lerp_indices(
     # Padded examples have a length of 0.
     last = (start + length - 1).clamp(min=0).unsqueeze(1)
     start = start.unsqueeze(1)
-    place = (target + 0.5).to(like.dtype) * length.unsqueeze(1) / size - 0.5
-    place = torch.minimum(torch.clamp(place, min=0) + start, last)
-    first = place.floor().long()
-    return first, torch.minimum(first + 1, last), place - first
+    position = (target + 0.5).to(like.dtype) * length.unsqueeze(1) / size - 0.5
+    position = torch.minimum(torch.clamp(position, min=0) + start, last)
+    first = position.floor().long()
+    return first, torch.minimum(first + 1, last), position - first
 
 
 def _order(width: int, mirrored: Tensor) -> Tensor:

@@ -81,22 +81,22 @@ class Classes(Criterion, ABC):
     def dim(self, output: Tensor, target: Tensor) -> int:
         """Return the dimension of the classes in the output."""
         shape = output.shape
-        wanted = target.shape
-        fits = {-1: shape[:-1] == wanted, 1: (*shape[:1], *shape[2:]) == tuple(wanted)}
-        found = [dim for dim in fits if fits[dim] and self.class_dim in (None, dim)]
-        if target.is_floating_point() or output.dim() < 2 or not found:
+        target_shape = target.shape
+        fits = {-1: shape[:-1] == target_shape, 1: (*shape[:1], *shape[2:]) == tuple(target_shape)}
+        candidates = [dim for dim in fits if fits[dim] and self.class_dim in (None, dim)]
+        if target.is_floating_point() or output.dim() < 2 or not candidates:
             raise self.refusal(
                 "needs class indices of the output's shape without its class dimension, got output"
-                f" {list(shape)} and target {target.dtype} {list(wanted)};"
+                f" {list(shape)} and target {target.dtype} {list(target_shape)};"
                 f" {_suggest_target_fix(output, target)}use"
                 " loss=mse or loss=bce for targets that are numbers"
             )
-        if len(found) > 1 and output.dim() > 2:
+        if len(candidates) > 1 and output.dim() > 2:
             raise self.refusal(
                 f"cannot tell which dimension of output {list(shape)} has the classes; set"
                 " class_dim=-1 (the last) or class_dim=1"
             )
-        return found[0]
+        return candidates[0]
 
     def fit(self, output: Tensor, targets: Tensor) -> None:
         """Raise ValueError for a model with one output, or a target that is not a class index."""
@@ -223,23 +223,25 @@ class NLL(Classes):
 def _suggest_target_fix(output: Tensor, target: Tensor) -> str:
     """Return a hint for targets that look like classes; "" if the shapes are inconclusive."""
     shape = output.shape
-    wanted = target.shape
-    if wanted == shape:
+    target_shape = target.shape
+    if target_shape == shape:
         return "for one-hot rows pass the class index: y.argmax(-1); "
-    indices = wanted in (shape[:-1], (*shape[:1], *shape[2:]))
-    return "for classes pass y.long(); " if indices and target.is_floating_point() else ""
+    has_index_shape = target_shape in (shape[:-1], (*shape[:1], *shape[2:]))
+    return "for classes pass y.long(); " if has_index_shape and target.is_floating_point() else ""
 
 
-def _weights(given: Sequence[float] | str | None) -> Tensor | None:
+def _weights(class_weights: Sequence[float] | str | None) -> Tensor | None:
     """Validate `class_weights` and return them as a tensor; None for None or "balanced"."""
-    if given is None or given == "balanced":
+    if class_weights is None or class_weights == "balanced":
         return None
-    if isinstance(given, str):
-        raise ValueError(f"class_weights must be a list, balanced or null (None), got {given!r}")
-    weights = torch.tensor([*given], dtype=torch.float64)
+    if isinstance(class_weights, str):
+        raise ValueError(
+            f"class_weights must be a list, balanced or null (None), got {class_weights!r}"
+        )
+    weights = torch.tensor([*class_weights], dtype=torch.float64)
     if not bool(((weights >= 0) & weights.isfinite()).all()) or not bool(weights.any()):
         raise ValueError(
-            f"class_weights must be finite, not negative and not all 0, got {list(given)}"
+            f"class_weights must be finite, not negative and not all 0, got {list(class_weights)}"
         )
     return weights
 

@@ -47,18 +47,18 @@ class NearClassMeans:
     def __call__(self, output: Tensor, target: Tensor, context: LossContext | None) -> Tensor:
         """Compute the loss of a local step, []."""
         assert context is not None
-        given = (context,) if self._in_context else ()
+        context_args = (context,) if self._in_context else ()
         features = context.features(self.options.layer).flatten(1)
         means = context.received.parameters[NAME]
         classes = torch.arange(len(means), device=target.device)
-        member = (target.unsqueeze(1) == classes).to(features.dtype)
-        wanted = member @ means
+        one_hot = (target.unsqueeze(1) == classes).to(features.dtype)
+        prototypes = one_hot @ means
         # A class that has no prototype yet adds no distance.
-        distance = wanted[:, -1] * (features - wanted[:, :-1]).square().mean(1)
-        seen = torch.cat([features.detach(), torch.ones_like(features[:, :1])], 1)
-        own = context.parameters[NAME]
-        collected = ((own.detach() - own) * (SCALE * member.T @ seen)).sum()
-        loss = self.loss(output, target, *given)
+        distance = prototypes[:, -1] * (features - prototypes[:, :-1]).square().mean(1)
+        summands = torch.cat([features.detach(), torch.ones_like(features[:, :1])], 1)
+        accumulator = context.parameters[NAME]
+        collected = ((accumulator.detach() - accumulator) * (SCALE * one_hot.T @ summands)).sum()
+        loss = self.loss(output, target, *context_args)
         return loss + self.options.weight * distance.mean() + collected
 
 
@@ -83,9 +83,9 @@ def with_class_means(
             f" one class for each example: {y.dtype} {list(y.shape)}; use another strategy, such"
             " as local_only"
         )
-    tried = deep_copy(model).eval()
-    with torch.no_grad(), layers_of(tried) as layers:
-        output = tried(inputs.clone())
+    model_copy = deep_copy(model).eval()
+    with torch.no_grad(), layers_of(model_copy) as layers:
+        output = model_copy(inputs.clone())
         features = ForwardPass(output, layers).features(options.layer).flatten(1)
     shape = num_classes(output, y, 2), features.shape[1] + 1
     model.register_parameter(NAME, nn.Parameter(features.new_zeros(shape)))

@@ -141,10 +141,10 @@ def objective_of(
     Raises:
         ValueError: The model, the loss or the options are not supported; the message says why.
     """
-    given = model
+    user_model = model
     model, adapted = _prepare_model(model, options, device, dtype, adapters)
     if copies_frozen and not any(True for _ in list_upcast_parameters(model)):
-        unshare_frozen(model, given)
+        unshare_frozen(model, user_model)
     batch = int(clients.widths(batch_size).max())
     checksums = compute_checksums(model)
     sizes = choose_trial_sizes(model, loss, batch, steps.accumulate, task is not None)
@@ -160,7 +160,7 @@ def objective_of(
         x = place_like(clients.x, like, "x")
         y = place_like(clients.y, like, "y")
     scale = None if clients.pixels is None else clients.pixels.scale(like)
-    placed: Any = None if loss is None else place_loss(loss, like)
+    run_loss: Any = None if loss is None else place_loss(loss, like)
     if task is not None and task.output is None:
         # Without a trial, as on a server without examples, the sites confirm these buffers.
         changed = () if options.buffers == "frozen" else list_running_statistics(model)
@@ -168,7 +168,7 @@ def objective_of(
         untried = Objective(
             model,
             share_tensors(model).eval(),
-            placed,
+            run_loss,
             x,
             y,
             layout,
@@ -179,43 +179,43 @@ def objective_of(
             accumulate=steps.accumulate,
             task=task,
         )
-        return BuiltObjective(untried.with_loss(placed), *_flatten_model(model, layout, like))
+        return BuiltObjective(untried.with_loss(run_loss), *_flatten_model(model, layout, like))
     is_plain = exchanged is None and steps.augment == NoAugment()
     is_plain = is_plain and task is None and not isinstance(x, StreamedInputs)
-    trimming = trimming_of(model, placed, x, y) if is_plain else None
+    trimming = trimming_of(model, run_loss, x, y) if is_plain else None
 
     def examples(rows: IntArray) -> tuple[Tensor, Tensor]:
         ids = torch.from_numpy(rows).to(x.device)
         return trim_examples(trimming, x[ids] if scale is None else scale.numbers(x[ids]), y[ids])
 
     steps.augment.check(examples(np.arange(1))[0])
-    few = np.arange(min(len(x), sizes.forward))
+    sample = np.arange(min(len(x), sizes.forward))
     output = None
     if task is not None:
-        few = select_first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
+        sample = select_first_examples(clients, int(clients.sizes.argmax()), sizes.forward)
     else:
-        compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(few)))
-        output = retry_smaller(compute, len(few), sizes.least)
-        if placed is None or (placed is cross_entropy and y.dim() > 2):
-            placed = choose_loss(output, y) if placed is None else fit_class_axis(output, y)
-            y = y[:, None] if placed is squared_error and y.dim() == 1 else y
-    criterion: Loss = without_context(placed)
-    warn_of_unannotated_context(placed)
-    first = DryRun(model, criterion, *examples(few), task)
+        compute = partial(_compute_first_output, DryRun(model, cross_entropy, *examples(sample)))
+        output = retry_smaller(compute, len(sample), sizes.least)
+        if run_loss is None or (run_loss is cross_entropy and y.dim() > 2):
+            run_loss = choose_loss(output, y) if run_loss is None else fit_class_axis(output, y)
+            y = y[:, None] if run_loss is squared_error and y.dim() == 1 else y
+    criterion: Loss = without_context(run_loss)
+    warn_of_unannotated_context(run_loss)
+    trial = DryRun(model, criterion, *examples(sample), task)
     if output is not None:
         with torch.no_grad():
-            check_all_targets(criterion, first, y, output)
+            check_all_targets(criterion, trial, y, output)
     del output
-    first = first.select(slice(sizes.covered))
-    traits, writes, still = inspect_training(
+    trial = trial.select(slice(sizes.covered))
+    traits, writes, eval_modules = inspect_training(
         model, criterion, clients, batch_size, examples, options.buffers, task, sizes
     )
     # A write may have happened in the first trial, and have had no effect in the later ones.
     check_frozen_unchanged(model, checksums)
     check_real_buffers(traits.changed, model)
-    check("of frozen and personal layers", lambda size: check_keywords(first.split(size), options))
+    check("of frozen and personal layers", lambda size: check_keywords(trial.split(size), options))
     if not like.is_cpu and (task is not None or not has_only_known_code(model)):
-        aligned = check("of memory alignment", lambda size: find_aligned(first.select(slice(size))))
+        aligned = check("of memory alignment", lambda size: find_aligned(trial.select(slice(size))))
         # A write to a copy would be lost.
         set_aligned(model, {*(aligned or ())} - {*writes.parameters})
     rowwise = separable = task is not None and task.is_rowwise
@@ -223,16 +223,16 @@ def objective_of(
         probes = iterate_probes(clients, examples, model, evaluation_size)
         verdicts = [_probe_batches(model, probe, traits.random.in_eval) for probe in probes]
         rowwise, separable = map(all, zip(*verdicts, strict=True))
-    in_context = placed if takes_context(placed) else None
+    in_context = run_loss if takes_context(run_loss) else None
     if exchanged is not None:
-        add_means = partial(with_class_means, model, placed, exchanged)
+        add_means = partial(with_class_means, model, run_loss, exchanged)
         in_context = retry_smaller(
-            lambda size: add_means(*examples(few[:size])), len(few), sizes.least
+            lambda size: add_means(*examples(sample[:size])), len(sample), sizes.least
         )
         shared, personal = split_parameters(model, shared.names + personal.names)
     layout = Layout(shared, personal, BufferSpec.from_names(traits.changed, model))
     objective = Objective(
-        model=set_train_mode(model, still),
+        model=set_train_mode(model, eval_modules),
         evaluated=share_tensors(model).eval(),
         loss=criterion,
         x=x,
@@ -248,7 +248,7 @@ def objective_of(
         rowwise=rowwise,
         in_context=in_context,
         trimming=trimming if rowwise and not traits.changed and not traits.unkeyed else None,
-        dense=detect_dense_targets(steps.augment, x.shape[1:], y, in_context or placed),
+        dense=detect_dense_targets(steps.augment, x.shape[1:], y, in_context or run_loss),
         task=task,
     )
     set_writes(model, writes)
@@ -259,26 +259,29 @@ def objective_of(
             f"l2={objective.l2:g} would include this method's base layers in the gradient that"
             " clip_norm clips; give the strategy a weight_decay instead"
         )
-    initial, own = _flatten_model(model, layout, like)
-    rows = torch.from_numpy(few).to(x.device)
+    initial, local_parts = _flatten_model(model, layout, like)
+    rows = torch.from_numpy(sample).to(x.device)
     inputs, _ = trim_examples(objective.trimming, x[rows], y[rows])
-    objective = objective if task else isolate_evaluations(objective, initial, own, inputs)
-    start = BuiltObjective(objective, initial, own)
+    objective = objective if task else isolate_evaluations(objective, initial, local_parts, inputs)
+    built = BuiltObjective(objective, initial, local_parts)
     with restore_attributes(model) if writes.attributes else nullcontext():
         check(
             "that all parameters get their gradients",
-            partial(_check_gradients, start, rows[: sizes.covered]),
+            partial(_check_gradients, built, rows[: sizes.covered]),
         )
     if state := omit_metric_state(model, writes.attributes):
         warn_of_attribute(state[0])
     if steps.accumulate > 1:
-        start = start._replace(objective=replace(objective, accumulate=steps.accumulate))
+        built = built._replace(objective=replace(objective, accumulate=steps.accumulate))
         run_check(
-            ACCUMULATION_CHECK, partial(_check_micro_batches, start, clients), len(few), least=2
+            ACCUMULATION_CHECK,
+            partial(_check_micro_batches, built, clients),
+            len(sample),
+            least=2,
         )
     if objective.in_context is None:
-        return start
-    return start._replace(objective=inspect_context_loss(*start, first, sizes))
+        return built
+    return built._replace(objective=inspect_context_loss(*built, trial, sizes))
 
 
 def _compute_first_output(dry_run: DryRun, size: int) -> Tensor:
@@ -298,18 +301,18 @@ def _probe_batches(model: nn.Module, inputs: Tensor, is_random: bool) -> tuple[b
     return run_check(ROWWISE_SUBJECT, probe, len(inputs), least=2, fallback=(not is_random, True))
 
 
-def _check_gradients(start: BuiltObjective, rows: Tensor, size: int) -> None:
+def _check_gradients(built: BuiltObjective, rows: Tensor, size: int) -> None:
     """Compare the gradient with `backward()` on the examples `rows`, in batches of `size`."""
     for batch in cover_examples(len(rows), size):
-        check_gradient(*start, rows[batch])
+        check_gradient(*built, rows[batch])
 
 
-def _check_micro_batches(start: BuiltObjective, clients: Clients, size: int) -> None:
+def _check_micro_batches(built: BuiltObjective, clients: Clients, size: int) -> None:
     """Raise ValueError if gradient accumulation changes the gradient of `size` examples."""
     # Examples of different clients may have no common collation.
-    select = spread_examples if start.objective.task is None else select_diverse_batch
+    select = spread_examples if built.objective.task is None else select_diverse_batch
     rows = torch.from_numpy(select(clients, size))
-    check_accumulation(*start, rows.to(start.shared.device))
+    check_accumulation(*built, rows.to(built.shared.device))
 
 
 def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tensor, LocalParts]:
@@ -318,13 +321,13 @@ def _flatten_model(model: nn.Module, layout: Layout, like: Tensor) -> tuple[Tens
     Where possible, the model's shared parameters become views of the returned vector.
     """
     named = dict(model.named_parameters()) | dict(model.named_buffers())
-    own = LocalParts(
+    local_parts = LocalParts(
         layout.personal.flat(named, like) if layout.personal.names else (),
         layout.buffers.flat(named, like) if layout.buffers.names else (),
     )
     initial = layout.shared.flat(named, like)
     alias_to_vector(model, layout.shared, initial)
-    return initial, own
+    return initial, local_parts
 
 
 def _prepare_model(

@@ -43,8 +43,8 @@ def without_context(loss: Callable[..., Tensor]) -> Callable[[Tensor, Tensor], T
 
 def warn_of_unannotated_context(loss: Callable[..., Tensor]) -> None:
     """Warn if a loss has an optional argument `context` that will not get the `LossContext`."""
-    own = _inspect_arguments(loss).get("context")
-    if own is not None and own.kind in BY_PLACE and _find_context_argument(loss) is None:
+    argument = _inspect_arguments(loss).get("context")
+    if argument is not None and argument.kind in BY_PLACE and _find_context_argument(loss) is None:
         log.warning(
             "loss %s: its optional argument context is treated as an ordinary setting; annotate"
             " the argument as LossContext to receive the client's context",
@@ -77,8 +77,12 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
         return third
     required = [each.default is Parameter.empty for each in arguments if each.kind in BY_PLACE]
     if third.name == "context":
-        given = required[2] or third.annotation in (Any, "Any")
-        return third if given or getattr(loss, BY_NAME, False) or _inherits_context(loss) else None
+        is_context = required[2] or third.annotation in (Any, "Any")
+        return (
+            third
+            if is_context or getattr(loss, BY_NAME, False) or _inherits_context(loss)
+            else None
+        )
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
             f"the loss {name_of(loss)} needs a third argument {third.name}; name it context to"

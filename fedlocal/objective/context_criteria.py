@@ -83,8 +83,8 @@ class MOON(InContext):
         self.layer = layer
 
     def settings(self) -> dict[str, Any]:
-        own = {"mu": self.mu, "temperature": self.temperature, "layer": self.layer}
-        return own | super().settings()
+        arguments = {"mu": self.mu, "temperature": self.temperature, "layer": self.layer}
+        return arguments | super().settings()
 
     def in_context(self, output: Tensor, target: Tensor, context: LossContext) -> Tensor:
         z, received, previous = (
@@ -130,19 +130,19 @@ class FedNTD(InContext):
     def in_context(self, output: Tensor, target: Tensor, context: LossContext) -> Tensor:
         scores, classes = self.aligned(output, target)
         received_scores, _ = self.aligned(context.received.output, target)
-        every = torch.arange(scores.shape[1], device=output.device)
-        own_class = (classes.unsqueeze(-1) == every).movedim(-1, 1)
+        class_ids = torch.arange(scores.shape[1], device=output.device)
+        is_true = (classes.unsqueeze(-1) == class_ids).movedim(-1, 1)
 
-        def log_shares(logits: Tensor) -> Tensor:
-            return F.log_softmax((logits / self.temperature).masked_fill(own_class, LEFT_OUT), 1)
+        def compute_log_probs(logits: Tensor) -> Tensor:
+            return F.log_softmax((logits / self.temperature).masked_fill(is_true, LEFT_OUT), 1)
 
-        received = log_shares(received_scores)
-        local = log_shares(scores)
-        each = (received.exp() * (received - local)).sum(1)
+        received = compute_log_probs(received_scores)
+        local = compute_log_probs(scores)
+        divergences = (received.exp() * (received - local)).sum(1)
         counted = self.weight_of(classes)
         if counted is not None:
-            each = torch.where(counted, each, 0.0)
-        term = self.temperature**2 * self.mean(each, classes)
+            divergences = torch.where(counted, divergences, 0.0)
+        term = self.temperature**2 * self.mean(divergences, classes)
         return super().forward(output, target) + self.beta * term
 
 
@@ -238,14 +238,14 @@ class FedLC(Calibrated):
         self.logit_adjustment = logit_adjustment
 
     def settings(self) -> dict[str, Any]:
-        own = {"tau": self.tau, "logit_adjustment": self.logit_adjustment}
-        return own | super().settings()
+        arguments = {"tau": self.tau, "logit_adjustment": self.logit_adjustment}
+        return arguments | super().settings()
 
     def calibrated(self, logits: Tensor, counts: Tensor) -> Tensor:
-        known = counts.clamp(min=ABSENT)
+        clamped = counts.clamp(min=ABSENT)
         if self.logit_adjustment:
-            return logits + self.tau * (known / counts.sum()).log()
-        return logits - self.tau * known.pow(-0.25)
+            return logits + self.tau * (clamped / counts.sum()).log()
+        return logits - self.tau * clamped.pow(-0.25)
 
 
 class FedRS(Calibrated):

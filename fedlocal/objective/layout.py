@@ -58,9 +58,9 @@ class ModelTensors:
         # A tensor's name, the dictionary that holds it, and its key there.
         self._places: list[tuple[str, dict[str, Any], str]] = []
         for module in model.modules():
-            for held in tensor_dicts(module):
-                found = [(names[id(t)], held, key) for key, t in held.items() if t is not None]
-                self._places += found
+            for store in tensor_dicts(module):
+                places = [(names[id(t)], store, key) for key, t in store.items() if t is not None]
+                self._places += places
 
     @contextmanager
     def restore_after(self) -> Iterator[None]:
@@ -73,23 +73,23 @@ class ModelTensors:
 
     def held(self) -> list[Tensor]:
         """Return the model's current tensors, for `restore`."""
-        return [held[key] for _, held, key in self._places]
+        return [store[key] for _, store, key in self._places]
 
     def restore(self, before: list[Tensor]) -> None:
         """Restore a snapshot; a buffer that `forward` has resized keeps its new size."""
-        for (_, held, key), tensor in zip(self._places, before, strict=True):
-            if (now := held.get(key)) is None or now is tensor or not is_resized(tensor, now):
-                held[key] = tensor
+        for (_, store, key), tensor in zip(self._places, before, strict=True):
+            if (new := store.get(key)) is None or new is tensor or not is_resized(tensor, new):
+                store[key] = tensor
 
     def put(self, named: Mapping[str, Tensor]) -> None:
         """Replace the model's parameters and buffers of these names with the given tensors."""
-        for name, held, key in self._places:
+        for name, store, key in self._places:
             if name in named:
-                held[key] = named[name]
+                store[key] = named[name]
 
     def now(self) -> dict[str, Tensor]:
         """Return the model's current tensors by name; `forward` may have reassigned buffers."""
-        return {name: held[key] for name, held, key in self._places}
+        return {name: store[key] for name, store, key in self._places}
 
 
 def is_resized(before: Tensor, after: Tensor) -> bool:
@@ -154,23 +154,23 @@ def match_names(
         ValueError: A pattern is not a string, or matches nothing.
     """
     names = list(names)
-    found = set()
+    matched = set()
     if not isinstance(patterns, Sequence) or not all(isinstance(each, str) for each in patterns):
-        given = patterns if isinstance(patterns, Iterable) else ["head"]
+        examples = patterns if isinstance(patterns, Iterable) else ["head"]
         raise ValueError(
             f"{key} must be a list of patterns, each a string, got {patterns!r}; for example"
-            f" {key}={[str(each) for each in given]}"
+            f" {key}={[str(each) for each in examples]}"
         )
     for pattern in patterns:
-        fitting = match_pattern(pattern, names)
-        if not fitting and model is not None and pattern in WORDS:
-            fitting = {*WORDS[pattern](model)}
-        if not fitting and pattern in WORDS and model is not None:
+        matches = match_pattern(pattern, names)
+        if not matches and model is not None and pattern in WORDS:
+            matches = {*WORDS[pattern](model)}
+        if not matches and pattern in WORDS and model is not None:
             raise ValueError(f"{key}={pattern}: the model has no such layer")
-        if not fitting:
-            near = get_close_matches(pattern, names, n=3, cutoff=0.3) or names[:3]
+        if not matches:
+            suggestions = get_close_matches(pattern, names, n=3, cutoff=0.3) or names[:3]
             raise ValueError(
-                f"{key}: no parameter matches {pattern!r}; there are {', '.join(near)}, ..."
+                f"{key}: no parameter matches {pattern!r}; there are {', '.join(suggestions)}, ..."
             )
-        found |= fitting
-    return [name for name in names if name in found]
+        matched |= matches
+    return [name for name in names if name in matched]

@@ -85,18 +85,18 @@ class ForwardPass(NamedTuple):
         if layer not in self.layers:
             close = did_you_mean(layer, self.layers)
             raise ValueError(f"no layer is named {layer!r}{close}; there are {_names(self.layers)}")
-        found = self.layers[layer]
-        if not isinstance(found.output, Tensor):
-            kind = type(found.output).__name__
+        call = self.layers[layer]
+        if not isinstance(call.output, Tensor):
+            kind = type(call.output).__name__
             raise ValueError(
                 f"the layer {layer} returns a {kind} and not a tensor; name another layer"
             )
-        if count_writes(found.output) != found.version:
+        if count_writes(call.output) != call.version:
             raise ValueError(
                 f"the output of the layer {layer} is overwritten by a later layer; build the later"
                 " layer without inplace=True, or name the later layer instead"
             )
-        return self._like_output(found.output)
+        return self._like_output(call.output)
 
     def _like_output(self, features: Tensor) -> Tensor:
         """Return features in the dtype of the output, which autocast lowers inside the model."""
@@ -233,20 +233,20 @@ def layers_of(model: nn.Module, observed: bool = True) -> Iterator[dict[str, Lay
     """
     layers: dict[str, Layer] = {}
 
-    def collect(name: str, module: nn.Module, args: Any, named: Any, output: Any) -> None:
+    def collect(name: str, module: nn.Module, args: Any, kwargs: Any, output: Any) -> None:
         inside = (one for other, one in layers.items() if other.startswith(f"{name}."))
-        weights = any(True for _ in module.parameters(recurse=False)) or is_parametrized(module)
-        is_last = weights and not any(one.is_last for one in inside)
+        has_weights = any(True for _ in module.parameters(recurse=False)) or is_parametrized(module)
+        is_last = has_weights and not any(one.is_last for one in inside)
         layers.pop(name, None)
-        first = next(iter((*args, *named.values())), None)
+        first = next(iter((*args, *kwargs.values())), None)
         version = count_writes(output) if isinstance(output, Tensor) else 0
         layers[name] = Layer(first, output, is_last, version)
 
-    every = [*model.named_modules()] if observed else []
-    parts = [(name, one) for name, one in every[1:] if "parametrizations" not in name.split(".")]
+    modules = [*model.named_modules()] if observed else []
+    parts = [(name, one) for name, one in modules[1:] if "parametrizations" not in name.split(".")]
     hooks = [
         module.register_forward_hook(partial(collect, name), with_kwargs=True)
-        for name, module in parts or every[:1]
+        for name, module in parts or modules[:1]
     ]
     try:
         yield layers
@@ -273,24 +273,24 @@ def loss_in_trials(
     """
 
     def in_context(output: Tensor, target: Tensor) -> Tensor:
-        done = ForwardPass(output, layers)
+        result = ForwardPass(output, layers)
         if getattr(loss, "trains_features", False) and torch.is_grad_enabled():
-            _check_features_trainable(done, loss)
-        still = {
+            _check_features_trainable(result, loss)
+        detached = {
             name: one._replace(
                 input=_detach_if_tensor(one.input), output=_detach_if_tensor(one.output)
             )
             for name, one in layers.items()
         }
-        other = OtherModel(parameters, lambda: ForwardPass(output.detach(), still))
-        return loss(output, target, LossContext(done, parameters, target, known, lambda _: other))
+        other = OtherModel(parameters, lambda: ForwardPass(output.detach(), detached))
+        return loss(output, target, LossContext(result, parameters, target, known, lambda _: other))
 
     return in_context
 
 
-def _check_features_trainable(done: ForwardPass, loss: Any) -> None:
+def _check_features_trainable(forward_pass: ForwardPass, loss: Any) -> None:
     """Raise ValueError if the features that a loss trains depend on no trained parameter."""
-    if not done.features(loss.layer).requires_grad:
+    if not forward_pass.features(loss.layer).requires_grad:
         raise ValueError(
             f"loss {type(loss).__name__} trains the model's features, but these depend on no"
             " trained parameter: the features of a one-layer model are its inputs; use a deeper"

@@ -61,8 +61,8 @@ class Evaluated(NamedTuple):
         Raises:
             ValueError: The targets are not classes.
         """
-        predicted, right = select_counted_classes(self.outputs, self.targets, self._rule())
-        return right.cpu().numpy(), predicted.cpu().numpy()
+        predicted, true = select_counted_classes(self.outputs, self.targets, self._rule())
+        return true.cpu().numpy(), predicted.cpu().numpy()
 
     def scores(self) -> tuple[Tensor, Tensor]:
         """Return the scores of every element, [m, C] or [m], and its true class, [m].
@@ -81,9 +81,9 @@ class Evaluated(NamedTuple):
         if rule.axis is not None or self.targets.ndim != 2 or self.targets.shape[1] < 2:
             return None
         predicted = predict_classes(self.outputs, self.targets, rule)
-        given = self.targets, predicted, to_float64(self.outputs)
-        right, predicted, scores = (t.cpu().numpy() for t in given)
-        return right, predicted, scores
+        tensors = self.targets, predicted, to_float64(self.outputs)
+        true, predicted, scores = (t.cpu().numpy() for t in tensors)
+        return true, predicted, scores
 
     def each_label(self) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]] | None:
         """Return (true labels, predicted labels, scores) for each label of multi-label data.
@@ -95,9 +95,10 @@ class Evaluated(NamedTuple):
         true = read_labels(self.outputs, self.targets, self._rule())
         counted = is_counted(true, self._rule()).cpu().numpy()
         tables = (true.cpu().numpy(), *labels[1:], counted)
-        each = zip(*(table.T for table in tables), strict=True)
+        columns = zip(*(table.T for table in tables), strict=True)
         return [
-            (right[kept], predicted[kept], scores[kept]) for right, predicted, scores, kept in each
+            (actual[mask], predicted[mask], scores[mask])
+            for actual, predicted, scores, mask in columns
         ]
 
     def numbers(self) -> tuple[Tensor, Tensor]:
@@ -161,12 +162,12 @@ class TopK(Metric):
         check_integer("k", self.k, 1)
 
     def of(self, evaluated: Evaluated) -> float:
-        scores, right = evaluated.scores()
+        scores, true = evaluated.scores()
         check_top_k(self.k, 2 if scores.ndim == 1 else scores.shape[1])
         if scores.ndim == 1:
-            right, predicted = evaluated.classes()
-            return float(np.mean(right == predicted))
-        return float(to_float64(is_in_top_k(scores, right, self.k)).mean())
+            true, predicted = evaluated.classes()
+            return float(np.mean(true == predicted))
+        return float(to_float64(is_in_top_k(scores, true, self.k)).mean())
 
 
 @dataclass(frozen=True)
@@ -183,10 +184,10 @@ class MacroF1(Metric):
 
     def of(self, evaluated: Evaluated) -> float:
         if (labels := evaluated.each_label()) is not None:
-            pairs = [(right == 1, found == 1) for right, found, _ in labels]
+            pairs = [(true == 1, predicted == 1) for true, predicted, _ in labels]
         else:
-            right, found = evaluated.classes()
-            pairs = [(right == c, found == c) for c in np.union1d(right, found)]
+            true, predicted = evaluated.classes()
+            pairs = [(true == c, predicted == c) for c in np.union1d(true, predicted)]
         scores = [_compute_f1(*pair) if np.any(pair) else self.absent for pair in pairs]
         scores = [score for score in scores if score is not None]
         if not scores:
@@ -223,31 +224,31 @@ class AUROC(Metric):
         from sklearn.metrics import roc_auc_score
 
         if (labels := evaluated.each_label()) is not None:
-            constant = [i for i, (right, *_) in enumerate(labels) if len(np.unique(right)) < 2]
+            constant = [i for i, (true, *_) in enumerate(labels) if len(np.unique(true)) < 2]
             if constant:
                 raise Undefined(
                     f"it needs both values of every label, but label {constant[0]} has only one"
                     " value"
                 )
-            ranked = [(right, scores.clip(-LARGEST, LARGEST)) for right, _, scores in labels]
+            ranked = [(true, scores.clip(-LARGEST, LARGEST)) for true, _, scores in labels]
             return float(np.mean([roc_auc_score(*pair) for pair in ranked]))
-        scores, right = evaluated.scores()
+        scores, true = evaluated.scores()
         classes = 2 if scores.ndim == 1 else scores.shape[1]
-        absent = sorted({*range(classes)} - {*right.unique().tolist()})
+        absent = sorted({*range(classes)} - {*true.unique().tolist()})
         if absent:
             raise Undefined(f"it needs examples of every class, but class {absent[0]} has none")
         if scores.ndim == 2 and evaluated._rule().threshold:
             if classes > 2:
                 # Sigmoids of one class against the rest need not sum to 1.
-                one_hot = right.cpu().numpy()[:, None] == np.arange(classes)
+                one_hot = true.cpu().numpy()[:, None] == np.arange(classes)
                 return float(roc_auc_score(one_hot, to_float64(scores).cpu().numpy()))
             scores = convert_to_logits(to_float64(scores))
         if classes == 2:
             ranked = scores if scores.ndim == 1 else scores[:, 1] - scores[:, 0]
             ranked = to_float64(ranked).clamp(-LARGEST, LARGEST)
-            return float(roc_auc_score(right.cpu().numpy(), ranked.cpu().numpy()))
-        shares = torch.softmax(to_float64(scores), 1).cpu().numpy()
-        return float(roc_auc_score(right.cpu().numpy(), shares, multi_class="ovr"))
+            return float(roc_auc_score(true.cpu().numpy(), ranked.cpu().numpy()))
+        probabilities = torch.softmax(to_float64(scores), 1).cpu().numpy()
+        return float(roc_auc_score(true.cpu().numpy(), probabilities, multi_class="ovr"))
 
 
 @dataclass(frozen=True)
@@ -299,8 +300,8 @@ class R2(Metric):
         mean = targets.where(counted, 0).sum(0) / counted.sum(0)
         errors = (targets - outputs).where(counted, 0).square().sum(0)
         spread = (targets - mean).where(counted, 0).square().sum(0)
-        shares = torch.where(varies, 1 - errors / spread, (errors == 0).double())
-        return float(shares[counted.any(0) if self.constant else varies].mean())
+        scores = torch.where(varies, 1 - errors / spread, (errors == 0).double())
+        return float(scores[counted.any(0) if self.constant else varies].mean())
 
 
 def _compute_errors(evaluated: Evaluated) -> Tensor:
@@ -323,15 +324,15 @@ def check_top_k(k: int, classes: int) -> None:
         )
 
 
-def is_in_top_k(scores: Tensor, right: Tensor, k: int) -> Tensor:
+def is_in_top_k(scores: Tensor, labels: Tensor, k: int) -> Tensor:
     """Return whether the true class [m] has one of the k largest scores [m, C], [m]."""
-    return (scores.topk(k, dim=1).indices == right.unsqueeze(1)).any(1)
+    return (scores.topk(k, dim=1).indices == labels.unsqueeze(1)).any(1)
 
 
-def _compute_f1(right: np.ndarray, predicted: np.ndarray) -> float:
+def _compute_f1(true: np.ndarray, predicted: np.ndarray) -> float:
     """Compute one class's F1 score from its true and predicted masks, not both empty."""
-    return 2 * int((right & predicted).sum()) / (int(right.sum()) + int(predicted.sum()))
+    return 2 * int((true & predicted).sum()) / (int(true.sum()) + int(predicted.sum()))
 
 
-def _compute_balanced_accuracy(right: np.ndarray, predicted: np.ndarray) -> float:
-    return float(np.mean([np.mean(predicted[right == c] == c) for c in np.unique(right)]))
+def _compute_balanced_accuracy(true: np.ndarray, predicted: np.ndarray) -> float:
+    return float(np.mean([np.mean(predicted[true == c] == c) for c in np.unique(true)]))

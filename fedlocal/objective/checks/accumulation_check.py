@@ -28,17 +28,19 @@ from fedlocal.objective.steps.target_weights import target_weights
 from fedlocal.vectors.trees import is_present, leaves
 
 
-def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> None:
+def check_accumulation(
+    objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
+) -> None:
     """Raise ValueError if micro-batches change the gradient; warn if random numbers differ.
 
     Args:
         objective: Model, loss and examples.
         x: The initial shared parameters, [P].
-        own: The initial personal parameters and buffers.
+        local_parts: The initial personal parameters and buffers.
         rows: Indices of the examples on which the gradients are compared, [B].
     """
     parts = objective.accumulate
-    if reason := why_not_accumulated(objective, x, own, rows):
+    if reason := why_not_accumulated(objective, x, local_parts, rows):
         raise make_accumulation_error(parts, reason)
     if objective.task is not None:
         source = Source(objective.x, objective.y, objective.scale)
@@ -48,9 +50,11 @@ def check_accumulation(objective: Objective, x: Tensor, own: LocalParts, rows: T
         warn_of_different_draws(parts, is_checked=not objective.random.in_eval)
 
 
-def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> str:
+def why_not_accumulated(
+    objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor
+) -> str:
     """Return why micro-batches would change the gradient on `rows`; "" if they would not."""
-    if is_present(own.buffers):
+    if is_present(local_parts.buffers):
         return (
             f"each micro-batch would change {objective.layout.buffers.names[0]}; use GroupNorm in"
             " place of BatchNorm, or buffers=frozen"
@@ -64,7 +68,7 @@ def why_not_accumulated(objective: Objective, x: Tensor, own: LocalParts, rows: 
         return ""
     if not objective.rowwise:
         return f"an output depends on the other examples, as with BatchNorm{remedy}"
-    if not _parts_agree(objective, x, own, rows):
+    if not _parts_agree(objective, x, local_parts, rows):
         return NO_MEAN + remedy
     return ""
 
@@ -83,16 +87,20 @@ def _smooths_zero_weight_targets(objective: Objective) -> bool:
 
 @comparable()
 @torch.no_grad()
-def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor) -> bool:
+def _parts_agree(objective: Objective, x: Tensor, local_parts: LocalParts, rows: Tensor) -> bool:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     model = copy_modules(objective.evaluated) if objective.random.in_train else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
-    at = x + PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
-    whole, in_parts = (
-        leaves(tuple(replace(exact, accumulate=parts).gradient(at, own, Batch(rows))))
+    perturbed = x + PERTURBATION * torch.randn(
+        x.shape, generator=torch.Generator().manual_seed(KEY)
+    ).to(x)
+    whole, accumulated = (
+        leaves(
+            tuple(replace(exact, accumulate=parts).gradient(perturbed, local_parts, Batch(rows)))
+        )
         for parts in (1, 2)
     )
-    if all(map(are_close, in_parts, whole)):
+    if all(map(are_close, accumulated, whole)):
         return True
     calls = list[tuple[Tensor, Tensor]]()
 
@@ -101,7 +109,9 @@ def _parts_agree(objective: Objective, x: Tensor, own: LocalParts, rows: Tensor)
         return objective.loss(output, targets)
 
     recording = replace(exact, loss=record_call, accumulate=1)
-    is_near = differ_by_rounding(in_parts, whole, lambda: recording.gradient(at, own, Batch(rows)))
+    is_near = differ_by_rounding(
+        accumulated, whole, lambda: recording.gradient(perturbed, local_parts, Batch(rows))
+    )
     # The tolerance of a low-precision model may hide a loss term that is not a mean.
     return is_near and all(_is_mean(objective.loss, *call) for call in calls)
 

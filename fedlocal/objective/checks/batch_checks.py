@@ -48,7 +48,7 @@ def inspect_training(
     loss: Loss,
     clients: Clients,
     batch_size: BatchSize,
-    pool: Callable[[IntArray], tuple[Tensor, Tensor]],
+    read_examples: Callable[[IntArray], tuple[Tensor, Tensor]],
     buffers: Buffers,
     task: Task | None,
     sizes: TrialSizes,
@@ -60,7 +60,7 @@ def inspect_training(
         loss: (output, targets) -> scalar.
         clients: The clients, whose largest and smallest batches are tried.
         batch_size: The batch size of local steps.
-        pool: Maps example indices to the model's inputs and the targets.
+        read_examples: Maps example indices to the model's inputs and the targets.
         buffers: The treatment of buffers that `forward` changes.
         task: Calls the model on a batch; None passes it the inputs.
         sizes: Numbers of examples in the trials.
@@ -69,18 +69,18 @@ def inspect_training(
         The model's traits, the state that it writes to, and the names of the modules that stay in
         eval mode because of `buffers="frozen"`.
     """
-    here = clients.present
-    widths = clients.widths(batch_size)[here]
-    if len(here):
-        rows = select_first_examples(clients, here[widths.argmax()], NUM_TRIAL_EXAMPLES)
+    present = clients.present
+    batch_sizes = clients.widths(batch_size)[present]
+    if len(present):
+        rows = select_first_examples(clients, present[batch_sizes.argmax()], NUM_TRIAL_EXAMPLES)
     else:
         rows = np.zeros(NUM_TRIAL_EXAMPLES, int)
-    tried = pool(rows[: sizes.covered])
-    dry_run = DryRun(model, loss, *(tried if len(here) else draw_stand_ins(*tried)), task)
-    still = ()
+    examples = read_examples(rows[: sizes.covered])
+    dry_run = DryRun(model, loss, *(examples if len(present) else draw_stand_ins(*examples)), task)
+    eval_modules = ()
 
     def try_model() -> tuple[Traits, Writes]:
-        statistics = list_running_statistics(set_train_mode(model, still))
+        statistics = list_running_statistics(set_train_mode(model, eval_modules))
         return run_check(
             "of the model's state and random numbers; clients train eagerly, one at a time",
             partial(_find_traits_and_writes, dry_run),
@@ -91,24 +91,26 @@ def inspect_training(
 
     traits, writes = try_model()
     if buffers == "frozen" and traits.changed:
-        still = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
+        eval_modules = tuple(dict.fromkeys(name.rpartition(".")[0] for name in traits.changed))
         traits, writes = try_model()
         if task is not None and traits.changed:
             raise ValueError(
                 f"buffers=frozen keeps the layer of {traits.changed[0]} in eval mode, but forward"
                 " still changes that buffer; let forward call model.train() only in evaluations"
             )
-    if len(here) and widths.min() < len(rows):
-        smallest = here[widths.argmin()]
-        rows = select_first_examples(clients, smallest, widths.min())
-        small = DryRun(set_train_mode(model, still), loss, *pool(rows[: sizes.gradient]), task)
+    if len(present) and batch_sizes.min() < len(rows):
+        smallest = present[batch_sizes.argmin()]
+        rows = select_first_examples(clients, smallest, batch_sizes.min())
+        small = DryRun(
+            set_train_mode(model, eval_modules), loss, *read_examples(rows[: sizes.gradient]), task
+        )
         run_check(
             "of the smallest batch",
             lambda size: _check_smallest_batch(small.select(slice(size)), smallest),
             len(small.inputs),
             sizes.least,
         )
-    return traits, writes, still
+    return traits, writes, eval_modules
 
 
 def list_running_statistics(model: nn.Module) -> tuple[str, ...]:
@@ -129,23 +131,23 @@ def _find_traits_and_writes(dry_run: DryRun, size: int) -> tuple[Traits, Writes]
 
 def _find_traits(dry_run: DryRun, size: int) -> Traits:
     """Return the traits that a model shows on any of the batches of this size."""
-    found = list[Traits]()
+    batch_traits = list[Traits]()
     for one in dry_run.split(size):
         # A loss of pairs may be constant on a small batch, so only all examples can refuse it.
         with suppress(DetachedLoss):
-            found.append(_inspect_batch(one))
-    if not found:
+            batch_traits.append(_inspect_batch(one))
+    if not batch_traits:
         try:
             return _inspect_batch(dry_run)
         except DetachedLoss as error:
             raise ValueError(str(error)) from None
     return Traits(
-        changed=tuple(dict.fromkeys(name for one in found for name in one.changed)),
+        changed=tuple(dict.fromkeys(name for one in batch_traits for name in one.changed)),
         random=Randomness(
-            in_train=any(one.random.in_train for one in found),
-            in_eval=any(one.random.in_eval for one in found),
+            in_train=any(one.random.in_train for one in batch_traits),
+            in_eval=any(one.random.in_eval for one in batch_traits),
         ),
-        unkeyed=next((one.unkeyed for one in found if one.unkeyed), ""),
+        unkeyed=next((one.unkeyed for one in batch_traits if one.unkeyed), ""),
     )
 
 
@@ -181,7 +183,7 @@ def check_real_buffers(changed: tuple[str, ...], model: nn.Module) -> None:
 
 
 def inspect_context_loss(
-    objective: Objective, x: Tensor, own: LocalParts, dry_run: DryRun, sizes: TrialSizes
+    objective: Objective, x: Tensor, local_parts: LocalParts, dry_run: DryRun, sizes: TrialSizes
 ) -> Objective:
     """Try the loss with a `LossContext`; return the objective with its randomness updated.
 
@@ -189,10 +191,10 @@ def inspect_context_loss(
         ValueError: The loss fails, or is not reproducible.
     """
     assert objective.in_context is not None
-    known = objective.known_in_trials(x, x, own)
+    client_context = objective.known_in_trials(x, x, local_parts)
     with layers_of(objective.model) as layers:
-        parameters = objective.layout.trained(x, own.personal)
-        loss = loss_in_trials(objective.in_context, known, layers, parameters)
+        parameters = objective.layout.trained(x, local_parts.personal)
+        loss = loss_in_trials(objective.in_context, client_context, layers, parameters)
         traits = run_check(
             "of the loss with its context; clients train eagerly, one at a time",
             partial(_find_traits, replace(dry_run, loss=loss)),

@@ -186,8 +186,8 @@ class DryRun:
             cause = error.__cause__
             if isinstance(cause, UserWarning) and str(cause).startswith(BROADCAST):
                 raise ValueError(_describe_shape_mismatch(output, targets)) from error
-            ours = isinstance(self.loss, Criterion) or self.loss is squared_error
-            if isinstance(cause, ValueError) and ours:
+            is_builtin = isinstance(self.loss, Criterion) or self.loss is squared_error
+            if isinstance(cause, ValueError) and is_builtin:
                 # The loss's own message is complete.
                 raise cause from cause.__cause__
             raise
@@ -197,9 +197,9 @@ class DryRun:
                 " value.abs()"
             )
         if not isinstance(value, Tensor) or value.dim() or not value.is_floating_point():
-            found = list(value.shape) if isinstance(value, Tensor) else type(value).__name__
+            returned = list(value.shape) if isinstance(value, Tensor) else type(value).__name__
             raise ValueError(
-                f"the loss must return one number as a tensor without dimensions, got {found}"
+                f"the loss must return one number as a tensor without dimensions, got {returned}"
                 f" for {shapes}; take the mean over the batch"
             )
         return value
@@ -215,10 +215,10 @@ def check_loss_broadcasting(loss: Callable[..., Tensor], output: Tensor, targets
     count = torch.arange(output.numel(), dtype=output.dtype, device=output.device)
     outputs = (0.1 * count).reshape(output.shape)
     values = count.square().reshape(targets.shape)
-    tried = values, values.flip(0), torch.zeros_like(values)
-    together, shuffled, zeroed = (call_widened(loss, outputs, one) for one in tried)
-    reads_targets = not torch.equal(together, zeroed)
-    if len(output) > 1 and reads_targets and torch.allclose(together, shuffled, rtol=1e-5, atol=0):
+    variants = values, values.flip(0), torch.zeros_like(values)
+    ordered, shuffled, zeroed = (call_widened(loss, outputs, one) for one in variants)
+    reads_targets = not torch.equal(ordered, zeroed)
+    if len(output) > 1 and reads_targets and torch.allclose(ordered, shuffled, rtol=1e-5, atol=0):
         raise ValueError(_describe_shape_mismatch(output, targets))
 
 

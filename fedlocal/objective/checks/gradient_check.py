@@ -44,41 +44,41 @@ def check_gradient(objective: Objective, x: Tensor, other_parts: LocalParts, row
     """
     objective = replace(objective, precision="full", l2=0.0)
     key = torch.tensor(KEY, device=x.device) if objective.random.in_train else ()
-    for move in PERTURBATIONS:
+    for noise_std in PERTURBATIONS:
         generator = torch.Generator().manual_seed(KEY)
-        at = draw_noise(x, generator).mul_(move).add_(x)
+        perturbed = draw_noise(x, generator).mul_(noise_std).add_(x)
         personal = other_parts.personal
         if is_present(personal):
-            personal = personal + move * draw_noise(personal, generator)
+            personal = personal + noise_std * draw_noise(personal, generator)
         parts = LocalParts(personal, other_parts.buffers)
         with _explain_in_place_error():
-            ours = objective.gradient(at, parts, Batch(rows, key=key))
-        if is_present(parts.buffers) and ours.buffers.shape != parts.buffers.shape:
+            gradient = objective.gradient(perturbed, parts, Batch(rows, key=key))
+        if is_present(parts.buffers) and gradient.buffers.shape != parts.buffers.shape:
             raise ValueError(
                 "forward changes the size of one of the buffers"
                 f" {', '.join(objective.layout.buffers.names)}; register it with its final shape"
             )
-        model = _copy_with_values(objective, at, parts)
+        model = _copy_with_values(objective, perturbed, parts)
         # Free memory early: a site's memory use peaks in this check.
-        del at
-        theirs = _compute_reference_gradients(objective, model, rows, key)
+        del perturbed
+        expected = _compute_reference_gradients(objective, model, rows, key)
         del model
-        found = objective.layout.shared.named(ours.shared)
+        actual = objective.layout.shared.named(gradient.shared)
         if is_present(personal):
-            found |= objective.layout.personal.named(ours.personal)
-        grads = *theirs.values(), *found.values()
+            actual |= objective.layout.personal.named(gradient.personal)
+        grads = *expected.values(), *actual.values()
         # A finite sum proves that all entries are finite, without a temporary copy.
         doubtful = (grad for grad in grads if not grad.sum().isfinite())
         if all(block.isfinite().all() for grad in doubtful for block in split_into_blocks(grad)):
             break
     else:
         return
-    theirs = {name: grad for name, grad in theirs.items() if grad.numel()}
-    scale = max((float(grad.abs().max()) for grad in theirs.values()), default=0.0)
-    errors = {name: float((found[name] - grad).abs_().max()) for name, grad in theirs.items()}
+    expected = {name: grad for name, grad in expected.items() if grad.numel()}
+    scale = max((float(grad.abs().max()) for grad in expected.values()), default=0.0)
+    errors = {name: float((actual[name] - grad).abs_().max()) for name, grad in expected.items()}
     epsilon = torch.finfo(x.dtype).eps
     if max(errors.values(), default=0.0) > epsilon**0.5 * scale:
-        del ours, theirs, found, grads
+        del gradient, expected, actual, grads
         epsilon = max(epsilon, _find_epsilon(objective, x, other_parts, Batch(rows, key=key)))
     for name, error in errors.items():
         if error > epsilon**0.5 * scale:

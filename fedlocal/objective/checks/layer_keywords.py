@@ -63,8 +63,8 @@ def _check_keyword(
     # A frozen parameter is not exchanged, whether it is personal or not.
     trained = {n for n, p in model.named_parameters() if p.requires_grad or key == "frozen"}
     described = _find_norm_parameters(model) if word == "norm_layers" else find_heads()
-    belongs = word != "first_layers"
-    wrong = [name for name in described if name in trained and (name in selected) != belongs]
+    should_select = word != "first_layers"
+    wrong = [name for name in described if name in trained and (name in selected) != should_select]
     if not wrong:
         return
     layers = _format_layer_names(wrong)
@@ -93,9 +93,9 @@ def _find_head_parameters(dry_run: DryRun) -> list[str]:
     for layer in model.modules():
         if is_parametrized(layer) or [*layer.parameters(recurse=False)]:
             layer.register_forward_pre_hook(_detach_inputs, with_kwargs=True)
-    cut = replace(dry_run, model=model)
+    detached_run = replace(dry_run, model=model)
     try:
-        gradients = cut.gradients(cut.trial().loss)
+        gradients = detached_run.gradients(detached_run.trial().loss)
     except ValueError as error:
         raise_if_out_of_memory(error)
         # The model needs the graph of its inputs, for example to differentiate by them.

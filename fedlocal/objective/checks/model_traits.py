@@ -81,14 +81,14 @@ def inspect(
         ValueError: The model or the loss fails, or is not reproducible; the message says why.
     """
     dry_run = DryRun(model, loss, inputs, targets, task)
-    outcome, moved = _try_detect_traits(dry_run)
+    outcome, used_rng = _try_detect_traits(dry_run)
     for _ in range(ATTEMPTS - 1):
-        if moved:
-            outcome, moved = _try_detect_traits(dry_run)
+        if used_rng:
+            outcome, used_rng = _try_detect_traits(dry_run)
     failure = outcome if isinstance(outcome, ValueError) else None
-    if moved:
+    if used_rng:
         raise ValueError(
-            f"the model or the loss draws from {moved}, which a run cannot reproduce for each"
+            f"the model or the loss draws from {used_rng}, which a run cannot reproduce for each"
             " client and step; use torch.rand, torch.randint or torch.bernoulli"
         ) from failure
     if isinstance(outcome, ValueError):
@@ -112,41 +112,45 @@ def _detect_traits(dry_run: DryRun) -> Traits:
     model = dry_run.model
     loss = dry_run.loss
     inputs = dry_run.inputs
-    trained = replace(dry_run, model=deep_copy(model))
-    before = _clone_tensors(trained.model)
-    checksums = compute_checksums(trained.model)
-    first = trained.trial()
-    check_frozen_unchanged(trained.model, checksums)
-    _check_parameters_unchanged(trained.model, before)
-    if not first.loss.requires_grad:
+    train_run = replace(dry_run, model=deep_copy(model))
+    before = _clone_tensors(train_run.model)
+    checksums = compute_checksums(train_run.model)
+    train_result = train_run.trial()
+    check_frozen_unchanged(train_run.model, checksums)
+    _check_parameters_unchanged(train_run.model, before)
+    if not train_result.loss.requires_grad:
         raise DetachedLoss(
             "the loss does not depend on the model's trained parameters: its output is"
             " detached, rounded, or made by argmax; nothing would be trained"
         )
-    _check_graph_leaves(trained, first.loss)
+    _check_graph_leaves(train_run, train_result.loss)
     with (
         seed_generators(torch.tensor(KEY, device=inputs.device)),
-        DrawingOperations(inputs.device) as later,
+        DrawingOperations(inputs.device) as backward_log,
     ):
-        _check_dense_gradients(trained.gradients(first.loss))
+        _check_dense_gradients(train_run.gradients(train_result.loss))
     if dry_run.task is None:
-        check_loss_broadcasting(loss, first.output.detach(), dry_run.targets)
-    changed = _find_changed_buffers(trained.model, before)
-    _check_repeatable(trained, before)
+        check_loss_broadcasting(loss, train_result.output.detach(), dry_run.targets)
+    changed = _find_changed_buffers(train_run.model, before)
+    _check_repeatable(train_run, before)
     del before  # as large as the model
     if dry_run.task is not None:
         # Other batches may take other branches, and eager steps can draw as a plain loop does.
         return Traits(changed, Randomness(in_train=True, in_eval=True), unkeyed="forward")
-    second = _try_evaluation(replace(dry_run, model=deep_copy(model).eval()))
+    eval_result = _try_evaluation(replace(dry_run, model=deep_copy(model).eval()))
     with (
         torch.no_grad(),
         explain_failure("the loss fails in evaluations, which run without gradients"),
     ):
-        call_widened(loss, second.output.detach().clone(), dry_run.targets.clone())
-    others = [each.__name__ for each in (*first.drawn, *second.drawn) if not is_keyed(each)]
-    others += ["the backward pass"] if later.found else []
-    random = Randomness(in_train=bool(first.drawn) or later.found, in_eval=bool(second.drawn))
-    return Traits(changed, random, unkeyed=next(iter(others), ""))
+        call_widened(loss, eval_result.output.detach().clone(), dry_run.targets.clone())
+    unkeyed = [
+        each.__name__ for each in (*train_result.drawn, *eval_result.drawn) if not is_keyed(each)
+    ]
+    unkeyed += ["the backward pass"] if backward_log.found else []
+    random = Randomness(
+        in_train=bool(train_result.drawn) or backward_log.found, in_eval=bool(eval_result.drawn)
+    )
+    return Traits(changed, random, unkeyed=next(iter(unkeyed), ""))
 
 
 def _try_evaluation(dry_run: DryRun) -> Trial:
@@ -203,17 +207,17 @@ def _check_graph_leaves(dry_run: DryRun, loss: Tensor) -> None:
 
     Tensors that `forward` creates are allowed; a second call identifies them by creating new ones.
     """
-    ours = {id(p) for p in dry_run.model.parameters()}
-    strangers = [leaf for leaf in _find_graph_leaves(loss) if id(leaf) not in ours]
-    if not strangers:
+    parameter_ids = {id(p) for p in dry_run.model.parameters()}
+    foreign_leaves = [leaf for leaf in _find_graph_leaves(loss) if id(leaf) not in parameter_ids]
+    if not foreign_leaves:
         return
-    again = _find_graph_leaves(
-        replace(dry_run, model=deep_copy(dry_run.model, strangers)).trial().loss
+    second_leaves = _find_graph_leaves(
+        replace(dry_run, model=deep_copy(dry_run.model, foreign_leaves)).trial().loss
     )
-    for stranger in strangers:
-        if any(leaf is stranger for leaf in again):
+    for foreign in foreign_leaves:
+        if any(leaf is foreign for leaf in second_leaves):
             raise ValueError(
-                f"the loss depends on a trainable tensor of shape {list(stranger.shape)} that is"
+                f"the loss depends on a trainable tensor of shape {list(foreign.shape)} that is"
                 " not among the parameters that clients train, and would keep its initial value:"
                 " model or loss reaches it by a function or an object that holds it (layers in a"
                 " Python list, a lambda over self, a penalty over model.parameters()). Make it a"

@@ -108,37 +108,39 @@ def padding_is_exact(
     adds_ignored = objective.dense is not None and objective.dense.ignored is not None
     if adds_ignored or not is_mean_over_examples(objective.loss, objective.y):
         return False
-    held = np.arange(len(objective.x)) if examples is None else examples
-    real = min(widths)
+    candidates = np.arange(len(objective.x)) if examples is None else examples
+    num_real = min(widths)
     width = max(widths)
-    if real == width:
+    if num_real == width:
         # No mini-batch is padded, but the chunks of a full gradient may be.
-        real = max(1, width // 2)
+        num_real = max(1, width // 2)
     # Take examples from all clients, because the examples of one client may be alike.
-    rows = held[np.linspace(0, len(held) - 1, width).astype(int)]
+    rows = candidates[np.linspace(0, len(candidates) - 1, width).astype(int)]
     batch = Batch(
         torch.from_numpy(rows).to(x.device),
-        torch.arange(width, device=x.device) < real,
+        torch.arange(width, device=x.device) < num_real,
         key=torch.tensor(KEY, device=x.device) if objective.random.in_train else (),
     )
     # A smaller batch would prove nothing about a model that reads the size of its batch.
     return run_check(
         "that batches of different sizes may be padded; they are not padded",
-        lambda _: _keeps_gradient(objective, x, own, batch, real),
+        lambda _: _keeps_gradient(objective, x, own, batch, num_real),
         fallback=False,
     )
 
 
 def _keeps_gradient(
-    objective: Objective, x: Tensor, own: LocalParts, batch: Batch, real: int
+    objective: Objective, x: Tensor, local_parts: LocalParts, batch: Batch, num_real: int
 ) -> bool:
-    """Return whether a padded batch has the gradient of its first `real` examples.
+    """Return whether a padded batch has the gradient of its first `num_real` examples.
 
     The tolerance of a coarser dtype could hide the effect of padding, which saves only time.
     """
-    moved = PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
+    noise = PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     full = replace(objective, precision="full")
-    padded = full.gradient(x + moved, own, batch)
-    plain = full.gradient(x + moved, own, batch._replace(indices=batch.indices[:real], mask=()))
+    padded = full.gradient(x + noise, local_parts, batch)
+    plain = full.gradient(
+        x + noise, local_parts, batch._replace(indices=batch.indices[:num_real], mask=())
+    )
     finite = all(bool(part.isfinite().all()) for part in leaves(tuple(plain)))
     return finite and all(map(are_close, leaves(tuple(padded)), leaves(tuple(plain))))

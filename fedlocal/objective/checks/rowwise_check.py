@@ -45,30 +45,32 @@ def is_rowwise(
         call: Runs the model on some inputs. If it is given, only a small batch and its halves run.
     """
     _perturb_parameters(model)
-    few = inputs[:SMALL_BATCH]
+    small_batch = inputs[:SMALL_BATCH]
     widths = [w for w in WIDTHS if w <= SMALL_BATCH or inputs[:w].nbytes <= MAX_BYTES]
     if call is None:
         call = model
     else:
         widths = [SMALL_BATCH]
     try:
-        halves = few.split(max(1, len(few) // 2))
-        apart = torch.cat([call(part.clone()) for part in halves])
-        fitting = max(SMALL_BATCH, MAX_OUTPUT_BYTES // max(1, apart[:1].nbytes))
-        widths = [min(width, fitting) for width in widths]
-        together = [call(inputs[:width].clone())[: len(few)] for width in widths]
+        halves = small_batch.split(max(1, len(small_batch) // 2))
+        split_outputs = torch.cat([call(part.clone()) for part in halves])
+        max_width = max(SMALL_BATCH, MAX_OUTPUT_BYTES // max(1, split_outputs[:1].nbytes))
+        widths = [min(width, max_width) for width in widths]
+        batch_outputs = [call(inputs[:width].clone())[: len(small_batch)] for width in widths]
     except (RuntimeError, ValueError, IndexError) as error:
         raise_if_out_of_memory(error)
         # A batch of another size fails, or its output has another number of dimensions.
         return False
-    expected = [apart[: len(outputs)] for outputs in together]
-    if all(map(are_close, expected, together)):
+    expected = [split_outputs[: len(outputs)] for outputs in batch_outputs]
+    if all(map(are_close, expected, batch_outputs)):
         return True
-    if len(few) < 2 or not differ_by_rounding(expected, together, lambda: call(few.clone())):
+    if len(small_batch) < 2 or not differ_by_rounding(
+        expected, batch_outputs, lambda: call(small_batch.clone())
+    ):
         return False
     # A coarse dtype's tolerance may hide a weak dependence, which batches of one size still show.
     with suppress_failure():
-        return not mixes_examples(model, inputs[: max(widths)], call, apart.device)
+        return not mixes_examples(model, inputs[: max(widths)], call, split_outputs.device)
     return False
 
 

@@ -63,7 +63,7 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
     """
     stream = source.x.stream if isinstance(source.x, CollatedInputs) else None
     has_labels = stream is None or stream.has_labels
-    found = list[Tensor]()
+    batch_targets = list[Tensor]()
     first = None
     batches = _select_batches(task, source, size)
     for rows in (one[part] for one in batches for part in cover_examples(len(one), limit)):
@@ -80,9 +80,9 @@ def sample_set(task: Task, model: nn.Module, source: Source, size: int, limit: i
         # The first output shows the axis that `squeeze()` drops in a later batch of one example.
         task = replace(task, output=first.output)
         if targets.shape[1:] == first.first.shape[1:]:
-            found.append(targets)
+            batch_targets.append(targets)
     assert first is not None
-    targets = source.y.to(found[0].dtype) if has_labels else torch.cat(found)
+    targets = source.y.to(batch_targets[0].dtype) if has_labels else torch.cat(batch_targets)
     return first._replace(targets=targets, has_labels=has_labels)
 
 
@@ -163,11 +163,11 @@ def _select_batches(task: Task, source: Source, size: int) -> list[IntArray]:
     if isinstance(x, CollatedInputs) and x.stream.refusal:
         rows += x.stream.examples.starts[:-1].tolist()
     batches = split_rows(x, np.arange(len(x)), size)
-    found = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
+    batch_numbers = np.searchsorted([batch[0] for batch in batches], rows, side="right") - 1
     if size > 1 and len(batches[-1]) == 1 and not has_own_batches(x):
         # A model that normalizes over its batch refuses one example, and never gets it in the run.
         batches[-1] = np.arange(len(x))[-2:]
-    return [batches[index] for index in np.unique(found)]
+    return [batches[index] for index in np.unique(batch_numbers)]
 
 
 def _find_tokens(batch: Any) -> Any:

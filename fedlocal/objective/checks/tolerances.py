@@ -97,15 +97,15 @@ def are_close(a: Tensor, b: Tensor, epsilon: float = 0.0) -> bool:
     scale = float(b.abs().max()) if b.numel() else 0.0
     if not isfinite(scale):
         return True
-    whole = not (b.is_floating_point() or b.is_complex())
-    allowed = 0.0 if whole else max(torch.finfo(b.dtype).eps, epsilon) ** 0.5 * scale
+    is_integer = not (b.is_floating_point() or b.is_complex())
+    allowed = 0.0 if is_integer else max(torch.finfo(b.dtype).eps, epsilon) ** 0.5 * scale
     return bool(((a - b).abs() <= allowed).all())
 
 
 def differ_by_rounding(
-    found: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
+    actual: Iterable[Tensor], expected: Iterable[Tensor], call: Callable[[], object]
 ) -> bool:
     """Return whether tensors agree pairwise, at the lowest precision that `call` computes in."""
-    apart = [pair for pair in zip(found, expected, strict=True) if not are_close(*pair)]
-    epsilon = observe_precision(call).epsilon if apart else 0.0
-    return all(are_close(*pair, epsilon) for pair in apart)
+    mismatches = [pair for pair in zip(actual, expected, strict=True) if not are_close(*pair)]
+    epsilon = observe_precision(call).epsilon if mismatches else 0.0
+    return all(are_close(*pair, epsilon) for pair in mismatches)

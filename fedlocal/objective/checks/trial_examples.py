@@ -88,8 +88,8 @@ def count_trial_examples(accumulate: int, model: nn.Module, batch: int = NUM_TRI
 def spread_examples(clients: Clients, count: int) -> IntArray:
     """Return `count` example indices spread over local clients; one client's may be alike."""
     chunks = [chunk for k in clients.present for chunk in clients.chunks[k]]
-    held = np.concatenate(chunks or [np.zeros(1, int)])
-    return held[np.linspace(0, len(held) - 1, count).astype(int)]
+    indices = np.concatenate(chunks or [np.zeros(1, int)])
+    return indices[np.linspace(0, len(indices) - 1, count).astype(int)]
 
 
 def select_first_examples(clients: Clients, client: int, count: int) -> IntArray:
@@ -115,29 +115,29 @@ def select_diverse_batch(clients: Clients, count: int) -> IntArray:
 
 def iterate_probes(
     clients: Clients,
-    pool: Callable[[IntArray], tuple[Tensor, Tensor]],
+    read_examples: Callable[[IntArray], tuple[Tensor, Tensor]],
     model: nn.Module,
-    batch: int,
+    batch_size: int,
 ) -> Iterator[Tensor]:
     """Yield batches of inputs for testing whether an output depends on the rest of its batch.
 
     Args:
         clients: The clients; if all are remote, the inputs are random.
-        pool: Maps example indices to the model's inputs and the targets.
+        read_examples: Maps example indices to the model's inputs and the targets.
         model: The model; it gets fewer examples if it is configured to save memory.
-        batch: The batch size of evaluations.
+        batch_size: The batch size of evaluations.
     """
     count = NUM_TRIAL_EXAMPLES if describe_memory_options(model) else max(WIDTHS)
-    size = min(count, limit_forward_trial(batch))
+    size = min(count, limit_forward_trial(batch_size))
     if are_all_remote(clients.here):
-        yield draw_stand_ins(*pool(np.zeros(size, int)))[0]
+        yield draw_stand_ins(*read_examples(np.zeros(size, int)))[0]
         return
     rows = np.arange(min(len(clients.x), count))
     if clients.here is not None:
         rows = np.concatenate([clients.examples(k) for k in clients.here])[:count]
     # Neighbors may be alike, as in data that are sorted by length.
     places = np.resize(rows, (min(size, len(rows)), ceil(len(rows) / size)))
-    yield from (pool(column.copy())[0] for column in places.T)
+    yield from (read_examples(column.copy())[0] for column in places.T)
 
 
 def draw_stand_ins(x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

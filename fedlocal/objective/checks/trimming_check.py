@@ -79,13 +79,13 @@ def reads_padding(
         trimming: The result of `trimming_of`.
         sets: Inputs and targets [n, context] of each set that the run trains on or evaluates.
     """
-    found = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in sets])
-    if not len(found):
+    last_tokens = torch.cat([_find_padding_tokens(x, y, trimming.ignored) for x, y in sets])
+    if not len(last_tokens):
         return False
-    padding, counts = found.unique(return_counts=True)
+    padding, counts = last_tokens.unique(return_counts=True)
     length = trimming.lengths[0]
     ending = padding[counts.argsort(descending=True, stable=True)][: length // 2]
-    tokens = _draw_tokens(model, found.new_empty(2, length))
+    tokens = _draw_tokens(model, last_tokens.new_empty(2, length))
     return run_check(_SUBJECT, lambda _: _depends_on_ending(model, tokens, ending), fallback=True)
 
 

@@ -50,19 +50,21 @@ def assume_writes(changed: Collection[str]) -> Writes:
     return Writes(buffers=tuple(changed), is_conditional=True, exempt={*changed})
 
 
-def merge_writes(found: Sequence[Writes], model: nn.Module) -> Writes:
+def merge_writes(writes: Sequence[Writes], model: nn.Module) -> Writes:
     """Merge the `Writes` found on several batches; buffers are listed in the model's order."""
-    buffers = _join_names(one.buffers for one in found)
+    buffers = _join_names(one.buffers for one in writes)
     return Writes(
         buffers=tuple(name for name, _ in model.named_buffers() if name in buffers),
-        late_buffers=_join_names(one.late_buffers for one in found),
-        backward_buffers=_join_names(one.backward_buffers for one in found),
-        parameters=_join_names(one.parameters for one in found),
-        untraceable=_join_names(one.untraceable for one in found),
-        attributes=_join_names(one.attributes for one in found),
-        unused=tuple(name for name in found[0].unused if all(name in one.unused for one in found)),
-        is_conditional=any(one.is_conditional for one in found),
-        exempt={*_join_names(one.exempt for one in found)},
+        late_buffers=_join_names(one.late_buffers for one in writes),
+        backward_buffers=_join_names(one.backward_buffers for one in writes),
+        parameters=_join_names(one.parameters for one in writes),
+        untraceable=_join_names(one.untraceable for one in writes),
+        attributes=_join_names(one.attributes for one in writes),
+        unused=tuple(
+            name for name in writes[0].unused if all(name in one.unused for one in writes)
+        ),
+        is_conditional=any(one.is_conditional for one in writes),
+        exempt={*_join_names(one.exempt for one in writes)},
     )
 
 
@@ -76,7 +78,7 @@ def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> 
     trial = _WriteTrial(replace(dry_run, model=deep_copy(dry_run.model)), changed)
     initial = read_attributes(trial.model)
     attributes = trial.find_state()
-    judged = list_assigned(initial, read_attributes(trial.model))
+    changed_paths = list_assigned(initial, read_attributes(trial.model))
     is_conditional = bool(attributes) or trial.conversions.found
     size = sum(one.numel() for one in trial.model.parameters())
     extra_calls = min(_LATER_CALLS, _LATER_WORK // max(size, 1)) if is_conditional else 0
@@ -96,7 +98,7 @@ def _log_writes(dry_run: DryRun, changed: Collection[str], num_buffers: int) -> 
         attributes=attributes,
         unused=tuple(sorted(trial.unused)),
         is_conditional=is_conditional,
-        exempt={*buffers, *attributes, *map(strip_subscripts, judged)},
+        exempt={*buffers, *attributes, *map(strip_subscripts, changed_paths)},
     )
 
 
@@ -159,21 +161,21 @@ class _WriteTrial:
         initial = self._read_attributes()
         self.call()
         first = self._read_attributes()
-        held = {
+        written_tensors = {
             path: (find_storage(one), one.detach().clone())
             for path, one in first.items()
             if isinstance(one, Tensor) and (path in self.written or one is not initial.get(path))
         }
-        if not held and not _list_changes(initial, first):
+        if not written_tensors and not _list_changes(initial, first):
             return ()
         self._log.read.clear()
         self.call()
         second = self._read_attributes()
         log = self._log
         state = _list_changes(first, second)
-        for path, (storage, value) in held.items():
-            now = second.get(path)
-            is_same = isinstance(now, Tensor) and are_identical(now, value)
+        for path, (storage, value) in written_tensors.items():
+            current = second.get(path)
+            is_same = isinstance(current, Tensor) and are_identical(current, value)
             if storage in log.read and (storage in log.varying or not is_same):
                 state.append(path)
         numbers = [one for one in _list_changes(initial, first) if isinstance(first[one], float)]
@@ -183,15 +185,19 @@ class _WriteTrial:
             third = self._read_attributes()
             state += [path for path in numbers if third.get(path) is first[path]]
         if not omit_metric_state(self.model, state):
-            state += self._find_evaluated(held)
+            state += self._find_evaluated(written_tensors)
         return tuple(state)
 
     def _find_evaluated(self, paths: Collection[str]) -> list[str]:
         """Return the attributes among `paths` that training computes and eval mode reads."""
-        now = self._read_attributes()
+        current = self._read_attributes()
         log = self._log
         inputs = self._dry_run.inputs
-        held = {path: find_storage(now[path]) for path in paths if torch.is_tensor(now.get(path))}
+        storages = {
+            path: find_storage(current[path])
+            for path in paths
+            if torch.is_tensor(current.get(path))
+        }
         modes = [(layer, layer.training) for layer in self.model.modules()]
         batch = self._read(slice(None))
         log.read.clear()
@@ -199,7 +205,7 @@ class _WriteTrial:
             call_model(self._dry_run.task, self.model.eval(), batch)
         for layer, training in modes:
             layer.training = training
-        return [path for path, one in held.items() if one in log.read and one in log.varying]
+        return [path for path, one in storages.items() if one in log.read and one in log.varying]
 
     def _read(self, rows: slice) -> Any:
         """Read a batch, and mark its tensors as data-dependent in the access log."""
@@ -232,17 +238,17 @@ class _WriteTrial:
 
     def _end_pass(self, before: dict[str, Any]) -> set[str]:
         """Record the writes since `_begin_pass`, and return the names of their tensors."""
-        now = self._list_tensors()
+        tensors = self._list_tensors()
         log = self._log
-        after = {name: find_storage(one) for name, one in now.items()}
+        after = {name: find_storage(one) for name, one in tensors.items()}
         assigned = {name for name, one in after.items() if one is not before.get(name)}
         written = assigned | {name for name, one in after.items() if one in log.written}
         self.assigned |= assigned
         for name in written & self._initial.keys() - self._changed:
             varies = after[name] in log.varying or self.conversions.found
-            if is_resized(self._initial[name], now[name]):
+            if is_resized(self._initial[name], tensors[name]):
                 del self._initial[name]
-            elif varies or not are_identical(now[name], self._initial[name]):
+            elif varies or not are_identical(tensors[name], self._initial[name]):
                 self._changed.add(name)
         self.written |= written
         return written

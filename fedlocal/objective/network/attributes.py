@@ -60,11 +60,11 @@ def omit_metric_state(
         keeps_aggregates: Also return the state of running means and sums, which a loss may read.
     """
     prefixes = list[str]()
-    for place, module in model.named_modules():
-        homes = {kind.__module__ for kind in type(module).__mro__}
-        is_kept = keeps_aggregates and "torchmetrics.aggregation" in homes
-        if "torchmetrics.metric" in homes and not is_kept:
-            prefixes.append(f"{place}.")
+    for name, module in model.named_modules():
+        base_modules = {kind.__module__ for kind in type(module).__mro__}
+        is_kept = keeps_aggregates and "torchmetrics.aggregation" in base_modules
+        if "torchmetrics.metric" in base_modules and not is_kept:
+            prefixes.append(f"{name}.")
     return [path for path in paths if not path.startswith(tuple(prefixes))]
 
 

@@ -43,17 +43,17 @@ class CopyingObjective(Objective):
 
 
 def isolate_evaluations(
-    objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor
+    objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor
 ) -> Objective:
     """Return an objective whose outputs in eval mode do not depend on earlier calls.
 
     Args:
         objective: The objective, whose model `evaluated` has not been called.
         x: The initial shared parameters, [P].
-        own: The initial personal parameters and buffers.
+        local_parts: The initial personal parameters and buffers.
         inputs: Some examples in the format of `objective.x`, [B, ...].
     """
-    if has_only_known_code(objective.evaluated) or _is_stateless(objective, x, own, inputs):
+    if has_only_known_code(objective.evaluated) or _is_stateless(objective, x, local_parts, inputs):
         return objective
     return CopyingObjective(
         **{each.name: getattr(objective, each.name) for each in fields(objective)}
@@ -110,16 +110,18 @@ def _overrides_train(model: nn.Module) -> bool:
     return any(type(layer).train is not nn.Module.train for layer in model.modules())
 
 
-def _evaluate_copy(objective: Objective, x: Tensor, own: LocalParts, *arguments: Any) -> Tensor:
+def _evaluate_copy(
+    objective: Objective, x: Tensor, local_parts: LocalParts, *arguments: Any
+) -> Tensor:
     """Compute the output on a copy of the model that enters eval mode after it gets the weights."""
     model = copy_modules(objective.evaluated)
     if _overrides_train(model):
         # The model has the tensors only during its call, and its `eval()` may write to them.
-        x, own = tree_map(torch.clone, (x, own))
+        x, local_parts = tree_map(torch.clone, (x, local_parts))
         modes = ExitStack()
         modes.enter_context(training_mode(model))
         model.register_forward_pre_hook(lambda *_: modes.close(), prepend=True)
-    return Objective.output(replace(objective, evaluated=model), x, own, *arguments)
+    return Objective.output(replace(objective, evaluated=model), x, local_parts, *arguments)
 
 
 @torch.no_grad()
@@ -128,15 +130,15 @@ def check_mode_switch(model: nn.Module) -> None:
     if not _overrides_train(model) or not (frozen := find_frozen(model)):
         return
     trial = share_frozen(model)
-    tried = find_frozen(trial)
+    copies = find_frozen(trial)
     with WriteBarrier(trial) as barrier:
         trial.train()
         for parameter in (one for one in trial.parameters() if one.requires_grad):
             parameter += _PERTURBATION
         trial.eval()
     for name, parameter in frozen.items():
-        is_replaced = tried[name].data_ptr() != parameter.data_ptr()
-        if name in barrier.changed or (is_replaced and not torch.equal(tried[name], parameter)):
+        is_replaced = copies[name].data_ptr() != parameter.data_ptr()
+        if name in barrier.changed or (is_replaced and not torch.equal(copies[name], parameter)):
             raise ValueError(
                 f"the model's eval() changes the frozen parameter {name}, so its scores would be"
                 " wrong; turn that off, as merge_weights=False does for the layers of loralib"
@@ -144,23 +146,23 @@ def check_mode_switch(model: nn.Module) -> None:
 
 
 @torch.no_grad()
-def _is_stateless(objective: Objective, x: Tensor, own: LocalParts, inputs: Tensor) -> bool:
+def _is_stateless(objective: Objective, x: Tensor, local_parts: LocalParts, inputs: Tensor) -> bool:
     """Return whether an output is bitwise independent of a call with other parameters before it.
 
     If the check fails to run, the model is treated as stateful: copying it costs only time.
     """
     key = torch.tensor(KEY, device=x.device) if objective.random.in_eval else ()
-    x, own = tree_map(torch.clone, (x, own))
+    x, local_parts = tree_map(torch.clone, (x, local_parts))
     used = replace(objective, evaluated=copy_modules(objective.evaluated))
     generator = torch.Generator().manual_seed(KEY)
     try:
-        used.output(x, own, inputs, key)
-        for vector in leaves((x, own)):
+        used.output(x, local_parts, inputs, key)
+        for vector in leaves((x, local_parts)):
             # `data` keeps the address and the version, by which a cache may identify a tensor.
             noise = draw_noise(vector, generator, is_uniform=True).abs_()
             vector.data.add_(noise, alpha=_PERTURBATION)
-        again = used.output(x, own, inputs, key)
-        return torch.equal(again, _evaluate_copy(objective, x, own, inputs, key))
+        again = used.output(x, local_parts, inputs, key)
+        return torch.equal(again, _evaluate_copy(objective, x, local_parts, inputs, key))
     except Exception:
         # The changed parameters may be invalid for the model.
         return False

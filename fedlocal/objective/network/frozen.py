@@ -124,16 +124,16 @@ class WriteBarrier(OperationMode):
         self, operation: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Call the operation, on a copy of its target if that is part of a frozen parameter."""
-        given = kwargs or {}
-        target = given.get("out", args[0] if args else None) if writes(operation) else None
+        keywords = kwargs or {}
+        target = keywords.get("out", args[0] if args else None) if writes(operation) else None
         if (name := next(self._find_owners(target), None)) is None:
-            return operation(*args, **given)
+            return operation(*args, **keywords)
         assert target is not None
         copy = target.clone()
-        if "out" in given:
-            operation(*args, **given | {"out": copy})
+        if "out" in keywords:
+            operation(*args, **keywords | {"out": copy})
         else:
-            operation(copy, *args[1:], **given)
+            operation(copy, *args[1:], **keywords)
         if not torch.equal(copy, target):
             self.changed.append(name)
         return target

@@ -46,11 +46,11 @@ def check_model(model: Any) -> None:
             " forward; a model for each client, model(client_id), needs a fedlocal.Method"
         )
     if not isinstance(model, nn.Module):
-        given = repr(model) if len(repr(model)) < 80 else f"an object of {type(model).__name__}"
+        shown = repr(model) if len(repr(model)) < 80 else f"an object of {type(model).__name__}"
         fix = "put a function into a module's forward"
         if isinstance(model, Mapping):
             fix = "build the model and load these tensors with load_state_dict()"
-        raise ValueError(f"model must be a torch.nn.Module, got {given}; {fix}")
+        raise ValueError(f"model must be a torch.nn.Module, got {shown}; {fix}")
     for name, module in model.named_modules():
         _check_wrapper(f"the module {name} of the model" if name else "the model", module)
     for name, parameter in model.named_parameters():
@@ -124,12 +124,12 @@ def parse_dtype(dtype: Any) -> torch.dtype | None:
     >>> parse_dtype("float64")
     torch.float64
     """
-    found = getattr(torch, dtype, None) if isinstance(dtype, str) else dtype
-    if dtype is None or found in DTYPES:
-        return found
+    parsed = getattr(torch, dtype, None) if isinstance(dtype, str) else dtype
+    if dtype is None or parsed in DTYPES:
+        return parsed
     allowed = ", ".join(str(each) for each in DTYPES)
     advice = ""
-    if found is torch.bfloat16:
+    if parsed is torch.bfloat16:
         advice = "; precision='bf16' computes in bfloat16 and keeps float32 parameters"
     raise ValueError(f"dtype must be one of {allowed}, got {dtype!r}{advice}")
 
@@ -229,25 +229,27 @@ def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSp
     trained = [name for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
         raise ValueError(_describe_untrainable_model(model))
-    everything = select_parameters(model, "personal", personal)
-    own = set(everything).intersection(trained)
-    if everything and not own:
+    matched = select_parameters(model, "personal", personal)
+    personal_names = set(matched).intersection(trained)
+    if matched and not personal_names:
         raise ValueError(
-            f"personal={list(personal)} matches frozen parameters only ({everything[0]}, ...);"
+            f"personal={list(personal)} matches frozen parameters only ({matched[0]}, ...);"
             " leave them out of personal, or out of frozen"
         )
-    if own == set(trained):
+    if personal_names == set(trained):
         raise ValueError(
             f"personal={list(personal)} matches all trained parameters, and clients would have"
             " nothing to exchange; leave some of them out"
         )
-    return ParamSpec.of(model, lambda n: n not in own), ParamSpec.of(model, lambda n: n in own)
+    return ParamSpec.of(model, lambda n: n not in personal_names), ParamSpec.of(
+        model, lambda n: n in personal_names
+    )
 
 
-def set_train_mode(model: nn.Module, still: Sequence[str]) -> nn.Module:
-    """Put the model into train mode, and the modules named `still` into eval mode."""
+def set_train_mode(model: nn.Module, eval_modules: Sequence[str]) -> nn.Module:
+    """Put the model into train mode, and the modules named `eval_modules` into eval mode."""
     model.train()
-    for name in still:
+    for name in eval_modules:
         model.get_submodule(name).eval()
     return model
 

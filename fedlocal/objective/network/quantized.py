@@ -129,8 +129,8 @@ def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> Non
     Raises:
         HookError: An entry differs from the layer's current value.
     """
-    for key, own in _list_quantized_entries(layer):
-        if not _is_repeated(entries.pop(prefix + key, own), own):
+    for key, current in _list_quantized_entries(layer):
+        if not _is_repeated(entries.pop(prefix + key, current), current):
             raise HookError(
                 f"load_state_dict got other values for {prefix}{key}, but a quantized layer cannot"
                 " change; load only the trained tensors, or build the model from that base"
@@ -138,12 +138,12 @@ def _skip_entries(layer: nn.Module, entries: dict[str, Any], prefix: str) -> Non
     entries[f"{prefix}weight"] = layer.weight
 
 
-def _is_repeated(given: Tensor, own: Tensor) -> bool:
+def _is_repeated(loaded: Tensor, current: Tensor) -> bool:
     """Return whether a loaded tensor equals the current one, up to the rounding of averaging."""
-    given = given.detach().to(own.device)
-    if given.is_set_to(own) or given.equal(own):
+    loaded = loaded.detach().to(current.device)
+    if loaded.is_set_to(current) or loaded.equal(current):
         return True
-    truncation = 0 if own.is_floating_point() else 1
-    return given.shape == own.shape and torch.allclose(
-        given.float(), own.float(), rtol=1e-4, atol=truncation, equal_nan=True
+    truncation = 0 if current.is_floating_point() else 1
+    return loaded.shape == current.shape and torch.allclose(
+        loaded.float(), current.float(), rtol=1e-4, atol=truncation, equal_nan=True
     )

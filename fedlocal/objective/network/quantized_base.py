@@ -41,7 +41,7 @@ class QuantizedBase:
 
     def _compute_checksums(self, name: str) -> list[int]:
         """Return checksums of the codes and scales of the quantized parameter `name`."""
-        held = list_held_tensors(self._module.get_parameter(name))
+        tensors = list_held_tensors(self._module.get_parameter(name))
         layer = self._module.get_submodule(name.rpartition(".")[0])
-        held += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]
-        return [sum_bits(one.detach()) for one in held]
+        tensors += [one.SCB for one in find_8_bit_states(layer).values() if one.SCB is not None]
+        return [sum_bits(one.detach()) for one in tensors]

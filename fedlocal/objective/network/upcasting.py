@@ -91,8 +91,8 @@ def enable_upcasting(model: nn.Module, storage: torch.dtype) -> None:
 def list_upcast_parameters(model: nn.Module) -> Iterator[tuple[nn.Parameter, torch.dtype]]:
     """Yield each parameter that the model converts, with the dtype to which it is converted."""
     for wrapper in UpcastingForward.find_all(model):
-        own = wrapper.module.parameters(recurse=False)
-        yield from ((one, wrapper.dtype) for one in own if one.dtype == wrapper.storage)
+        parameters = wrapper.module.parameters(recurse=False)
+        yield from ((one, wrapper.dtype) for one in parameters if one.dtype == wrapper.storage)
 
 
 def list_computing_dtypes(model: nn.Module) -> list[torch.dtype]:
@@ -133,27 +133,27 @@ class _Upcasting(TorchFunctionMode):
     def __torch_function__(
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        given = kwargs or {}
-        target = _find_written_argument(function, args, given)
+        keywords = kwargs or {}
+        target = _find_written_argument(function, args, keywords)
         if self._has_stored(target) or hasattr(target, _IS_VIEW):
             raise ValueError(
                 "forward writes to a frozen parameter, and frozen_dtype would lose that change;"
                 " compute a new tensor instead, or keep the values in a buffer"
             )
-        if not self._has_stored(args) and not self._has_stored([*given.values()]):
-            return function(*args, **given)
+        if not self._has_stored(args) and not self._has_stored([*keywords.values()]):
+            return function(*args, **keywords)
         if getattr(function, "__self__", None) is Tensor.dtype:
             return self._dtype
-        if _is_accessor(function, given):
-            result = function(*args, **given)
+        if _is_accessor(function, keywords):
+            result = function(*args, **keywords)
             is_part = isinstance(result, Tensor) and result.dtype == self._storage
             return self._convert_part(result, _is_view(function, args)) if is_part else result
-        if function is F.linear and not given and self._is_frozen_matrix(args[1]):
+        if function is F.linear and not keywords and self._is_frozen_matrix(args[1]):
             return self._apply_linear(*args)
-        if function is torch.addmm and not given and self._is_frozen_matrix(args[2]):
+        if function is torch.addmm and not keywords and self._is_frozen_matrix(args[2]):
             # The layers of GPT-2.
             return self._apply_linear(args[1], args[2].T, args[0])
-        converted = {key: self._convert(value) for key, value in given.items()}
+        converted = {key: self._convert(value) for key, value in keywords.items()}
         return function(*self._convert(args), **converted)
 
     def _has_stored(self, value: Any) -> bool:

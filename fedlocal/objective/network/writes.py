@@ -90,12 +90,12 @@ def watch_constants(model: nn.Module, tensors: ModelTensors) -> Iterator[None]:
         name: one.clone() for name, one in model.named_buffers() if name not in writes.exempt
     }
     yield
-    now = tensors.now()
+    current = tensors.now()
     for name, checksum in sums.items():
-        if sum_bits(now[name].detach()) != checksum:
+        if sum_bits(current[name].detach()) != checksum:
             raise ValueError(f"forward writes to the parameter {name}{NOT_IN_PLACE}")
     for name, before in buffers.items():
-        after = now.get(name, before)
+        after = current.get(name, before)
         if not is_resized(before, after) and not are_identical(after, before):
             writes.exempt.add(name)
             warn(
@@ -144,16 +144,16 @@ def warn_of_attribute(path: str) -> None:
     )
 
 
-def store_assigned(views: Mapping[str, Tensor], now: Mapping[str, Tensor]) -> None:
+def store_assigned(views: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:
     """Copy parameters whose `.data` was reassigned back into the flat parameter vectors.
 
     Args:
         views: Views of the flat vectors, by parameter name.
-        now: The model's tensors after the call, by name.
+        current: The model's tensors after the call, by name.
     """
     for name, view in views.items():
-        if now[name].data_ptr() != view.data_ptr():
-            view.detach().copy_(now[name].detach())
+        if current[name].data_ptr() != view.data_ptr():
+            view.detach().copy_(current[name].detach())
 
 
 def are_identical(a: Tensor, b: Tensor) -> bool:

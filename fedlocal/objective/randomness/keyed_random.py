@@ -62,16 +62,16 @@ class Keyed(TorchFunctionMode):
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Replace random functions; call all other functions unchanged."""
-        given = kwargs or {}
+        keywords = kwargs or {}
         if function in COMPOSED:
             with self:
-                return _copy_without_override_check(function)(*args, **given)
+                return _copy_without_override_check(function)(*args, **keywords)
         draw = DRAWS.get(function)
         if draw is None:
-            return function(*args, **given)
-        if given.pop("generator", None) is not None:
+            return function(*args, **keywords)
+        if keywords.pop("generator", None) is not None:
             refuse_generator(function)
-        return draw(self._stream, *args, **given)
+        return draw(self._stream, *args, **keywords)
 
 
 def prepare_replay() -> Callable[[], AbstractContextManager[None]]:
@@ -92,11 +92,11 @@ def _copy_without_override_check(function: FunctionType) -> Callable[..., Any]:
 
     The copy skips the check for overrides, which would call the mode in an infinite recursion.
     """
-    asking = [name for name in function.__globals__ if name.startswith("has_torch_function")]
-    never = {name: lambda *_: False for name in asking}
+    check_names = [name for name in function.__globals__ if name.startswith("has_torch_function")]
+    stubs = {name: lambda *_: False for name in check_names}
     inner = FunctionType(
         function.__code__,
-        {**function.__globals__, **never},
+        {**function.__globals__, **stubs},
         function.__name__,
         function.__defaults__,
         function.__closure__,

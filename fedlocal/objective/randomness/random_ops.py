@@ -14,17 +14,17 @@ from torch import Tensor
 from fedlocal.objective.randomness.random_stream import Shape, Stream, choose_sampling_dtype
 
 
-def _dropout(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+def _dropout(stream: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
     """Implement `F.dropout` on a keyed random stream."""
-    return _apply_dropout(k, input, p, training, inplace, tuple(input.shape))
+    return _apply_dropout(stream, input, p, training, inplace, tuple(input.shape))
 
 
 def _make_feature_dropout(batched_dims: int) -> Callable[..., Tensor]:
     """Return dropout of whole channels, for inputs [N, C, ...] of `batched_dims` dimensions."""
 
-    def draw(k: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
+    def draw(stream: Stream, input: Tensor, p: float = 0.5, training: bool = True, inplace=False):
         shape = _get_channel_mask_shape(input, batched_dims)
-        return _apply_dropout(k, input, p, training, inplace, shape)
+        return _apply_dropout(stream, input, p, training, inplace, shape)
 
     return draw
 
@@ -36,13 +36,13 @@ def _get_channel_mask_shape(input: Tensor, batched_dims: int) -> Shape:
 
 
 def _apply_dropout(
-    k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+    stream: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
 ) -> Tensor:
     """Apply dropout with a mask of this `shape`, which is broadcast over `x`."""
     _check_probability(p)
     if not training or p == 0:
         return x
-    scaled = k.kept(x, p, shape) * (0.0 if p == 1 else 1 / (1 - p))
+    scaled = stream.kept(x, p, shape) * (0.0 if p == 1 else 1 / (1 - p))
     return x.mul_(scaled) if inplace else x * scaled
 
 
@@ -50,19 +50,21 @@ def _apply_dropout(
 SATURATED = -1.7580993408473766
 
 
-def _alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+def _alpha_dropout(stream: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
     """Implement `F.alpha_dropout` on a keyed random stream."""
-    return _apply_alpha_dropout(k, input, p, training, inplace, tuple(input.shape))
+    return _apply_alpha_dropout(stream, input, p, training, inplace, tuple(input.shape))
 
 
-def _feature_alpha_dropout(k: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False):
+def _feature_alpha_dropout(
+    stream: Stream, input: Tensor, p: float = 0.5, training=False, inplace=False
+):
     """Implement `F.feature_alpha_dropout` on a keyed random stream."""
     shape = _get_channel_mask_shape(input, input.dim())
-    return _apply_alpha_dropout(k, input, p, training, inplace, shape)
+    return _apply_alpha_dropout(stream, input, p, training, inplace, shape)
 
 
 def _apply_alpha_dropout(
-    k: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
+    stream: Stream, x: Tensor, p: float, training: bool, inplace: bool, shape: Shape
 ):
     """Apply the dropout that keeps mean and variance of self-normalizing networks.
 
@@ -72,14 +74,14 @@ def _apply_alpha_dropout(
     _check_probability(p)
     if not training or p == 0:
         return x
-    kept = k.kept(x, p, shape)
+    kept = stream.kept(x, p, shape)
     a = 0.0 if p == 1 else ((1 - p) * (1 + p * SATURATED**2)) ** -0.5
     result = a * (x * kept + SATURATED * (1 - kept)) - a * SATURATED * p
     return x.copy_(result) if inplace else result
 
 
 def _attention(
-    k: Stream,
+    stream: Stream,
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -107,35 +109,39 @@ def _attention(
     if is_causal:
         scores = scores.masked_fill(torch.ones_like(scores, dtype=torch.bool).triu(1), -math.inf)
     if attn_mask is None:
-        return _dropout(k, scores.softmax(-1), dropout_p) @ value
-    hidden = attn_mask.dtype == torch.bool
-    scores = scores.masked_fill(~attn_mask, -math.inf) if hidden else scores + attn_mask
-    blind = (scores == -math.inf).all(-1, keepdim=True)
+        return _dropout(stream, scores.softmax(-1), dropout_p) @ value
+    is_bool = attn_mask.dtype == torch.bool
+    scores = scores.masked_fill(~attn_mask, -math.inf) if is_bool else scores + attn_mask
+    all_masked = (scores == -math.inf).all(-1, keepdim=True)
     # The gradient of a softmax without any finite score is NaN, whatever it is multiplied with.
-    weights = scores.masked_fill(blind, 0.0).softmax(-1).masked_fill(blind, 0.0)
-    return _dropout(k, weights, dropout_p) @ value
+    weights = scores.masked_fill(all_masked, 0.0).softmax(-1).masked_fill(all_masked, 0.0)
+    return _dropout(stream, weights, dropout_p) @ value
 
 
-def _rand(k: Stream, *size: Any, **options: Any) -> Tensor:
+def _rand(stream: Stream, *size: Any, **options: Any) -> Tensor:
     """Implement `torch.rand` on a keyed random stream."""
     shape, dtype = _parse_shape_and_dtype(size, options)
-    return k.uniform(shape, dtype)
+    return stream.uniform(shape, dtype)
 
 
-def _randn(k: Stream, *size: Any, **options: Any) -> Tensor:
+def _randn(stream: Stream, *size: Any, **options: Any) -> Tensor:
     """Implement `torch.randn` on a keyed random stream."""
     shape, dtype = _parse_shape_and_dtype(size, options)
-    return k.normal(shape, dtype)
+    return stream.normal(shape, dtype)
 
 
-def _rand_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any) -> Tensor:
+def _rand_like(
+    stream: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
+) -> Tensor:
     """Implement `torch.rand_like` on a keyed random stream."""
-    return k.uniform(tuple(input.shape), dtype or input.dtype)
+    return stream.uniform(tuple(input.shape), dtype or input.dtype)
 
 
-def _randn_like(k: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any) -> Tensor:
+def _randn_like(
+    stream: Stream, input: Tensor, *, dtype: torch.dtype | None = None, **_: Any
+) -> Tensor:
     """Implement `torch.randn_like` on a keyed random stream."""
-    return k.normal(tuple(input.shape), dtype or input.dtype)
+    return stream.normal(tuple(input.shape), dtype or input.dtype)
 
 
 def _parse_shape_and_dtype(
@@ -150,18 +156,22 @@ def _is_int(value: Any) -> bool:
     return isinstance(value, int | torch.SymInt)
 
 
-def _randint(k: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **given: Any):
+def _randint(
+    stream: Stream, *args: Any, low: int = 0, dtype: torch.dtype | None = None, **kwargs: Any
+):
     """Implement `torch.randint` on a keyed random stream."""
-    names = ("high", "size") if len(args) + len(given.keys() & {"high", "size"}) < 3 else ()
-    given |= dict(zip(names or ("low", "high", "size"), args, strict=False))
-    low = given.get("low", low)
-    return (k.bits(tuple(given["size"])) % (given["high"] - low) + low).to(dtype or torch.int64)
+    names = ("high", "size") if len(args) + len(kwargs.keys() & {"high", "size"}) < 3 else ()
+    kwargs |= dict(zip(names or ("low", "high", "size"), args, strict=False))
+    low = kwargs.get("low", low)
+    return (stream.bits(tuple(kwargs["size"])) % (kwargs["high"] - low) + low).to(
+        dtype or torch.int64
+    )
 
 
-def _bernoulli(k: Stream, input: Tensor, p: float | None = None) -> Tensor:
+def _bernoulli(stream: Stream, input: Tensor, p: float | None = None) -> Tensor:
     """Implement `torch.bernoulli` on a keyed random stream."""
     probability = input if p is None else p
-    return (k.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
+    return (stream.uniform(tuple(input.shape), torch.float32) < probability).to(input.dtype)
 
 
 def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
@@ -171,32 +181,34 @@ def _make_fill_method(draw: Callable[..., Tensor]) -> Callable[..., Tensor]:
     the stream, the tensor, and the method's arguments.
     """
 
-    def fill(k: Stream, t: Tensor, *args: Any, **kwargs: Any) -> Tensor:
-        dtype = t.dtype if t.is_floating_point() else torch.float32
-        values = draw(lambda: k.uniform(tuple(t.shape), dtype), k, t, *args, **kwargs)
-        return t.copy_(values)
+    def fill(stream: Stream, tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+        dtype = tensor.dtype if tensor.is_floating_point() else torch.float32
+        values = draw(
+            lambda: stream.uniform(tuple(tensor.shape), dtype), stream, tensor, *args, **kwargs
+        )
+        return tensor.copy_(values)
 
     return fill
 
 
-def _uniform_(u, k, t, low=0.0, high=1.0, **given):
+def _uniform_(draw_uniform, stream, tensor, low=0.0, high=1.0, **kwargs):
     """Return the values with which `Tensor.uniform_` fills a tensor."""
-    low = given.get("from", low)
-    high = given.get("to", high)
-    return low + (high - low) * u()
+    low = kwargs.get("from", low)
+    high = kwargs.get("to", high)
+    return low + (high - low) * draw_uniform()
 
 
-def _exponential_(u, k, t, lambd=1.0):
+def _exponential_(draw_uniform, stream, tensor, lambd=1.0):
     """Return the values with which `Tensor.exponential_` fills a tensor."""
-    dtype = choose_sampling_dtype(t.dtype)
+    dtype = choose_sampling_dtype(tensor.dtype)
     # Never 0, since gumbel_softmax takes the logarithm.
-    drawn = k.uniform(tuple(t.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
-    return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(t.dtype).tiny)
+    drawn = stream.uniform(tuple(tensor.shape), dtype).clamp(min=torch.finfo(dtype).eps / 4)
+    return (-torch.log1p(-drawn) / lambd).clamp(min=torch.finfo(tensor.dtype).tiny)
 
 
 def _make_per_client_factory(function: Any) -> Callable[..., Tensor]:
     """Wrap a function such as `torch.empty` so that each client under vmap gets its own tensor."""
-    return lambda k, *args, **kwargs: k.zeros_per_client(function(*args, **kwargs))
+    return lambda stream, *args, **kwargs: stream.zeros_per_client(function(*args, **kwargs))
 
 
 # Functions of torch, written in Python, that draw random numbers inside.

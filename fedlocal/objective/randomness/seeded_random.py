@@ -85,10 +85,10 @@ class DrawingFunctions(TorchFunctionMode):
         self, function: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         """Call the function, and record it if it draws random numbers."""
-        given = kwargs or {}
-        if any(isinstance(each, torch.Generator) for each in (*args, *given.values())):
+        keywords = kwargs or {}
+        if any(isinstance(each, torch.Generator) for each in (*args, *keywords.values())):
             refuse_generator(function)
-        outcome, draws = _call_and_detect_draws(self._device, function, args, given)
+        outcome, draws = _call_and_detect_draws(self._device, function, args, keywords)
         if draws:
             self.found.append(function)
         return outcome

@@ -14,37 +14,37 @@ Argument = Literal["logits", "probabilities", "numbers", "unknown"]
 _SMALL = 2.0**-7
 
 
-def infer_binary(stated: Scoring, evidence: Evidence, lowest: int) -> Decision:
+def infer_binary(settings: Scoring, evidence: Evidence, lowest: int) -> Decision:
     """Infer how to score a model that has one output for each binary label.
 
     Args:
-        stated: The user's scoring settings, with `ignore_index` already inferred.
+        settings: The user's scoring settings, with `ignore_index` already inferred.
         evidence: Observations of the model, the loss and the targets.
         lowest: The negative label, 0 or -1; the positive label is 1.
     """
-    argument = infer_loss_input(evidence, lowest)
+    input_kind = infer_loss_input(evidence, lowest)
     shape = evidence.targets.shape
     task = "multilabel" if len(shape) == 2 and shape[1] > 1 else "binary"
-    is_probability = argument == "probabilities" or (argument == "numbers" and lowest == 0)
+    is_probability = input_kind == "probabilities" or (input_kind == "numbers" and lowest == 0)
     outputs = "probabilities" if evidence.is_bounded or is_probability else "logits"
-    scoring = replace(stated, task=stated.task or task, outputs=stated.outputs or outputs)
+    scoring = replace(settings, task=settings.task or task, outputs=settings.outputs or outputs)
     decision = Decision(scoring, lowest=lowest)
-    if stated.outputs is not None:
+    if settings.outputs is not None:
         return decision
-    if argument in ("numbers", "unknown") and stated.task is None:
+    if input_kind in ("numbers", "unknown") and settings.task is None:
         if evidence.targets.is_floating_point():
-            decision = Decision(replace(stated, task="regression"))
+            decision = Decision(replace(settings, task="regression"))
         return decision.add_conflict(
             f"the targets are {lowest} and 1, but the loss does not act like a classifier's, and"
             f" the run is scored as {decision.scoring.task}; give scoring.task={task} for an"
             " accuracy, or scoring.task=regression for an R2"
         )
-    if argument == "unknown":
+    if input_kind == "unknown":
         return decision.add_conflict(
             f"the outputs are read as {outputs}, which the loss does not confirm; give"
             " scoring.outputs=logits or scoring.outputs=probabilities"
         )
-    if argument == "logits" and evidence.is_bounded:
+    if input_kind == "logits" and evidence.is_bounded:
         return decision.add_conflict(
             "the model's outputs stay between 0 and 1, but the loss takes logits; remove the"
             " model's final sigmoid, or confirm its outputs with scoring.outputs=probabilities"

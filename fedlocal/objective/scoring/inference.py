@@ -30,11 +30,11 @@ def interpret_outputs(
     tensors are then used to infer the scoring.
     """
     if decision.is_open or not _fits_shapes(decision, output, targets):
-        stated = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
+        settings = decision.scoring if decision.is_open else replace(decision.scoring, task=None)
         evidence = Evidence(
             output, targets, loss, compute_moved=list, read_targets=lambda: [targets]
         )
-        decision = infer_scoring(stated, evidence)
+        decision = infer_scoring(settings, evidence)
     return apply_decision(decision, output, targets)
 
 
@@ -45,7 +45,7 @@ def _fits_shapes(decision: Decision, output: Tensor, targets: Tensor) -> bool:
     return decision.scoring.task is None or is_elementwise(output.shape, targets.shape)
 
 
-def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
+def infer_scoring(settings: Scoring, evidence: Evidence) -> Decision:
     """Complete the user's scoring settings, and record a warning for contradicting evidence.
 
     Raises:
@@ -55,29 +55,31 @@ def infer_scoring(stated: Scoring, evidence: Evidence) -> Decision:
     targets = evidence.targets.shape
     axes = find_class_axes(output, targets)
     if is_elementwise(output, targets):
-        if stated.task != "multiclass" or axes:
-            return _add_range_conflict(_infer_elementwise(stated, evidence, axes), stated, evidence)
-    elif axes := [axis for axis in axes if _admits_classes(stated, output[axis])]:
-        return _add_range_conflict(infer_from_labels(stated, evidence, axes), stated, evidence)
-    if stated.task == "regression" and evidence.targets.is_floating_point():
+        if settings.task != "multiclass" or axes:
+            return _add_range_conflict(
+                _infer_elementwise(settings, evidence, axes), settings, evidence
+            )
+    elif axes := [axis for axis in axes if _admits_classes(settings, output[axis])]:
+        return _add_range_conflict(infer_from_labels(settings, evidence, axes), settings, evidence)
+    if settings.task == "regression" and evidence.targets.is_floating_point():
         # Outputs such as quantiles have no R².
-        return Decision(Scoring(ignore_index=stated.ignore_index))
-    if stated.task is None:
-        return _decline_shapes(stated, evidence)
-    needed = "for each class" if stated.task == "multiclass" else "for each target"
+        return Decision(Scoring(ignore_index=settings.ignore_index))
+    if settings.task is None:
+        return _decline_shapes(settings, evidence)
+    needed = "for each class" if settings.task == "multiclass" else "for each target"
     raise ValueError(
-        f"scoring.task={stated.task} needs one output {needed}, but a batch has outputs {[*output]}"
+        f"scoring.task={settings.task} needs one output {needed}, but a batch has outputs {[*output]}"
         f" and targets {[*targets]}; give another task, or leave it out"
     )
 
 
-def _decline_shapes(stated: Scoring, evidence: Evidence) -> Decision:
+def _decline_shapes(settings: Scoring, evidence: Evidence) -> Decision:
     """Return a decision without accuracy or R², for shapes that match no task.
 
     It has a warning if the targets may be labels, or the user has set a scoring option.
     """
-    decision = Decision(Scoring(ignore_index=stated.ignore_index))
-    if evidence.targets.is_floating_point() and stated == Scoring():
+    decision = Decision(Scoring(ignore_index=settings.ignore_index))
+    if evidence.targets.is_floating_point() and settings == Scoring():
         return decision
     return decision.add_conflict(
         f"there is no accuracy, because no scoring.task fits a batch with outputs"
@@ -86,37 +88,39 @@ def _decline_shapes(stated: Scoring, evidence: Evidence) -> Decision:
     )
 
 
-def _admits_classes(stated: Scoring, count: int) -> bool:
+def _admits_classes(settings: Scoring, count: int) -> bool:
     """Return whether the user's `scoring.task` allows a class axis of `count` classes."""
-    return stated.task in (None, "multiclass") or (stated.task == "binary" and count == 2)
+    return settings.task in (None, "multiclass") or (settings.task == "binary" and count == 2)
 
 
-def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
+def _infer_elementwise(settings: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
     """Infer the scoring for one output per target; `axes` may hold one-hot classes."""
     if evidence.output.is_complex() or evidence.targets.is_complex():
         return Decision(Scoring("regression"))
     ignored = _find_ignored_targets(evidence)
-    if stated.ignore_index is None:
-        stated = replace(stated, ignore_index=next(iter(ignored), get_ignore_index(evidence.loss)))
-    if stated.task == "regression":
-        return Decision(stated)
+    if settings.ignore_index is None:
+        settings = replace(
+            settings, ignore_index=next(iter(ignored), get_ignore_index(evidence.loss))
+        )
+    if settings.task == "regression":
+        return Decision(settings)
     values = evidence.values
-    for value in {*ignored, stated.ignore_index} - {None}:
+    for value in {*ignored, settings.ignore_index} - {None}:
         values = values[values != value]
-    if stated.task == "multiclass" or is_in_unit_range(values):
-        if (decision := _infer_one_hot(stated, evidence, axes)) is not None:
+    if settings.task == "multiclass" or is_in_unit_range(values):
+        if (decision := _infer_one_hot(settings, evidence, axes)) is not None:
             return decision
     lowest = -1 if values[:3].tolist() in ([-1], [-1, 1]) else 0
     are_labels = lowest < 0 or (is_in_unit_range(values) and has_integer_values(values))
-    if not (are_labels or stated.task or stated.outputs):
-        return infer_regression(stated, evidence, values)
-    decision = infer_binary(stated, evidence, lowest)
+    if not (are_labels or settings.task or settings.outputs):
+        return infer_regression(settings, evidence, values)
+    decision = infer_binary(settings, evidence, lowest)
     if not (are_labels or is_in_unit_range(values)):
         return decision.add_conflict(
             f"the targets range from {values[0]:g} to {values[-1]:g}, and the metrics leave out"
             " those outside [0, 1]; give labels as 0 and 1, or name one with scoring.ignore_index"
         )
-    if stated.task is None and any(are_one_hot(evidence, axis) for axis in axes):
+    if settings.task is None and any(are_one_hot(evidence, axis) for axis in axes):
         return replace(decision, conflicts=()).add_conflict(
             "the targets are one-hot, but no softmax was found in the model or the loss, and the"
             f" run is scored as {decision.scoring.task}; give scoring.task=multiclass to predict"
@@ -125,28 +129,28 @@ def _infer_elementwise(stated: Scoring, evidence: Evidence, axes: list[int]) -> 
     return decision
 
 
-def _infer_one_hot(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision | None:
+def _infer_one_hot(settings: Scoring, evidence: Evidence, axes: list[int]) -> Decision | None:
     """Infer the scoring for mutually exclusive classes along one of the `axes`; else None."""
-    axes = [axis for axis in axes if _admits_classes(stated, evidence.output.shape[axis])]
+    axes = [axis for axis in axes if _admits_classes(settings, evidence.output.shape[axis])]
     normalized = [
         one for one in axes if evidence.is_normalized(one) or applies_softmax(evidence, one)
     ]
-    if stated.task == "multiclass":
+    if settings.task == "multiclass":
         one_hot = [axis for axis in axes if are_one_hot(evidence, axis)]
-        return infer_from_one_hot(stated, evidence, (normalized + one_hot + axes)[0])
+        return infer_from_one_hot(settings, evidence, (normalized + one_hot + axes)[0])
     if not normalized:
         return None
-    decision = infer_from_one_hot(stated, evidence, normalized[0])
-    if stated.task is not None:
+    decision = infer_from_one_hot(settings, evidence, normalized[0])
+    if settings.task is not None:
         return decision
     if not has_integer_values(evidence.values):
-        if stated.outputs is not None:
+        if settings.outputs is not None:
             return decision
         # Probabilities can be compared with fractions as numbers.
-        return None if evidence.is_bounded else decline_soft_labels(stated)
+        return None if evidence.is_bounded else decline_soft_labels(settings)
     if all(((sample == 1).sum(decision.axis) <= 1).all() for sample in evidence.samples):
         return decision
-    return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
+    return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
         "there is no accuracy, because a softmax makes the classes exclusive and some examples have"
         " several; give scoring.task=multilabel to score each label by itself"
     )
@@ -180,9 +184,9 @@ def _find_ignored_targets(evidence: Evidence) -> list[int]:
     return [] if len(ignored) > 2 else ignored
 
 
-def _add_range_conflict(decision: Decision, stated: Scoring, evidence: Evidence) -> Decision:
+def _add_range_conflict(decision: Decision, settings: Scoring, evidence: Evidence) -> Decision:
     """Add a conflict if declared probabilities leave [0, 1]; least squares may overshoot."""
-    if stated.outputs != "probabilities" or evidence.is_bounded:
+    if settings.outputs != "probabilities" or evidence.is_bounded:
         return decision
     has_one_output = is_elementwise(evidence.output.shape, evidence.targets.shape)
     if has_one_output and infer_loss_input(evidence, decision.lowest) != "logits":

@@ -40,9 +40,9 @@ class MetricCounts:
         assert rule is not None and rule.axis is not None
         self._is_defined &= part.is_defined
         classes = output.shape[rule.axis]
-        predicted, right = (t.cpu().numpy() for t in select_counted_classes(output, targets, rule))
-        each = right, predicted, right[right == predicted]
-        self._by_class = self._by_class + [np.bincount(one, minlength=classes) for one in each]
+        predicted, true = (t.cpu().numpy() for t in select_counted_classes(output, targets, rule))
+        groups = true, predicted, true[true == predicted]
+        self._by_class = self._by_class + [np.bincount(one, minlength=classes) for one in groups]
         for k in self._in_top:
             found = is_in_top_k(*select_counted_scores(output, targets, rule), min(k, classes))
             self._in_top[k] += int(found.sum())
@@ -54,15 +54,15 @@ class MetricCounts:
             Undefined: The loss leaves out all targets.
             ValueError: The metric is not defined for this number of classes.
         """
-        right, predicted, both = self._by_class
+        true, predicted, correct = self._by_class
         if not self._is_defined:
             return nan
-        if not right.any():
+        if not true.any():
             raise Undefined(NO_TARGET)
         if isinstance(metric, TopK):
-            check_top_k(metric.k, len(right))
-            return self._in_top[metric.k] / int(right.sum())
+            check_top_k(metric.k, len(true))
+            return self._in_top[metric.k] / int(true.sum())
         is_f1 = type(metric) is MacroF1
-        hits = 2 * both if is_f1 else both
-        total = right + predicted if is_f1 else right
+        hits = 2 * correct if is_f1 else correct
+        total = true + predicted if is_f1 else true
         return float(np.mean(hits[total > 0] / total[total > 0]))

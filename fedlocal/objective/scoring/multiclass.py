@@ -20,37 +20,37 @@ from fedlocal.objective.steps.target_weights import has_known_weights
 _CERTAINTY = 0.875
 
 
-def infer_from_labels(stated: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
+def infer_from_labels(settings: Scoring, evidence: Evidence, axes: list[int]) -> Decision:
     """Infer the scoring for class-index targets; `axes` are the output's candidate class axes."""
     axes = order_axes(evidence, axes)
     declared = get_ignore_index(evidence.loss)
     if has_known_weights(evidence.loss) or isinstance(evidence.loss, Classes):
-        return _build_decision(stated, evidence, axes[0], declared)
+        return _build_decision(settings, evidence, axes[0], declared)
     if not has_integer_values(evidence.values):
-        return _decline_scoring(stated, evidence)
+        return _decline_scoring(settings, evidence)
     costs = {axis: _probe_correct_outputs(evidence, axis) for axis in axes}
-    rewarded = min(
+    best_axis = min(
         (axis for axis in axes if costs[axis] < inf), key=costs.__getitem__, default=None
     )
-    is_classifier = stated.task or stated.outputs or not evidence.targets.is_floating_point()
-    if rewarded is None and not is_classifier:
-        return _decline_scoring(stated, evidence)
-    axis = rewarded or axes[0]
+    is_classifier = settings.task or settings.outputs or not evidence.targets.is_floating_point()
+    if best_axis is None and not is_classifier:
+        return _decline_scoring(settings, evidence)
+    axis = best_axis or axes[0]
     ignored = _find_ignored_targets(evidence, axis)
     ignore_index = _choose_ignore_index(evidence, axis, ignored, declared)
-    decision = _build_decision(stated, evidence, axis, ignore_index)
-    if rewarded is None and stated.task is None:
+    decision = _build_decision(settings, evidence, axis, ignore_index)
+    if best_axis is None and settings.task is None:
         return decision.add_conflict(
             "the largest output counts as the predicted class, but the loss does not ask for the"
             " largest output at each label, as with shifted, ordinal or renumbered labels; confirm"
             " this reading with scoring.task=multiclass, or write a metric of your own"
         )
-    return _add_ignore_index_conflict(decision, stated, evidence, ignored)
+    return _add_ignore_index_conflict(decision, settings, evidence, ignored)
 
 
-def infer_from_one_hot(stated: Scoring, evidence: Evidence, axis: int) -> Decision:
+def infer_from_one_hot(settings: Scoring, evidence: Evidence, axis: int) -> Decision:
     """Infer the scoring for one-hot targets whose classes lie along `axis`."""
-    return replace(_build_decision(stated, evidence, axis, None), is_one_hot=True)
+    return replace(_build_decision(settings, evidence, axis, None), is_one_hot=True)
 
 
 def order_axes(evidence: Evidence, axes: list[int]) -> list[int]:
@@ -75,16 +75,16 @@ def applies_softmax(evidence: Evidence, axis: int) -> bool:
 
 
 def _build_decision(
-    stated: Scoring, evidence: Evidence, axis: int, ignored: int | None
+    settings: Scoring, evidence: Evidence, axis: int, ignored: int | None
 ) -> Decision:
     """Build the scoring for a known class axis, inferring logits or probabilities.
 
     `ignored` is the inferred `ignore_index`, which the user's setting overrides.
     """
-    if stated.ignore_index is not None:
-        ignored = stated.ignore_index
-    scoring = Scoring(stated.task or "multiclass", stated.outputs or "logits", ignored)
-    if stated.outputs is not None or not evidence.is_bounded:
+    if settings.ignore_index is not None:
+        ignored = settings.ignore_index
+    scoring = Scoring(settings.task or "multiclass", settings.outputs or "logits", ignored)
+    if settings.outputs is not None or not evidence.is_bounded:
         return Decision(scoring, axis)
     decision = Decision(replace(scoring, outputs="probabilities"), axis)
     if not applies_softmax(evidence, axis):
@@ -98,9 +98,9 @@ def _build_decision(
     )
 
 
-def _decline_scoring(stated: Scoring, evidence: Evidence) -> Decision:
+def _decline_scoring(settings: Scoring, evidence: Evidence) -> Decision:
     """Return a decision without accuracy or R², which warns that the outputs match no task."""
-    return Decision(Scoring(ignore_index=stated.ignore_index)).add_conflict(
+    return Decision(Scoring(ignore_index=settings.ignore_index)).add_conflict(
         "there is neither an accuracy nor an R2, because the outputs"
         f" {[*evidence.output.shape[1:]]} of an example are neither class scores nor one number for"
         " each target; give scoring.task=multiclass for class numbers, or"
@@ -123,13 +123,13 @@ def _probe_correct_outputs(evidence: Evidence, axis: int) -> float:
     mistakes = [(labels + 1) % count, (labels - 1) % count]
     if labels.dim() > 1:
         mistakes += [labels.roll(-1, 1), labels.transpose(1, -1).reshape(labels.shape)]
-    right = probe.compute(probe.encode(labels, axis, _CERTAINTY), labels)
+    correct_loss = probe.compute(probe.encode(labels, axis, _CERTAINTY), labels)
     is_best = all(
-        is_lower(right, probe.compute(probe.encode(mistake, axis, _CERTAINTY), labels))
+        is_lower(correct_loss, probe.compute(probe.encode(mistake, axis, _CERTAINTY), labels))
         for mistake in mistakes
         if not mistake.equal(labels)
     )
-    return right if is_best else inf
+    return correct_loss if is_best else inf
 
 
 def _find_ignored_targets(evidence: Evidence, axis: int) -> list[int]:
@@ -170,7 +170,7 @@ def _choose_ignore_index(
 
 
 def _add_ignore_index_conflict(
-    decision: Decision, stated: Scoring, evidence: Evidence, ignored: list[int]
+    decision: Decision, settings: Scoring, evidence: Evidence, ignored: list[int]
 ) -> Decision:
     """Add a conflict if the loss and the metrics may leave out different targets."""
     assert decision.axis is not None
@@ -182,13 +182,13 @@ def _add_ignore_index_conflict(
             f" {classes[-1]}, although the loss reads it; number the classes from 0, or confirm"
             f" this with scoring.ignore_index={stray[0]}"
         )
-    found = [one for one in ignored if one in classes and one != get_ignore_index(evidence.loss)]
+    unread = [one for one in ignored if one in classes and one != get_ignore_index(evidence.loss)]
     # One ignored class among tokens is padding. Elsewhere it may only have a weight of 0.
-    is_padding = found == [decision.scoring.ignore_index] and evidence.output.dim() == 3
-    if not found or is_padding or stated.ignore_index is not None:
+    is_padding = unread == [decision.scoring.ignore_index] and evidence.output.dim() == 3
+    if not unread or is_padding or settings.ignore_index is not None:
         return decision
     return decision.add_conflict(
-        f"the loss ignores the classes {found}, and the metrics leave out class"
+        f"the loss ignores the classes {unread}, and the metrics leave out class"
         f" {decision.scoring.ignore_index}; confirm this with scoring.ignore_index, or count all"
         " classes with scoring.ignore_index=-100"
     )

@@ -15,9 +15,9 @@ from fedlocal.objective.scoring.settings import Scoring
 _SMALL = 1e-3
 
 
-def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Decision:
+def infer_regression(settings: Scoring, evidence: Evidence, values: Tensor) -> Decision:
     """Infer the scoring for targets that are not labels; `values` are the distinct targets."""
-    regression = Decision(replace(stated, task="regression"))
+    regression = Decision(replace(settings, task="regression"))
     probe = evidence.probe
     count = prod(probe.target_shape)
     places = torch.linspace(0, len(values) - 1, count, dtype=torch.float64, device="cpu")
@@ -42,7 +42,7 @@ def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Dec
         return is_lower(probe.compute(output, targets), exact)
 
     if is_in_unit_range(values) and is_better(targets.logit(_SMALL)):
-        return decline_soft_labels(stated)
+        return decline_soft_labels(settings)
     centered = targets - targets.mean()
     spread = centered.abs().mean()
     others = [targets + spread, targets - spread, centered, targets.clamp(_SMALL).log()]
@@ -55,9 +55,9 @@ def infer_regression(stated: Scoring, evidence: Evidence, values: Tensor) -> Dec
     )
 
 
-def decline_soft_labels(stated: Scoring) -> Decision:
+def decline_soft_labels(settings: Scoring) -> Decision:
     """Return a decision without accuracy or R², with a warning, for logits with soft labels."""
-    return Decision(stated).add_conflict(
+    return Decision(settings).add_conflict(
         "there is neither an accuracy nor an R2, because the loss is a classifier's and the targets"
         " are fractions; scoring.task=multiclass, binary or multilabel rounds them to labels"
     )

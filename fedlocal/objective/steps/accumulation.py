@@ -76,19 +76,19 @@ def accumulate_gradients(
     total_count = examples.weight(slice(None))
     dtypes = list[torch.dtype]()
 
-    def share(index: int, rows: slice) -> StepGradient:
+    def compute_weighted(index: int, rows: slice) -> StepGradient:
         indices, mask = take((batch.indices, batch.mask), rows)
-        found = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
-        dtypes[:] = [one.dtype for one in leaves(found)]
-        found = tree_map(widen_to_float32, found)
-        weight = examples.weight(rows).to(found.shared.dtype) / total_count
+        grad = gradient(*examples.read(rows), Batch(indices, mask, key=take(keys, index)))
+        dtypes[:] = [one.dtype for one in leaves(grad)]
+        grad = tree_map(widen_to_float32, grad)
+        weight = examples.weight(rows).to(grad.shared.dtype) / total_count
         # A mean over no target may be NaN.
-        return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), found)
+        return tree_map(lambda one: torch.where(weight > 0, weight * one, 0.0), grad)
 
     first, *others = enumerate(split_evenly(examples.size, parts))
-    total = share(*first)
+    total = compute_weighted(*first)
     for part in others:
-        total = tree_map(torch.add, total, share(*part))
+        total = tree_map(torch.add, total, compute_weighted(*part))
     return like(total, map(Tensor.to, leaves(total), dtypes))
 
 

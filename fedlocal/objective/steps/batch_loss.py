@@ -109,8 +109,8 @@ class BatchLoss:
         """
         if self.parts > 1:
             return self._differentiate_in_parts(point, *rest[1:])
-        inside = in_transform() and any(map(is_transformed, leaves((point, rest))))
-        gradient = differentiate_by_transform if inside else differentiate_by_autograd
+        is_wrapped = in_transform() and any(map(is_transformed, leaves((point, rest))))
+        gradient = differentiate_by_transform if is_wrapped else differentiate_by_autograd
         if not self.seeds_generators:
             return gradient(self._value, point, rest)
         # The backward pass may draw random numbers too.
@@ -125,8 +125,8 @@ class BatchLoss:
         at = tree_map(lambda one: one.detach().requires_grad_(), point)
 
         def compute_loss(part: Any) -> Tensor:
-            done, wanted = self._forward(at[0], LocalParts(at[1], ()), part, observed=False)
-            return call_widened(self.loss, done.output, wanted)
+            result, labels = self._forward(at[0], LocalParts(at[1], ()), part, observed=False)
+            return call_widened(self.loss, result.output, labels)
 
         with select_random_source(batch.key, None, self.unkeyed, self.trimming):
             whole = read_batch(inputs, targets)
@@ -139,13 +139,13 @@ class BatchLoss:
         """Compute the gradient, and copy parameters that the model reassigns into `point`."""
         with watch_constants(self.model, self._tensors), watch_attributes(self.model):
             grad = self._differentiate(point, rest)
-        now = self._tensors.now()
+        current = self._tensors.now()
         penalized = tree_map(torch.clone, point) if self.l2 else ()
-        store_assigned(self.layout.trained(*point), now)
+        store_assigned(self.layout.trained(*point), current)
         if self.l2:
             grad = add_l2_gradient(grad, self.l2, tree_map(torch.sub, point, penalized))
         if get_writes(self.model).backward_buffers:
-            return grad._replace(buffers=self.layout.buffers.flat(now, point[0]))
+            return grad._replace(buffers=self.layout.buffers.flat(current, point[0]))
         return grad
 
     def _value(
@@ -162,54 +162,54 @@ class BatchLoss:
     ) -> tuple[Tensor, tuple[Tensor, Tree]]:
         """Return the loss plus the l2 term [], and a pair of the loss [] and the new buffers."""
         x, personal = point
-        own = LocalParts(personal, buffers)
-        done, targets = self._forward(
-            x, own, read_batch(inputs, targets), observed=is_present(batch.known)
+        local_parts = LocalParts(personal, buffers)
+        forward_pass, targets = self._forward(
+            x, local_parts, read_batch(inputs, targets), observed=is_present(batch.known)
         )
-        after = () if is_absent(buffers) else self.layout.buffers.flat(self._tensors.now(), x)
+        new_buffers = () if is_absent(buffers) else self.layout.buffers.flat(self._tensors.now(), x)
         if is_absent(batch.known):
-            loss = call_widened(self._masked_loss, done.output, targets, batch.mask)
+            loss = call_widened(self._masked_loss, forward_pass.output, targets, batch.mask)
         else:
-            loss = self._loss_in_context(done, point, inputs, targets, batch)
+            loss = self._loss_in_context(forward_pass, point, inputs, targets, batch)
         weights = leaves(point if self.penalizes_shared else (personal,))
         penalty = sum(0.5 * self.l2 * (t @ t) for t in weights) if self.l2 else 0.0
-        return loss + penalty, (loss.detach(), after)
+        return loss + penalty, (loss.detach(), new_buffers)
 
     def _forward(
-        self, x: Tensor, own: LocalParts, batch: Any, observed: bool
+        self, x: Tensor, local_parts: LocalParts, batch: Any, observed: bool
     ) -> tuple[ForwardPass, Tensor]:
         """Run the model in train mode; return (pass, targets). `observed` records each layer."""
-        lowered = self.precision == "bf16"
+        is_bf16 = self.precision == "bf16"
         device = x.device.type
         autocast = nullcontext()
-        self._tensors.put(align_tensors(self.model, self.layout.tensors_by_name(x, own)))
-        if lowered or torch.is_autocast_enabled(device):
+        self._tensors.put(align_tensors(self.model, self.layout.tensors_by_name(x, local_parts)))
+        if is_bf16 or torch.is_autocast_enabled(device):
             # Each weight is cast once per call, so autocast's cache would only take memory.
-            autocast = torch.autocast(device, torch.bfloat16, enabled=lowered, cache_enabled=False)
+            autocast = torch.autocast(device, torch.bfloat16, enabled=is_bf16, cache_enabled=False)
         recording = layers_of(self.model) if observed else nullcontext({})
         with recording as layers, autocast:
             output, targets = call_model(self.task, self.model, batch)
-        return ForwardPass(output.to(x.dtype) if lowered else output, layers), targets
+        return ForwardPass(output.to(x.dtype) if is_bf16 else output, layers), targets
 
     def _loss_in_context(
-        self, done: ForwardPass, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
+        self, result: ForwardPass, point: Point, inputs: Tensor, targets: Tensor, batch: Batch
     ) -> Tensor:
         """Compute the loss of a local step with the client's `LossContext`, []."""
         assert self.in_context is not None
-        of_client: ClientContext = batch.known  # type: ignore[assignment]
-        own: LocalParts = of_client.own  # type: ignore[assignment]
+        client: ClientContext = batch.known  # type: ignore[assignment]
+        parts: LocalParts = client.own  # type: ignore[assignment]
 
-        def other(x: Tensor) -> OtherModel:
+        def make_other(x: Tensor) -> OtherModel:
             def run() -> ForwardPass:
                 # The other model also runs in train mode, with the same random numbers.
                 source = select_random_source(batch.key, None, self.unkeyed, self.trimming)
                 with torch.no_grad(), self._tensors.restore_after(), source:
-                    return self._forward(x, own, read_batch(inputs, targets), observed=True)[0]
+                    return self._forward(x, parts, read_batch(inputs, targets), observed=True)[0]
 
-            return OtherModel(self.layout.trained(x, own.personal), run)
+            return OtherModel(self.layout.trained(x, parts.personal), run)
 
-        context = LossContext(done, self.layout.trained(*point), targets, of_client, other)
-        return call_widened(self.in_context, done.output, targets, context)
+        context = LossContext(result, self.layout.trained(*point), targets, client, make_other)
+        return call_widened(self.in_context, result.output, targets, context)
 
     def _masked_loss(self, output: Tensor, targets: Tensor, mask: Tree) -> Tensor:
         """Return the mean loss of the examples in `mask` [B], or of all if the mask is ()."""

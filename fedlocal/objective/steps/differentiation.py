@@ -27,36 +27,41 @@ def is_traced(tensor: Tensor) -> bool:
     return type(inner) is not Tensor and is_fake_tensor(inner)
 
 
-def differentiate_by_transform(value: Callable[..., Any], point: Point, rest: Tree) -> StepGradient:
+def differentiate_by_transform(
+    loss_fn: Callable[..., Any], point: Point, rest: Tree
+) -> StepGradient:
     """Compute a gradient with `torch.func`, which works inside vmap.
 
     Args:
-        value: Maps the parameters and further arguments to (objective, (loss, new buffers)).
+        loss_fn: Maps the parameters and further arguments to (objective, (loss, new buffers)).
         point: The shared and the personal parameters.
         rest: The further arguments.
     """
 
-    def of_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
-        return value(like(point, at), *like(rest, others))
+    def call_flat(at: tuple[Tensor, ...], *others: Tensor) -> tuple[Tensor, tuple[Tensor, Tree]]:
+        return loss_fn(like(point, at), *like(rest, others))
 
     # The arguments are flat, because torch.func would traverse nested tuples at every call.
-    aimed = grad_and_value(of_flat, has_aux=True)
-    grads, (_, (loss, buffers)) = aimed(tuple(leaves(point)), *leaves(rest))
+    differentiate = grad_and_value(call_flat, has_aux=True)
+    grads, (_, (loss, buffers)) = differentiate(tuple(leaves(point)), *leaves(rest))
     shared, personal = like(point, grads)
     return StepGradient(shared, personal, loss, buffers)
 
 
 def differentiate_by_autograd(
-    value: Callable[..., Any], point: Point, rest: tuple[Tree, ...]
+    loss_fn: Callable[..., Any], point: Point, rest: tuple[Tree, ...]
 ) -> StepGradient:
     """Compute a gradient with autograd, outside vmap; see `differentiate_by_transform`.
 
     Gradients of torch.func can be differentiated again, which makes their backward passes slower.
     """
     with torch.enable_grad():
-        x, own = point
-        at = x.detach().requires_grad_(), own if is_absent(own) else own.detach().requires_grad_()
-        objective, (loss, buffers) = value(at, *rest)
+        x, x_personal = point
+        at = (
+            x.detach().requires_grad_(),
+            x_personal if is_absent(x_personal) else x_personal.detach().requires_grad_(),
+        )
+        objective, (loss, buffers) = loss_fn(at, *rest)
         if not objective.requires_grad:
             shared, personal = tree_map(torch.zeros_like, point)
             return StepGradient(shared, personal, loss, buffers)
@@ -96,5 +101,5 @@ def clip_to_norm(grad: Tensor, norm: float) -> Tensor:
     >>> clip_to_norm(torch.tensor([3.0, 4.0]), 1.0), clip_to_norm(torch.zeros(2), 1.0)
     (tensor([0.6000, 0.8000]), tensor([0., 0.]))
     """
-    long = length(grad)
-    return grad * torch.where(long.isinf(), torch.nan, torch.clamp(norm / long, max=1.0))
+    grad_norm = length(grad)
+    return grad * torch.where(grad_norm.isinf(), torch.nan, torch.clamp(norm / grad_norm, max=1.0))

@@ -55,18 +55,18 @@ class PrivateGradients:
         """
         stream = Stream(batch.key)
 
-        def of_example(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
+        def compute_one(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor, Tensor]:
             single = Batch(batch.indices, key=key if is_random else ())
             grad = gradient_on(x, own, example[None], target[None], single)
             return join_vectors((grad.shared, grad.personal)), grad.loss
 
-        rows, losses = map_examples(of_example, *examples, stream.bits((len(examples[0]),)))
+        rows, losses = map_examples(compute_one, *examples, stream.bits((len(examples[0]),)))
         point = join_vectors((x, own.personal))
-        whole = self.mean(rows, batch.drawn, stream) + l2 * point
+        joint = self.mean(rows, batch.drawn, stream) + l2 * point
         # A loss that is not finite counts as zero, as its gradient does.
         loss = torch.where(is_in_batch(losses, batch.drawn) & losses.isfinite(), losses, 0.0).sum()
-        shared = whole[: len(x)]
-        personal = () if is_absent(own.personal) else whole[len(x) :]
+        shared = joint[: len(x)]
+        personal = () if is_absent(own.personal) else joint[len(x) :]
         return StepGradient(
             shared, personal, loss / get_expected_batch_size(batch.drawn), own.buffers
         )
@@ -80,9 +80,9 @@ class PrivateGradients:
             stream: Source of the noise.
         """
         norms = length(rows)
-        counts = is_in_batch(rows, drawn) & norms.isfinite()
+        is_counted = is_in_batch(rows, drawn) & norms.isfinite()
         # The scale is exactly 1 for a gradient whose norm is at most `clip`.
-        scales = torch.where(counts, self.clip / norms.clamp(min=self.clip), 0.0)
+        scales = torch.where(is_counted, self.clip / norms.clamp(min=self.clip), 0.0)
         # 0 times infinity is NaN, which nansum skips.
         total = (scales[:, None] * rows).nansum(0)
         if self.noise:

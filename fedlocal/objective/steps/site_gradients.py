@@ -60,7 +60,7 @@ class SiteGradients(PrivateGradients):
         self,
         gradient_on: Callable[[Tensor, LocalParts, Tensor, Tensor, Batch], StepGradient],
         x: Tensor,
-        own: LocalParts,
+        local_parts: LocalParts,
         l2: float,
     ) -> StepGradient:
         """Return the DP-SGD gradient of a secretly sampled batch; the loss is reported as 0.
@@ -72,11 +72,11 @@ class SiteGradients(PrivateGradients):
 
         def compute(example: Tensor, target: Tensor, key: Tensor) -> tuple[Tensor]:
             single = Batch(key.new_zeros(1), key=key if self.reader.is_random else ())
-            grad = gradient_on(x, own, example[None], target[None], single)
+            grad = gradient_on(x, local_parts, example[None], target[None], single)
             return (join_vectors((grad.shared, grad.personal)),)
 
         secret = SecretRandom()
-        point = join_vectors((x, own.personal))
+        point = join_vectors((x, local_parts.personal))
         total = torch.zeros(len(point), dtype=torch.float64)
         total = total.to(x.device) if self.has_float64 else total
         for gradient in self._compute_each(compute, secret):
@@ -85,9 +85,9 @@ class SiteGradients(PrivateGradients):
             # A gradient that is not finite counts as zero.
             total += (scale * gradient).nan_to_num(0.0)
         total += self.noise * self.clip * secret.draw_normal(len(point)).to(total.device)
-        whole = (total / (self.rate * len(self.rows))).to(x.dtype).to(x.device) + l2 * point
-        personal = () if is_absent(own.personal) else whole[len(x) :]
-        return StepGradient(whole[: len(x)], personal, x.new_zeros(()), own.buffers)
+        joint = (total / (self.rate * len(self.rows))).to(x.dtype).to(x.device) + l2 * point
+        personal = () if is_absent(local_parts.personal) else joint[len(x) :]
+        return StepGradient(joint[: len(x)], personal, x.new_zeros(()), local_parts.buffers)
 
     def _compute_each(
         self, compute: Callable[..., tuple[Tensor]], secret: SecretRandom

@@ -60,12 +60,12 @@ def target_weights(loss: Callable[..., Tensor], targets: Tensor) -> Tensor:
     """
     if targets.is_floating_point() or targets.dtype == torch.bool:
         return torch.ones_like(targets, dtype=torch.bool)
-    if isinstance(loss, Classes) and (own := loss.weight_of(targets)) is not None:
-        return own * (targets.long() != NOTHING)
+    if isinstance(loss, Classes) and (weights := loss.weight_of(targets)) is not None:
+        return weights * (targets.long() != NOTHING)
     ignored = get_ignore_index(loss)
-    of_classes = _get_class_weights(loss)
-    counts = targets.long() != (NOTHING if ignored is None else ignored)
-    return counts if of_classes is None else of_classes[targets * counts] * counts
+    class_weights = _get_class_weights(loss)
+    is_counted = targets.long() != (NOTHING if ignored is None else ignored)
+    return is_counted if class_weights is None else class_weights[targets * is_counted] * is_counted
 
 
 def _get_class_weights(loss: Callable[..., Tensor]) -> Tensor | None:
