@@ -39,12 +39,12 @@ _OFFERED = {"muon": _OF_MUON, "adam": _OF_ADAM, "adamw": _OF_ADAM}
 def add_baselines(
     jobs: Sequence[Job], sweep: DictConfig, compose: Composer
 ) -> tuple[list[list[str]], list[str]]:
-    """Return the jobs of a sweep with their baselines, and messages about them for the user.
+    """Return the overrides of a sweep's jobs and their baselines, and messages for the user.
 
     Args:
         jobs: Overrides of each job.
         sweep: Configuration of the sweep.
-        compose: Composes overrides.
+        compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
     if _began_with_plain_sgd(folder := Path(sweep.hydra.sweep.dir)):
         line = (
@@ -57,7 +57,10 @@ def add_baselines(
 
 
 def _began_with_plain_sgd(folder: Path) -> bool:
-    """Return whether a version before 0.6 began the baselines in a folder."""
+    """Return whether a sweep's baselines use plain SGD, because they began before version 0.6.
+
+    For such an old sweep, the first call records the answer in the sweep's `folder`.
+    """
     if not (path := folder / BASELINES_RECORD).is_file():
         version = record_first_version(folder)
         if version is None or parse_release(version) >= (0, 6) or not (folder / SWEEP).is_file():
@@ -71,17 +74,27 @@ def _began_with_plain_sgd(folder: Path) -> bool:
 
 
 class _Matcher:
-    """Gives baselines the settings of their jobs, and collects lines on what it cannot match."""
+    """Gives each baseline the optimizer and training length of the job it is compared with.
+
+    Attributes:
+        lines: Messages about settings that could not be matched, as an ordered set.
+    """
 
     def __init__(self, sweep: DictConfig, compose: Composer) -> None:
         written: Any = OmegaConf.to_container(sweep)
         self._is_variable = has_per_strategy_reference(written)
         self._of_recipe = [*flatten({PER_STRATEGY: written.get(PER_STRATEGY)})]
-        self._compose, self._describe = compose, cache(self._describe_job)
+        self._compose = compose
+        self._describe = cache(self._describe_job)
         self.lines = dict[str, None]()
 
     def complete(self, job: Job, baseline: Job) -> list[str]:
-        """Return the overrides of a baseline, which begin with its strategy, for a job."""
+        """Return the overrides that make a baseline train like a job.
+
+        Args:
+            job: Overrides of the job that the baseline is compared with.
+            baseline: Overrides of the baseline with plain SGD; the first is `strategy=NAME`.
+        """
         name = baseline[0].partition("=")[2]
         method = self._describe((*job,))
         prefix = f"{PER_STRATEGY}.{name}."
@@ -109,6 +122,7 @@ class _Matcher:
         return [*overrides, *self._write(settings, own, prefix, method.optimizer.get("inner"))]
 
     def _describe_job(self, job: tuple[str, ...]) -> Training | None:
+        """Return the optimizer and length of a job's training; None if the job is invalid."""
         chosen = [one.partition("=")[2] for one in job if override_key(one) == "strategy"]
         is_mixed = chosen and not self._is_variable
         cfg = self._compose(select_strategy_overrides(job, chosen[-1]) if is_mixed else job)
@@ -119,6 +133,10 @@ class _Matcher:
             return None
 
     def _note_differences(self, method: Training, is_tuned: bool) -> None:
+        """Record a message if baselines cannot match a job's optimizer or number of local steps.
+
+        `is_tuned` says whether `per_strategy` gives the baseline its optimizer settings.
+        """
         who = f"strategy={method.cfg.hydra.runtime.choices.strategy}"
         if not method.optimizer and not is_tuned:
             self.lines[
@@ -132,17 +150,29 @@ class _Matcher:
             ] = None
 
     def _write(self, settings: Settings, own: Collection[str], prefix: str, inner: Any) -> Job:
-        """Format settings as `per_strategy` overrides, which reports do not treat as conditions."""
+        """Format settings as `per_strategy` overrides, which reports do not treat as conditions.
+
+        Args:
+            settings: The values to give the baseline, by key.
+            own: Keys to skip, because the user or recipe sets them for this baseline.
+            prefix: "per_strategy.NAME." for the baseline.
+            inner: The chosen option of the client optimizer, such as "adamw".
+        """
         overrides = list[str]()
         for key in (key for key in settings if key not in own):
             is_new = key.startswith("inner.") and key not in _OFFERED.get(inner, ())
-            start = "++" if is_new else "" if self._is_variable else f"+{prefix}"
+            if is_new:
+                start = "++"
+            elif self._is_variable:
+                start = ""
+            else:
+                start = f"+{prefix}"
             overrides.append(f"{start}{key}={format_override_value(settings[key])}")
         return overrides
 
 
 def _list_shared_overrides(job: Job, method: Training | None) -> list[str]:
-    """Return the overrides of a job that mean the same for the optimizer of a baseline."""
+    """Return the optimizer overrides of a job that its baselines can take unchanged."""
     values = {} if method is None else method.optimizer | {"strategy.lr": method.lr}
 
     def is_shared(key: str) -> bool:
@@ -155,7 +185,7 @@ def _list_shared_overrides(job: Job, method: Training | None) -> list[str]:
 
 
 def _list_conditions(cfg: DictConfig) -> list[str]:
-    """Return the conditions of a job that a baseline is expected to run without."""
+    """Return the active settings that baselines normally omit, such as `attack` or `privacy`."""
     choices = cfg.hydra.runtime.choices
     groups = "attack", "faults", "privacy", "availability", "deadline", "uplink", "downlink"
     chosen = [group for group in groups if choices.get(group) not in (None, "none", "identity")]
@@ -163,4 +193,5 @@ def _list_conditions(cfg: DictConfig) -> list[str]:
 
 
 def _select(cfg: DictConfig, key: str) -> Any:
+    """Return the value of a dotted key; None if it is missing or cannot be resolved."""
     return OmegaConf.select(cfg, key, throw_on_resolution_failure=False)

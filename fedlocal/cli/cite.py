@@ -49,7 +49,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def cite(names: list[str]) -> list[str]:
-    """Return the entries of the strategies, each once, in the order of the names.
+    """Return the distinct BibTeX entries of the named options, in the order of the names.
 
     Raises:
         ValueError: Unknown strategy, or a strategy without an entry.
@@ -59,7 +59,7 @@ def cite(names: list[str]) -> list[str]:
 
 
 def targets() -> dict[str, str]:
-    """Return the `_target_` of each option of `GROUPS`, by its name."""
+    """Map the name of each citable strategy, aggregation rule, attack and loss to its target."""
     conf = _folder("conf")
     paths = [path for g in GROUPS for path in sorted((conf / g).glob("*.yaml"))]
     found = {}
@@ -74,6 +74,7 @@ def targets() -> dict[str, str]:
 
 
 def _find_option_entries(name: str) -> list[str]:
+    """Return the BibTeX entries of an option or of "fedlocal"; raise ValueError without any."""
     if name == "fedlocal":
         return [build_fedlocal_citation()]
     known = targets()
@@ -93,6 +94,7 @@ def _find_option_entries(name: str) -> list[str]:
 
 
 def _find_target_entries(target: str) -> list[str]:
+    """Return the BibTeX entries for the dotted path of a function or class."""
     package, *inside, name = target.split(".")
     folder = _folder(package)
     # In the folder of the target's module, or in one around it.
@@ -103,7 +105,7 @@ def _find_target_entries(target: str) -> list[str]:
 
 @cache
 def _read(folder: Path) -> tuple[tuple[frozenset[str], str], ...]:
-    """Read the entries in a folder, each with the names of its strategies."""
+    """Return (strategy names, BibTeX text) for each entry of a folder's `references.bib`."""
     path = folder / "references.bib"
     return tuple(_entries(read_text(path))) if path.exists() else ()
 
@@ -127,6 +129,7 @@ def _folder(package: str) -> Path:
 
 
 def _list_citation_keys() -> list[str]:
+    """Return one aligned line per option, with its name and its citation keys."""
     known = targets()
     width = max(map(len, known))
     return [f"{name:{width}}  {_keys(target)}" for name, target in known.items()]
@@ -134,7 +137,5 @@ def _list_citation_keys() -> list[str]:
 
 def _keys(target: str) -> str:
     """Return the citation keys of a target, separated by spaces, or "no entry"."""
-    return (
-        " ".join(re.split(r"[{,]", entry)[1] for entry in _find_target_entries(target))
-        or "no entry"
-    )
+    keys = [re.split(r"[{,]", entry)[1] for entry in _find_target_entries(target)]
+    return " ".join(keys) or "no entry"

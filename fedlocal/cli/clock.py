@@ -47,6 +47,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _run(options: argparse.Namespace) -> None:
+    """Fit and write a clock, or load one for `--check`; print its error on each run."""
     # These import torch, which --help need not wait for.
     from fedlocal.report.analysis.clock_fit import fit_clock, measure_run, predict_round
     from fedlocal.rounds.clock.fitted import read_clock, write_clock
@@ -86,6 +87,7 @@ def _run(options: argparse.Namespace) -> None:
 
 
 def _describe_terms(clock: "FittedClock") -> Iterator[str]:
+    """Yield lines with the setup that a clock was fitted to, and its fitted costs."""
     yield f"{clock.runtime}, {clock.processes} processes, batch_size={clock.batch_size}"
     yield f"model: {clock.model}"
     yield f"fixed cost of a round: {1e3 * clock.seconds_per_round:.1f} ms"

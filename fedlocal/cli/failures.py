@@ -95,7 +95,7 @@ def handle_job_failure(conf: Any, error: Exception) -> int:
 
 
 def _handle_rank_failure(error: Exception) -> int:
-    """Print why a rank without files failed; return the exit code."""
+    """Print the error of a rank other than 0, which writes no files; return the exit code."""
     is_refused = isinstance(error, ConfigError | HookError)
     if is_refused or isinstance(error, RankError):
         print_notice(format_error_line(error))
@@ -144,12 +144,16 @@ def collect_exit_codes(sweep: Path) -> list[int]:
 
 
 def remove_unused_folder(folder: Path, kept: Path | None = None) -> None:
-    """Remove the folder of a job that never started, and the empty ones above it, up to `kept`."""
-    folder, here = folder.absolute(), Path.cwd()
+    """Remove the folder of a job that never started, and its empty parents below `kept`."""
+    folder = folder.absolute()
+    here = Path.cwd()
     if not folder.is_dir() or any(path.name not in RECORDS for path in folder.iterdir()):
         return
     for record in folder.iterdir():
-        shutil.rmtree(record) if record.is_dir() else record.unlink()
+        if record.is_dir():
+            shutil.rmtree(record)
+        else:
+            record.unlink()
     # Never the working directory, nor a folder outside it that the user may have made.
     for path in (folder, *(path for path in folder.parents if here in path.parents)):
         if path == here or (kept and path.resolve() == kept.resolve()) or any(path.iterdir()):

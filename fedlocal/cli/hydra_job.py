@@ -63,13 +63,15 @@ def prepare_guarded_job(
     stacked: bool = False,
     inherited: WarningLog = COMMAND_WARNINGS,
 ) -> Callable[[], float | None]:
-    """Prepare a job; return a function that runs it and returns None if either step fails.
+    """Prepare a job; return a function that runs it. Errors are reported instead of raised.
+
+    The function returns the final value of the search metric, or None if either step fails.
 
     Args:
-        cfg: See `prepare_job`.
-        codes: Gets the exit code of a job that fails.
-        held: See `prepare_job`.
-        stacked: See `prepare_job`.
+        cfg: The job's configuration, which must be Hydra's current one.
+        codes: List to which the exit code of a failed job is appended.
+        held: Deferred signals of jobs that run together; None if the job defers them itself.
+        stacked: Whether the job trains in one batch with other jobs of its sweep.
         inherited: The command's warnings, for a job in a process that is not forked.
     """
     conf = HydraConfig.get()
@@ -102,7 +104,7 @@ def prepare_job(
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
         held: Deferred signals of jobs that run together; None if the job defers them itself.
-        stacked: Whether the job is one of a stack.
+        stacked: Whether the job trains in one batch with other jobs of its sweep.
     """
     # Before the slow imports: Hydra has just written its records.
     _hide_records(cfg)
@@ -112,9 +114,10 @@ def prepare_job(
     from fedlocal.jobs.run import check_ranks, run_without_files
 
     add_import_path(HydraConfig.get().runtime.cwd)
-    for handler in logging.root.handlers if _get_sweep_name() is not None else ():
-        if type(handler) is logging.StreamHandler:
-            handler.addFilter(NOTICES)
+    if _get_sweep_name() is not None:
+        for handler in logging.root.handlers:
+            if type(handler) is logging.StreamHandler:
+                handler.addFilter(NOTICES)
     folder = Path(HydraConfig.get().runtime.output_dir)
     if _get_sweep_name() is not None:
         assign_joblib_gpu(HydraConfig.get().launcher, cfg.device)
@@ -153,7 +156,7 @@ def prepare_job(
 
 
 def _hide_records(cfg: DictConfig) -> None:
-    """Keep Hydra's records of a private job, and of its sweep, from other users."""
+    """Make Hydra's records of a DP job and its sweep, which hold the seed, owner-only."""
     if is_private(cfg) and not get_rank():
         hide_seed(Path(HydraConfig.get().runtime.output_dir))
         if _get_sweep_name() is not None:
@@ -237,6 +240,7 @@ def add_import_path(folder: str) -> None:
 
 
 def _read_composition(cfg: DictConfig) -> Composed:
+    """Return the current Hydra job's configuration with its overrides and group choices."""
     conf = HydraConfig.get()
     given: Any = OmegaConf.to_container(conf.overrides.task)
     return Composed(
@@ -245,7 +249,7 @@ def _read_composition(cfg: DictConfig) -> Composed:
 
 
 def _resolve_job_overrides(cfg: DictConfig) -> list[str]:
-    """Return the overrides of a job whose data may not have decided `K` yet."""
+    """Return the job's overrides with references resolved, using the default for a null `K`."""
     with assume_client_count(cfg):
         return _read_composition(cfg).overrides
 

@@ -109,6 +109,7 @@ def _print_goal(goal: Goal, history: list[Row]) -> None:
 
 
 def _select_comparable_metrics(job: Job, row: Row) -> Row:
+    """Return a row in which the metrics that cannot be compared across runs are None."""
     if isinstance(job.simulation, Simulation) and job.simulation.has_personal:
         # A mean over personalized models on the data of all clients compares with no other run.
         row = row | {"test_accuracy": None, "test_r2": None}

@@ -8,9 +8,9 @@ from typing import Any
 
 @contextmanager
 def allow_lazy_help() -> Iterator[None]:
-    """Let argparse accept a help text that is no string, as it did before Python 3.14.
+    """Let argparse accept a help text that is not a string, as it did before Python 3.14.
 
-    That of Hydra's `--shell-completion` is an object that computes its text when it is shown.
+    The help of Hydra's `--shell-completion` is an object that computes its text when it is shown.
     """
     parser: Any = ArgumentParser
     check = getattr(parser, "_check_help", None)

@@ -61,7 +61,8 @@ def main() -> None:
     """
     ignore_stdio_errors()
     extend_hydra()
-    codes, typed = [0], sys.argv[1:]
+    codes = [0]
+    typed = sys.argv[1:]
     SweepReport.folder = None
     COMMAND_WARNINGS.clear()
     logging.getLogger(SEARCH).addFilter(is_unreported_failure)

@@ -18,7 +18,12 @@ PROJECT = """\
 
 
 def build_fedlocal_citation(home: Path = HOME, installed: Distribution | None = None) -> str:
-    """Return the entry for the code in the folder `home`, which was installed as `installed`."""
+    """Return the BibTeX entry of fedlocal, with its version and, if known, commit and URL.
+
+    Args:
+        home: Folder of the source code.
+        installed: Package metadata, used outside a checkout; by default that of fedlocal.
+    """
     installed = installed or distribution("fedlocal")
     if is_fedlocal_project(home):
         options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"

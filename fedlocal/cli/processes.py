@@ -34,7 +34,13 @@ SECONDS = 0.5
 
 
 class _Running(NamedTuple):
-    """A job's number, its process and its GPU."""
+    """A sweep job that is running in a child process.
+
+    Attributes:
+        number: Index of the job.
+        process: The child process.
+        gpu: The job's GPU and share of its memory; None if no GPU is assigned.
+    """
 
     number: int
     process: Any
@@ -91,7 +97,10 @@ def run_in_processes(
 
 
 def _find_gpus(at_once: int) -> GpuPool | None:
-    """Return the machine's GPUs; None if it has none. This process must not start their driver."""
+    """Return a pool of the machine's GPUs for `at_once` parallel jobs; None without GPUs.
+
+    A child process queries them, because this process must not initialize the GPU driver.
+    """
     pipe, process = _start(_measure_gpus)
     try:
         free = pipe.recv()
@@ -104,11 +113,13 @@ def _find_gpus(at_once: int) -> GpuPool | None:
 
 
 def _measure_gpus(held: list[int]) -> list[float]:
+    """Return the free memory of each GPU; the argument exists only to fit the type `Job`."""
     with warnings.catch_warnings(action="ignore"):
         return measure_free_memory()
 
 
 def _run_with_share(job: Job[T], at_once: int, gpu: GpuShare | None, held: list[int]) -> T:
+    """Run one of `at_once` parallel jobs with its share of the CPU cores and GPU memory."""
     share_cores(at_once)
     # If `device` has an index, all jobs may be on that GPU.
     os.environ[MEMORY_SHARE] = str(1 / at_once)
@@ -143,6 +154,7 @@ def _work(job: Job[Any], pipe: Connection) -> None:
 
 
 def _end_with_parent() -> None:
+    """Wait until the parent process has died, then exit this process at once."""
     parent = parent_process()
     assert parent is not None
     parent.join()

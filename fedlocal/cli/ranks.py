@@ -1,4 +1,4 @@
-"""Give all ranks of a command what only rank 0 can read from the run's folder.
+"""Broadcast a resumed run's arguments and settings from rank 0, which reads the run's folder.
 
 torch is imported only by a command that has several processes.
 """
@@ -38,7 +38,7 @@ def is_distributed(cfg: Any) -> bool:
 
 @contextmanager
 def resume_on_ranks(typed: list[str]) -> Iterator[list[str]]:
-    """Yield `expand_resume_argument`, which all ranks take from the folder of rank 0.
+    """Yield the command's arguments with `resume=DIR` expanded from the folder on rank 0.
 
     A run with `runtime=distributed` that is resumed without a launcher has one rank.
     """
@@ -76,6 +76,15 @@ def _has_distributed_run(folder: Path) -> bool:
 
 
 def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
+    """Expand `resume=DIR` on rank 0, and return the resulting arguments on every rank.
+
+    Each rank also changes to the working directory of rank 0, if it exists on its host.
+
+    Args:
+        typed: The arguments on this rank's command line.
+        is_guess: Whether this task lacks the run's folder and may be an independent run.
+            It then uses a shorter timeout, and reports the missing folder if it cannot connect.
+    """
     from fedlocal.rounds.ranks.group import from_first
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect
 
@@ -105,12 +114,15 @@ def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
 def share_settings(
     cfg: DictConfig, before: Mapping[str, Any], reading: Path | None
 ) -> Iterator[Path | None]:
-    """Give every rank the settings that rank 0 has kept; yield the file of `stored_reading`.
+    """Broadcast the settings that rank 0 restored from the run's folder to all ranks.
 
     Args:
         cfg: This rank's configuration; changed in place. Its other settings stay, such as paths.
         before: The unresolved configuration before `keep_settings`.
-        reading: The result of `stored_reading` on rank 0.
+        reading: On rank 0, the file that records how a resumed run read its table, if any.
+
+    Yields:
+        That file on rank 0, and a temporary copy of it on the other ranks.
     """
     from fedlocal.rounds.ranks.group import from_first
     from fedlocal.runtime.rendezvous import TIMEOUT_SECONDS, connect

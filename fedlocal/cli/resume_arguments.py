@@ -63,13 +63,16 @@ def expand_resume_argument(arguments: list[str]) -> list[str]:
 
 def _is_gpu_override(argument: str) -> bool:
     """Return whether an argument gives one value of `device` that is not the CPU."""
-    return (
-        is_gpu_selection(override_key(argument), argument.partition("=")[2]) and "," not in argument
-    )
+    value = argument.partition("=")[2]
+    return is_gpu_selection(override_key(argument), value) and "," not in argument
 
 
 def _drop_gpu_overrides(began: list[str], given: str) -> list[str]:
-    """Return the arguments without `device`; refuse the CPU and a sweep over devices."""
+    """Remove `device` from a run's original arguments, so that `given` replaces it.
+
+    Raises:
+        ConfigError: The original arguments chose the CPU, or swept over devices.
+    """
     for argument in began:
         if override_key(argument) == "device" and not _is_gpu_override(argument):
             raise ConfigError(
@@ -109,6 +112,7 @@ def _run(folder: Path) -> list[str]:
 
 
 def _read_sweep_arguments(folder: Path) -> list[str]:
+    """Return the arguments that started a sweep, and change to its working directory."""
     task, own = _restore_recorded_command(folder / SWEEP)
     return ["-m", *task, *own, f"hydra.sweep.dir={quote_for_hydra(folder)}"]
 

@@ -17,7 +17,7 @@ class Requeue(Callback):
     """Hydra callback that replaces the launcher's default of 0 requeues, unless 0 is given."""
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
-        """Set the number before the launcher is made, wherever that was chosen."""
+        """Set the requeue limit before Hydra creates the launcher, wherever it was chosen."""
         given: Any = OmegaConf.to_container(config.hydra.overrides.hydra, resolve=False)
         if OmegaConf.select(config, KEY) == 0 and not any(f"{KEY}=" in one for one in given):
             OmegaConf.update(config, KEY, TIMES)
@@ -31,4 +31,5 @@ class JoinTasks(Callback):
         if is_distributed(config):
             export_torchrun_variables()
         if get_rank():
-            config.hydra.run.dir, config.hydra.output_subdir = ".", None
+            config.hydra.run.dir = "."
+            config.hydra.output_subdir = None

@@ -39,7 +39,13 @@ MAY_DIFFER = (
 
 
 def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
-    """Return the job as part of a stack if possible; `name` is the name of its folder."""
+    """Return the job with a runtime that batches its clients with those of compatible jobs.
+
+    Args:
+        job: The job; returned unchanged if it cannot be batched.
+        config: Its resolved configuration, which decides which jobs are compatible.
+        name: The name of its folder.
+    """
     sim = job.simulation
     if job.engine is not None or not isinstance(sim, Simulation):
         return job
@@ -54,7 +60,7 @@ def join_stack(job: Job, config: Mapping[str, Any], name: str) -> Job:
 
 
 def train_stacked(jobs: Sequence[Callable[[], T]]) -> list[T]:
-    """Train the jobs together; return their results.
+    """Run sweep jobs in lockstep, with their clients in shared batches; return the results.
 
     Raises:
         Interrupted: A signal arrived, and all jobs have finished their rounds.

@@ -21,7 +21,7 @@ class SweepConf(Callback):
     """Hydra callback that makes a sweep independent of later changes in conf/."""
 
     def on_multirun_start(self, config: DictConfig, **kwargs: Any) -> None:
-        """Write the copy unless the folder has one, and name it in the overrides of all jobs."""
+        """Copy conf/ into the sweep's folder once, and point all jobs' overrides to the copy."""
         try:
             path = Path(config.hydra.sweep.dir, STORED_CONF).absolute()
             if not path.exists():
@@ -37,7 +37,7 @@ class SweepConf(Callback):
 
 
 def _restore_grid(config: DictConfig) -> None:
-    """Replace the grid and the shared settings, which Hydra composed from the installed files."""
+    """Recompose the sweep's grid and shared settings, in place, from its copy of conf/."""
     given: Any = OmegaConf.to_container(config.hydra.overrides, resolve=False)
     loader = GlobalHydra.instance().config_loader()
     stored: Any = OmegaConf.to_container(

@@ -31,7 +31,7 @@ from fedlocal.jobs.provenance import TARGET, Origin, is_bound_override, load_ori
 from fedlocal.utils.escaping import is_number
 from fedlocal.utils.run_layout import ORIGIN, SUMMARY
 
-# Settings that decide which keys a method reads.
+# Settings that decide which keys a strategy reads.
 OF_METHOD = ("strategy", "period", "rate", "rounds", "experiment")
 # Settings that say how a run is called and recorded.
 OF_RECORD = ("hydra", "name", "tracking", "checkpoint", "baselines", RECORD)
@@ -44,32 +44,41 @@ Composer = Callable[[Job], DictConfig | None]
 
 
 class Placed(NamedTuple):
-    """Jobs by folder number, and messages about them for the user."""
+    """The assignment of a sweep's jobs to numbered folders.
+
+    Attributes:
+        jobs: Overrides of each job, by the number of its folder.
+        lines: Messages for the user about duplicate jobs and existing runs.
+    """
 
     jobs: dict[int, Job]
     lines: list[str]
 
 
 def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
-    """Return the jobs without duplicates, each with its folder.
+    """Drop duplicate jobs, and assign each other job its existing folder or a free number.
 
     Args:
         jobs: Overrides of each job.
         sweep: Folder of the sweep, which may hold runs.
-        compose: Composes overrides.
+        compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
     earlier = dict(_read_run_origins(sweep))
-    places = _match_jobs_to_folders(
-        jobs, earlier, compose, bool(earlier and find_legacy_version(sweep))
-    )
+    is_legacy = bool(earlier and find_legacy_version(sweep))
+    places = _match_jobs_to_folders(jobs, earlier, compose, is_legacy)
     copies, lines = _find_duplicate_jobs(jobs, places, compose)
     taken = {*earlier, *range(len(jobs))}
     free = (number for number in count() if number not in taken)
-    numbers = {
-        places[at] if at in places else next(free) if at in earlier else at: job
-        for at, job in enumerate(jobs)
-        if at not in copies
-    }
+    numbers: dict[int, Job] = {}
+    for at, job in enumerate(jobs):
+        if at in copies:
+            continue
+        if at in places:
+            numbers[places[at]] = job
+        elif at in earlier:
+            numbers[next(free)] = job
+        else:
+            numbers[at] = job
     for at, number in places.items():
         numbers[number] = _keep_stored_values(jobs[at], earlier[number])
     if earlier:
@@ -90,9 +99,12 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
 
 
 def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
-    """Yield the stored overrides that a range must not round, because their runs would be lost.
+    """Yield the overrides of existing runs that rounding a sweep's `range(...)` must preserve.
 
-    `placed` finds a run by its rounded values, but only in a numbered folder.
+    Args:
+        sweep: Folder of the sweep.
+        is_numbered: Whether the jobs' folders are numbered. Only then can
+            `placed` find a run by its rounded values.
     """
     for path in sweep.rglob(ORIGIN):
         # A job reports its own damaged file.
@@ -102,7 +114,7 @@ def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
 
 
 def _list_spellings(stored: Job) -> set[tuple[str, ...]]:
-    """Return a run's overrides as they are stored, and rounded, with a zero as 0.0 and as 0."""
+    """Return three forms of a run's overrides: stored, rounded, and rounded with 0 for 0.0."""
     rounded = (*map(round_override, stored),)
     short = tuple(one if one in stored else one.removesuffix(".0") for one in rounded)
     return {(*stored,), rounded, short}
@@ -120,6 +132,7 @@ def _keep_stored_values(job: Job, run: Origin) -> Job:
 
 
 def _is_rounded(override: str, stored: str) -> bool:
+    """Return whether `override` sets the key of the override `stored` to its rounded value."""
     value = override.partition("=")[2]
     if override_key(override) != override_key(stored) or not is_number(value):
         return False
@@ -127,7 +140,7 @@ def _is_rounded(override: str, stored: str) -> bool:
 
 
 def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
-    """Yield number and origin of each run that has begun in a sweep's folder."""
+    """Yield the folder number and the provenance record of each started run of a sweep."""
     numbers = (path.parent.name for path in sweep.glob(f"*/{ORIGIN}"))
     for number in sorted(int(name) for name in numbers if name.isdecimal()):
         try:
@@ -140,9 +153,13 @@ def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
 def _match_jobs_to_folders(
     jobs: Sequence[Job], earlier: dict[int, Origin], compose: Composer, is_former: bool
 ) -> dict[int, int]:
-    """Return each job's existing folder, matched on all settings, or else on all but length.
+    """Map job indices to existing folders, matched on all settings, or else on all but length.
 
-    In a sweep that `is_former`, begun before 0.5, the data decide no settings.
+    Args:
+        jobs: Overrides of each job.
+        earlier: Provenance records of the existing runs, by folder number.
+        compose: Returns the configuration for a job's overrides; None if they are invalid.
+        is_former: Whether the sweep began before 0.5, so that the data decide no settings.
     """
 
     def composed(job: Job, bound: bool) -> DictConfig | None:
@@ -171,11 +188,11 @@ def _match_jobs_to_folders(
         for number in (number for number in earlier if waiting and number not in used):
             for text in _list_spellings(texts[number]):
                 if (cfg := composed(text, bound)) is not None:
-                    for key in map(
-                        _resolved, _list_equivalent_configs(cfg, earlier[number].config)
-                    ):
-                        folders.setdefault(key, []).append(number)
-        for at in waiting if folders else ():
+                    for variant in _list_equivalent_configs(cfg, earlier[number].config):
+                        folders.setdefault(_resolved(variant), []).append(number)
+        if not folders:
+            continue
+        for at in waiting:
             cfg = composed(jobs[at], bound)
             found = [] if cfg is None else folders.get(_resolved(cfg), [])
             if same := [number for number in found if number not in used]:
@@ -185,15 +202,17 @@ def _match_jobs_to_folders(
 
 
 def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
-    """Return whether a run has a job's overrides, with the `K` of its data in their references."""
+    """Return whether a job's overrides equal a run's once `${K}` is the run's client count.
+
+    Returns False unless the job refers to `${K}` and leaves `K` to the data.
+    """
     cfg = compose(job) if any("${K}" in one for one in job) else None
     if cfg is None or not (cfg.K is None or "K" in cfg.get(OPEN, ())):
         return False
     cfg.K = run.config["K"]
     try:
-        return [
-            *_keep_stored_values(interpolate_overrides(get_task_overrides(cfg), cfg), run)
-        ] == run.overrides
+        overrides = interpolate_overrides(get_task_overrides(cfg), cfg)
+        return [*_keep_stored_values(overrides, run)] == run.overrides
     except OmegaConfBaseException:
         # Another reference may need the job's own folder.
         return False
@@ -234,7 +253,16 @@ def _resolved(cfg: DictConfig) -> str:
 def _find_duplicate_jobs(
     jobs: Sequence[Job], places: dict[int, int], compose: Composer
 ) -> tuple[set[int], list[str]]:
-    """Return the duplicate jobs that have no folder yet, and a message for each method."""
+    """Find jobs that differ from another job only in settings that their strategy ignores.
+
+    Args:
+        jobs: Overrides of each job.
+        places: Existing folders by job index; these jobs never count as duplicates.
+        compose: Returns the configuration for a job's overrides; None if they are invalid.
+
+    Returns:
+        The indices of the duplicates, and a message for each affected strategy.
+    """
     key_of = {one: override_key(one) for one in {one for job in jobs for one in job}}
     counts = Counter(key_of.values())
     swept = [key for key in TOP if counts[key] > 1]
@@ -252,7 +280,9 @@ def _find_duplicate_jobs(
             unread_in[form] = [] if cfg is None else [k for k in unread(cfg) if k in swept]
         return unread_in[form]
 
-    for at in sorted(range(len(jobs)), key=lambda at: at not in places) if swept else ():
+    if not swept:
+        return set(), []
+    for at in sorted(range(len(jobs)), key=lambda at: at not in places):
         job = jobs[at]
         method = tuple(one for one in job if one in of_method)
         if method not in reads_all:
@@ -271,7 +301,10 @@ def _find_duplicate_jobs(
 
 
 def _strip_numeric_value(override: str) -> str:
-    """Return an override without its value if that is a number, which refers to no setting."""
+    """Return only the key of a numeric override, as "lr" for "lr=0.1"; others unchanged.
+
+    A number refers to no setting, so it cannot change which settings a job reads.
+    """
     key, _, value = override.partition("=")
     is_option = override_key(key) in read_top_level_names()[1]
     return key if is_number(value) and not is_option else override

@@ -36,7 +36,7 @@ _INVALID = (HydraException, OmegaConfBaseException, ValueError)
 
 @dataclass
 class _Keys:
-    """The keys of the jobs with one combination of options.
+    """The config keys of the sweep jobs that share one combination of group options.
 
     Attributes:
         known: All keys that these jobs have.
@@ -91,7 +91,7 @@ class KeyRouter:
         self._inspected: dict[tuple[str, ...], _Keys] = {}
 
     def route(self, jobs: Sequence[list[str]]) -> tuple[list[list[str]], list[str]]:
-        """Return the jobs without duplicates, and a line for each key that some do not get.
+        """Remove from each job the keys that its options lack; return (distinct jobs, messages).
 
         A key that no job has stays, so that composing the jobs reports it.
 
@@ -119,7 +119,11 @@ class KeyRouter:
         return kept, [*lines.values()]
 
     def _needs_routing(self, examples: dict[Options, Job]) -> bool:
-        """Compose each option once, since composing all combinations would delay the first job."""
+        """Return whether a swept option lacks an overridden key, or needs `++` for it.
+
+        `examples` has one job per combination of options. Each option is composed only once,
+        since composing all combinations would delay the first job.
+        """
         if len(examples) < 2 and not any(map(is_nested_override, next(iter(self._planned), ()))):
             return False
         seen = set[str]()
@@ -132,7 +136,7 @@ class KeyRouter:
         return False
 
     def _explain(self, key: str, found: dict[Options, _Keys]) -> str:
-        """Return the line for a key that some options lack; "" if it cannot be left out."""
+        """Return a message that names the options without a key; "" if the key must stay."""
         holders = {options: keys for options, keys in found.items() if keys.has(key)}
         lacking = {options: keys for options, keys in found.items() if key in keys.missing}
         if not holders:
@@ -150,7 +154,10 @@ class KeyRouter:
         return f"{key} goes only to the options that have it, and not to {', '.join(names)}"
 
     def _explain_replaced(self, key: str, lacking: Iterable[Options]) -> str:
-        """Return the line for a key of the experiment's grid whose option the user has replaced."""
+        """Return a message on an experiment's key that only a replaced option has; else "".
+
+        `lacking` lists the combinations of options that do not have the key.
+        """
         if key in self._typed:
             return ""
         for job in self._planned:
@@ -162,6 +169,7 @@ class KeyRouter:
         return ""
 
     def _inspect(self, job: Job) -> _Keys:
+        """Return which keys a job has and lacks, or its composition error; cached per job."""
         if (*job,) not in self._inspected:
             try:
                 self._inspected[(*job,)] = self._read_keys(job)
@@ -170,6 +178,7 @@ class KeyRouter:
         return self._inspected[(*job,)]
 
     def _read_keys(self, job: Job) -> _Keys:
+        """Compose a job to find which keys it has, sets and lacks."""
         strategies = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         if strategies and self._has_method_settings:
             job = select_strategy_overrides(job, strategies[-1])
@@ -194,7 +203,10 @@ class KeyRouter:
         return keys
 
     def _apply_signature(self, keys: _Keys, cfg: DictConfig, group: str, inside: set[str]) -> None:
-        """Correct the keys of a group by the parameters of the user's class or function."""
+        """Update `keys` in place from the signature of the user's `_target_` in a group.
+
+        `inside` has the dotted keys that the job or its experiment sets in that group.
+        """
         import_libraries()
         read = partial(_list_parameters, cfg, group, inside)
         taken = _call_in_subprocess(read) if self._forks else read()
@@ -205,7 +217,10 @@ class KeyRouter:
 
 
 def _list_parameters(cfg: DictConfig, group: str, given: set[str]) -> set[str] | None:
-    """Return the keys that a group's target takes; None if it cannot be imported."""
+    """Return the dotted keys that a group's target takes; None if it cannot be imported.
+
+    A target with `**kwargs` also takes all of `given`.
+    """
     # It imports torch.
     from fedlocal.config.type_checks import list_accepted_keys
 
@@ -226,6 +241,7 @@ def _call_in_subprocess(read: Callable[[], set[str] | None]) -> set[str] | None:
 
 
 def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[str]:
+    """Yield a job's overrides without the `dropped` keys, and with ++ on the `unlisted` keys."""
     for one in job:
         # With its sign, the key of a `+` or `~` is in neither set.
         key = one.partition("=")[0]
@@ -234,18 +250,26 @@ def _rewrite_job(job: Job, dropped: set[str], unlisted: set[str]) -> Iterator[st
 
 
 def _find_nearest_options(options: Options, others: Iterable[Options]) -> list[Options]:
-    """Return the combinations that differ from one in the fewest options."""
+    """Return the combinations among `others` that differ from `options` in the fewest groups."""
     distances = {other: len({*options} - {*other}) for other in others}
     least = min(distances.values())
     return [other for other, distance in distances.items() if distance == least]
 
 
 def _name_difference(options: Options, other: Options) -> str:
+    """Return the overrides of `options` that `other` lacks, separated by spaces."""
     return " ".join(one for one in options if one not in other)
 
 
 def _check_similar_keys(key: str, option: str, unset: Iterable[str]) -> None:
-    """Refuse a key that is among an option's own unset keys, with a longer name or another path."""
+    """Raise ConfigError if an option lacks `key`, but has a similarly named key that is unset.
+
+    Args:
+        key: The dotted key that would be dropped from the option's jobs.
+        option: The option, for the message.
+        unset: Keys that are specific to the option and that no override sets. Such a key is similar
+            if its last part contains the last part of `key` as whole words.
+    """
     name = respell(key.rpartition(".")[2])
     candidates = (one for one in unset if not one.endswith("_"))
     if others := sorted(x for x in candidates if f"_{name}_" in f"_{x.rpartition('.')[2]}_"):

@@ -28,7 +28,7 @@ def round_ranges(
 
 
 def _list_corrections(override: Override) -> Iterator[tuple[str, str]]:
-    """Yield each inexact override that Hydra makes of a range, with the exact one."""
+    """Yield (Hydra's override, exact override) for each inexact value of a float range."""
     values = override.value()
     if not isinstance(values, RangeSweep) or isinstance(values.range(), range):
         return

@@ -17,7 +17,7 @@ from fedlocal.utils.source_code import OWN_PACKAGES
 
 
 def skip_teardown() -> None:
-    """Let the process exit early with code 0, if it is the command and has run no user's code."""
+    """Arrange to skip Python's slow teardown at exit, if the command has run no user code."""
     if not _is_command() or _has_user_modules():
         return
     import psutil
@@ -61,5 +61,6 @@ def _has_user_modules() -> bool:
 
 
 def _get_file(module: object) -> str:
+    """Return a module's `__file__`; "" if it has none."""
     # A request for a missing attribute would import a lazy module.
     return str(getattr(module, "__dict__", {}).get("__file__") or "")

@@ -26,8 +26,9 @@ def print_traceback(error: BaseException) -> None:
     """
     report = TracebackException.from_exception(error)
     is_short = _has_user_frames(report) and os.environ.get(FULL, "0") in ("", "0")
-    for part in _walk_chain(report) if is_short else ():
-        part.stack = _select_frames(part.stack)
+    if is_short:
+        for part in _walk_chain(report):
+            part.stack = _select_frames(part.stack)
     lines = [*report.format()]
     if is_short:
         lines += _list_attributes(error)
@@ -59,12 +60,14 @@ def _has_user_frames(report: TracebackException) -> bool:
 
 
 def _walk_chain(report: TracebackException) -> Iterator[TracebackException]:
+    """Yield an exception and, recursively, its causes and contexts."""
     yield report
     for earlier in filter(None, (report.__cause__, report.__context__)):
         yield from _walk_chain(earlier)
 
 
 def _select_frames(stack: StackSummary) -> StackSummary:
+    """Return the stack from the user's first frame onward, without fedlocal's frames."""
     frames = dropwhile(lambda frame: not _is_user_frame(frame), stack)
     return StackSummary(frame for frame in frames if not frame.filename.startswith(OUR_FOLDERS))
 
@@ -75,7 +78,7 @@ def _is_user_frame(frame: FrameSummary) -> bool:
 
 
 def _list_attributes(error: BaseException) -> list[str]:
-    """Return a line with the fields of our tuple, such as `View`, if it lacks an attribute."""
+    """For an AttributeError on a fedlocal NamedTuple, return a line with its fields; else []."""
     if not isinstance(error, AttributeError):
         return []
     kind = type(error.obj)

@@ -26,7 +26,11 @@ _REFERENCE = re.compile(r"(?:(?<=\$\{)|(?<=\$\\\{)|(?<=\{oc\.select:))[\w.]+")
 
 @dataclass(frozen=True)
 class Aliases:
-    """The aliases of a run, whose `settings` have each `_target_` under its dotted key."""
+    """Translates American spellings, such as "optimizer", to the spellings that runs store.
+
+    Attributes:
+        settings: The flattened configuration, whose `_target_` values decide which aliases apply.
+    """
 
     settings: Mapping[str, Any]
 
@@ -76,6 +80,7 @@ class Aliases:
         return _REFERENCE.sub(lambda found: self._resolve_key(found[0]), value)
 
     def _resolve_keys(self, keys: Sequence[str]) -> list[str]:
+        """Return keys in the stored spelling; raise ValueError for a key in both spellings."""
         stored = [*map(self._resolve_key, keys)]
         for key, other in zip(keys, stored, strict=True):
             if key != other and other in keys:
@@ -83,6 +88,7 @@ class Aliases:
         return stored
 
     def _resolve_key(self, key: str) -> str:
+        """Return a dotted key with each alias that its target accepts in the stored spelling."""
         parts = key.split(".")
         for at, part in enumerate(parts):
             if part in STORED and part in ACCEPTED.get(self._find_target(".".join(parts[:at])), ()):
@@ -103,7 +109,10 @@ class Aliases:
 
 
 def _respell_outside_braces(found: re.Match[str]) -> str:
-    """Return the stored word, except in a reference or a mapping, which may be a user's."""
+    """Return the stored spelling of a matched alias; inside braces, the alias unchanged.
+
+    Braces enclose a reference or a mapping, whose names may be the user's.
+    """
     before = found.string[: found.start()]
     return found[0] if before.count("{") > before.count("}") else STORED[found[0]]
 

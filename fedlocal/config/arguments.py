@@ -115,11 +115,8 @@ def format_override_value(value: Any) -> str:
     if isinstance(value, list):
         return f"[{','.join(map(format_override_value, value))}]"
     if isinstance(value, dict):
-        return (
-            "{"
-            + ",".join(f"{key}:{format_override_value(each)}" for key, each in value.items())
-            + "}"
-        )
+        entries = (f"{key}:{format_override_value(each)}" for key, each in value.items())
+        return "{" + ",".join(entries) + "}"
     if not isinstance(value, str):
         return json.dumps(value).replace("Infinity", "inf")
     is_word = re.fullmatch(r"(?!(null|true|false|inf|nan)$)[a-z_][\w.]*", value, re.IGNORECASE)
@@ -127,7 +124,7 @@ def format_override_value(value: Any) -> str:
 
 
 def allow_shared_keys(arguments: Sequence[str]) -> list[str]:
-    """Prefix the keys of `OF_EVERY_DATASET` and `OF_EVERY_MODEL` with ++, for any option.
+    """Prefix with ++ the keys that every dataset or model accepts, so that Hydra adds them.
 
     `dataset=own` also accepts `dataset.seed`.
 
@@ -157,10 +154,10 @@ def enable_baseline_sweep(arguments: Sequence[str]) -> list[str]:
 
 
 def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
-    """Make Hydra look up the keys of a sweep over groups in each job's options only.
+    """Wrap nested overrides in `choice()`, so Hydra checks them per job in a sweep over groups.
 
-    Hydra looks for them in the default options as well, but not for those that are swept; a sweep
-    may have one value.
+    Hydra requires an ordinary override's key to exist in the default option as well. It exempts
+    swept keys, even those with a single value.
 
     >>> words = ["-m", "strategy=fedprox,fednova", "strategy.mu=0.1", "model.name='7'"]
     >>> defer_key_lookup_to_jobs(words)
@@ -168,9 +165,8 @@ def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
     """
     # Another sweeper would search over the choices.
     sweeps = MULTIRUN & {*arguments} and not any("hydra/sweeper=" in one for one in arguments)
-    groups = {one.partition("=")[0] for one in arguments if _is_sweep(one)} & {
-        *read_top_level_names()[1]
-    }
+    swept_keys = {one.partition("=")[0] for one in arguments if _is_sweep(one)}
+    groups = swept_keys & {*read_top_level_names()[1]}
     if not groups or not sweeps:
         if found := next((one for one in arguments if parse_target_group(one) in groups), None):
             group = parse_target_group(found)
@@ -182,6 +178,7 @@ def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
 
 
 def _wrap_in_choice(argument: str) -> str:
+    """Rewrite `group.key=value` as `group.key=choice(value)`, if that preserves the value."""
     key, _, value = argument.partition("=")
     nested = re.fullmatch(r"(?!hydra\.)\w+(\.\w+)+", key)
     # A choice takes no null, and loses quotes; these are looked for in the default options, too.
@@ -190,6 +187,7 @@ def _wrap_in_choice(argument: str) -> str:
 
 
 def _is_sweep(argument: str) -> bool:
+    """Return whether an override lists several values or calls a sweep function like `range`."""
     value = argument.partition("=")[2]
     while value != (shorter := CLOSED.sub("", value)):
         value = shorter
@@ -241,10 +239,12 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
 
 
 def _get_chosen_option(job: Sequence[str], group: str) -> str:
+    """Return the option that a job's overrides choose for a group; "" if they choose none."""
     return next((one.partition("=")[2] for one in job if one.startswith(f"{group}=")), "")
 
 
 def _has_own_option(option: str) -> bool:
+    """Return whether a choice is or includes `own`, the option for a user-defined `_target_`."""
     # A run may have several metrics, as a list.
     return "own" in re.findall(r"\w+", option)
 

@@ -1,4 +1,4 @@
-"""The settings with which a baseline trains like a method: optimizer, length and schedule."""
+"""The settings with which a baseline trains like a strategy: optimizer, length and schedule."""
 
 from collections.abc import Iterator
 from dataclasses import fields
@@ -47,8 +47,8 @@ def describe_training(cfg: DictConfig) -> Training:
     """Build the strategy of a job, and return how its clients train."""
     with assume_client_count(cfg):
         if (built := build_user_method(cfg)) is not None:
-            method = built[0]
-            inner = built[1].list_changes().get("inner")
+            method, protocol = built
+            inner = protocol.list_changes().get("inner")
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
             return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
@@ -81,7 +81,12 @@ def _describe_optimizer(inner: Any, decay: float) -> Settings:
     }
     if isinstance(inner, SGD):
         return {"inner": "sgd"} | settings
-    option = "muon" if isinstance(inner, Muon) else "adam" if isinstance(inner, Adam) else "adamw"
+    if isinstance(inner, Muon):
+        option = "muon"
+    elif isinstance(inner, Adam):
+        option = "adam"
+    else:
+        option = "adamw"
     names = ["betas", "eps"]
     if isinstance(inner, Muon):
         inherited = {one.name for one in fields(LayeredAdamW)}
@@ -96,7 +101,7 @@ def _describe_optimizer(inner: Any, decay: float) -> Settings:
 
 
 def match_optimizer(method: Training, baseline: Training) -> Settings:
-    """Return the settings that a baseline lacks for a method's optimizer, with its learning rate.
+    """Return the settings, including `lr`, that give a baseline the compared job's optimizer.
 
     A baseline that has the optimizer already keeps the learning rate of the sweep.
     """
@@ -112,7 +117,10 @@ def match_optimizer(method: Training, baseline: Training) -> Settings:
 
 
 def match_rounds(method: Training, baseline: Training) -> Settings:
-    """Return the settings that count rounds, converted to the rounds of a baseline."""
+    """Return the settings that give a baseline the compared job's local steps and lr schedule.
+
+    These are the settings that count rounds, converted to the baseline's rounds.
+    """
     settings = Settings()
     rounds = baseline.rounds
     if method.steps and baseline.steps and "steps" in unread(baseline.cfg):
@@ -122,9 +130,8 @@ def match_rounds(method: Training, baseline: Training) -> Settings:
     if rounds == method.rounds:
         return settings
     with assume_client_count(method.cfg):
-        return settings | dict(
-            _rescale_lr_schedule(method.cfg, baseline.cfg, rounds / method.rounds)
-        )
+        ratio = rounds / method.rounds
+        return settings | dict(_rescale_lr_schedule(method.cfg, baseline.cfg, ratio))
 
 
 def _rescale_lr_schedule(method: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:

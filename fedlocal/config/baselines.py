@@ -5,15 +5,32 @@ from collections.abc import Callable, Sequence
 BASELINES = ("pooled", "local_only")
 # Settings that concern the method or its messages, which a baseline is not given as they are.
 OF_METHOD = (
-    *("strategy", "name", "uplink", "downlink", "mixing", "sampling", "companion", "correction"),
-    *("period", "privacy", "attack", "faults", "deadline", "availability", "participation"),
-    *("extensions", "model.personal", "model.personal_steps", "inner", "outer_rate"),
+    "strategy",
+    "name",
+    "uplink",
+    "downlink",
+    "mixing",
+    "sampling",
+    "companion",
+    "correction",
+    "period",
+    "privacy",
+    "attack",
+    "faults",
+    "deadline",
+    "availability",
+    "participation",
+    "extensions",
+    "model.personal",
+    "model.personal_steps",
+    "inner",
+    "outer_rate",
     "runtime.arrivals",
 )
 
 
 def is_algorithm_key(key: str) -> bool:
-    """Return whether a key concerns the method or its messages."""
+    """Return whether a key configures the federated algorithm, so that baselines omit it."""
     return any(key == one or key.startswith((f"{one}.", f"{one}@")) for one in OF_METHOD)
 
 
@@ -26,7 +43,7 @@ def append_baseline_jobs(
     jobs: Sequence[Sequence[str]],
     complete: Callable[[Sequence[str], Sequence[str]], Sequence[str]] = lambda _, plain: plain,
 ) -> list[list[str]]:
-    """Return the jobs of a sweep and their baselines, all tested in every client.
+    """Return a sweep's jobs followed by their baselines, all with per-client evaluation.
 
     Args:
         jobs: Overrides of each job.

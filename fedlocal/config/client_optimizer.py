@@ -28,7 +28,7 @@ from fedlocal.slots.strategy import Strategy
 
 Choice = partial[Buffered]
 
-# Methods that are defined by SGD steps, although none of their components requires `LINEAR_STEPS`.
+# Strategies defined by SGD steps, although none of their components requires `LINEAR_STEPS`.
 # A requirement would refuse programs that combine these components with other optimizers.
 DEFINED_BY_SGD = {
     "strategies.anytime_minibatch": "its server reads the clients' updates as sums of gradients",
@@ -46,21 +46,22 @@ _LINEAR = "it computes with the clients' updates as known multiples of their gra
 
 
 def sgd(momentum: float | None = None, nesterov: bool | None = None) -> Choice:
-    """Choose SGD; None leaves the setting unspecified."""
+    """Return the optimizer factory of `inner=sgd`; None leaves a setting unspecified."""
     return _bind_settings(plain_or_momentum, momentum=momentum, nesterov=nesterov)
 
 
 def adam(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
-    """Choose Adam; None takes the strategy's value, or else PyTorch's default."""
+    """Return the factory of `inner=adam`; None means the strategy's value, or else PyTorch's."""
     return _bind_settings(Adam, betas=_parse_betas(betas), eps=eps)
 
 
 def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) -> Choice:
-    """Choose AdamW; None takes the strategy's value, or else PyTorch's default."""
+    """Return the factory of `inner=adamw`; None means the strategy's value, or else PyTorch's."""
     return _bind_settings(AdamW, betas=_parse_betas(betas), eps=eps)
 
 
 def _bind_settings(kind: Callable[..., Buffered], **settings: object) -> Choice:
+    """Bind the settings that are not None to an optimizer's constructor."""
     return partial(kind, **{key: value for key, value in settings.items() if value is not None})
 
 
@@ -86,7 +87,7 @@ def apply_client_optimizer(
         make: Builds that strategy again with other arguments.
 
     Raises:
-        ValueError: The method needs its own optimizer, or a setting would have no effect.
+        ValueError: The strategy needs its own optimizer, or a setting would have no effect.
     """
     if cfg.get("inner") is None:
         return strategy
@@ -112,7 +113,10 @@ def _is_baseline(cfg: DictConfig) -> bool:
 def _apply_baseline_optimizer(
     cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]
 ) -> Strategy:
-    """Return a baseline with any optimizer that a method may have; `pooled` steps on the server."""
+    """Return the baseline `local_only` or `pooled` with the optimizer that `inner=` chooses.
+
+    `pooled` applies the optimizer on the server. `make` rebuilds the baseline.
+    """
     own: Any = strategy.inner
     choice: Choice | None = (
         instantiate_group("inner", cfg.inner, _convert_="all")
@@ -123,7 +127,8 @@ def _apply_baseline_optimizer(
         return make(**choice.keywords)
     _check_without_momentum(cfg, own)
     optimizer: Any = (choice or AdamW)(own.lr, "keep", weight_decay=own.weight_decay)
-    optimizer = optimizer if choice else _build_adamw_replacement(cfg, optimizer)
+    if choice is None:
+        optimizer = _build_adamw_replacement(cfg, optimizer)
     if isinstance(optimizer, AdamW):
         # A configuration has lists, and a component must be hashable.
         optimizer = replace(optimizer, betas=_parse_betas(optimizer.betas))
@@ -138,7 +143,10 @@ def unwrap_optimizer(inner: InnerOptimiser) -> InnerOptimiser:
 
 
 def _replace_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
-    """Return the strategy with this optimizer, within its wrapper and also on the server."""
+    """Return the strategy with another client optimizer, inside any averaging wrapper.
+
+    A server that steps along the mean gradient gets the optimizer too.
+    """
     own = strategy.inner
     inner = optimizer if unwrap_optimizer(own) is own else replace(own, inner=optimizer)
     if not isinstance(strategy.mixing, GradientStep):
@@ -208,7 +216,7 @@ def _replace_sgd(
 
 
 def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
-    """Raise ValueError if a method needs SGD, or has settings that only SGD can apply."""
+    """Raise ValueError if a strategy needs SGD, or has settings that only SGD can apply."""
     linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
     if reason := _LINEAR if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
         raise _refusal(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
@@ -219,6 +227,7 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
 
 
 def _check_without_momentum(cfg: DictConfig, own: InnerOptimiser) -> None:
+    """Raise ValueError if the optimizer that `inner=` would replace is SGD with momentum."""
     if isinstance(own, Momentum):
         key = f"strategy.{_find_momentum_key(cfg.strategy)}"
         raise _refusal(cfg, f"{key}={own.momentum} applies only to SGD", f"{key}=0 and inner.betas")
@@ -236,7 +245,7 @@ def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffer
     try:
         moving = unwrap_optimizer(make(**{key: 0.5}).inner) if key in parameters else own
     except ValueError:
-        # The method takes no momentum.
+        # The strategy takes no momentum.
         moving = own
     if type(moving) is Momentum:
         return moving.buffers
@@ -247,16 +256,18 @@ def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffer
 
 
 def _find_momentum_key(keys: Any) -> str:
-    """Return the name of the clients' momentum among a method's settings."""
+    """Return the name of the clients' momentum among a strategy's settings."""
     return "local_momentum" if "local_momentum" in keys else "momentum"
 
 
 def _check_given_once(cfg: DictConfig, keys: list[str]) -> None:
+    """Raise ValueError if the strategy also has one of these keys of the group `inner`."""
     for key in (key for key in keys if key in cfg.strategy):
         raise ValueError(f"inner.{key} would hide strategy.{key}; set strategy.{key} instead")
 
 
 def _get_companion_decay(companion: Companion | None) -> float:
+    """Return the weight decay of the personalized models; 0 if they have none."""
     return getattr(companion, "weight_decay", 0.0)
 
 

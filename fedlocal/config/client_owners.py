@@ -1,4 +1,4 @@
-"""Decide on which named clients' test examples each client of a partition is scored."""
+"""Map each client of a partition to the dataset's client ids whose test examples score it."""
 
 import numpy as np
 from omegaconf import DictConfig
@@ -16,7 +16,10 @@ log = get_logger(__name__)
 def find_test_client_ids(
     cfg: DictConfig, dataset: Dataset, partition: Partition
 ) -> list[IntArray] | None:
-    """Return each client's client ids; None if the clients must hold out training examples."""
+    """Return, for each simulated client, the dataset's client ids whose test examples it gets.
+
+    Returns None if the clients must hold out training examples instead.
+    """
     ids = dataset.client_ids
     if ids is None or dataset.test_client_ids is None:
         return None
@@ -47,7 +50,15 @@ def find_test_client_ids(
 
 
 def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | None:
-    """Give each id to the first client that has all its used examples; None if none has them."""
+    """Assign each client id of the dataset to the first client with all of its used examples.
+
+    Args:
+        ids: The client id of each training example.
+        partition: The example indices of each simulated client.
+
+    Returns:
+        The ids of each simulated client; None if the partition splits the examples of an id.
+    """
     is_used = np.zeros(len(ids), dtype=bool)
     for rows in partition:
         is_used[rows] = True
@@ -64,5 +75,5 @@ def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | 
 
 
 def _list_first_chunks(partition: Partition) -> list[IntArray]:
-    """Return each client's first chunk, which has its own examples if the others are copies."""
+    """Return each client's first chunk of example indices; later chunks may be shared copies."""
     return [chunks[0] for chunks in partition.chunks]

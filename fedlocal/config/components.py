@@ -45,7 +45,10 @@ log = get_logger(__name__)
 
 
 def strategy_of(cfg: DictConfig) -> Strategy:
-    """Return the strategy with the chosen schedules and links, unless it fixes them itself."""
+    """Build the strategy with the chosen schedules, optimizer, correction and compressors.
+
+    A strategy that fixes one of these components keeps it.
+    """
     make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
     schedules = _build_schedules(cfg)
     strategy = make(**schedules)
@@ -89,9 +92,11 @@ def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
 
 
 def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
-    """Return the component for personalized models; from a strategy, take its `companion`.
+    """Build the component that trains personalized models; None if `companion=` chooses none.
 
-    The models use the optimizer settings of the method's local steps, unless the group sets them.
+    If the target returns a whole strategy, its `companion` is used.
+
+    The models use the optimizer settings of the strategy's local steps, unless the group sets them.
 
     Raises:
         ValueError: The target gives no component for personalized models.
@@ -171,6 +176,7 @@ def loss_function(group: DictConfig) -> Loss:
 
 
 def _check_loss_signature(path: str, loss: Any) -> None:
+    """Raise ValueError unless the loss with this dotted path takes (output, target)."""
     try:
         signature(without_context(loss)).bind(None, None)
     except TypeError as error:
@@ -247,7 +253,7 @@ def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
 
 
 def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
-    """Warn of links between regions that a method does not use."""
+    """Warn of links between regions that the strategy does not use."""
     if "region_latency_seconds" in cfg.clock and not isinstance(strategy.mixing, InRegions):
         log.warning(
             "this method has no regions, so its simulated time does not include the links between"
@@ -276,7 +282,7 @@ def build_metrics(cfg: DictConfig) -> dict[str, Any]:
     """Return the chosen metrics by name: functions with bound keywords, or instances of classes.
 
     Raises:
-        ValueError: One cannot be made.
+        ValueError: A metric cannot be instantiated.
     """
     return {
         str(name): _build_metric(f"metrics.{name}", part) for name, part in _parts(cfg, "metrics")
@@ -284,6 +290,7 @@ def build_metrics(cfg: DictConfig) -> dict[str, Any]:
 
 
 def _build_metric(place: str, part: Any) -> Any:
+    """Build a metric from its settings; `place` is its dotted key, for error messages."""
     metric = build_callable(place, part)
     # Binding its keywords has made a decorated function a plain one.
     if isinstance(target := getattr(metric, "func", None), ModelMetric):
@@ -292,7 +299,7 @@ def _build_metric(place: str, part: Any) -> Any:
 
 
 def build_callbacks(cfg: DictConfig) -> list[Any]:
-    """Return the callbacks.
+    """Instantiate the callbacks of the group `callbacks`.
 
     Raises:
         ValueError: A callback cannot be instantiated, or has none of the hooks.
@@ -303,10 +310,10 @@ def build_callbacks(cfg: DictConfig) -> list[Any]:
 
 
 def build_extensions(cfg: DictConfig) -> list[Any]:
-    """Return the user's own extensions.
+    """Instantiate the user-defined extensions under the key `extensions`.
 
     Raises:
-        ValueError: One cannot be made.
+        ValueError: An extension cannot be instantiated.
     """
     parts = _parts(cfg, EXTENSIONS) if has_extensions(cfg) else ()
     return [build_callable(f"{EXTENSIONS}.{name}", part) for name, part in parts]
@@ -315,7 +322,10 @@ def build_extensions(cfg: DictConfig) -> list[Any]:
 def build_client_test_sets(
     cfg: DictConfig, dataset: Dataset, partition: Partition
 ) -> HeldOut | None:
-    """Return the named test examples of each client; None where they are not used or not known."""
+    """Split the test set among the clients by client id, for per-client evaluation.
+
+    Returns None without `evaluate.clients`, or if test examples cannot be assigned to clients.
+    """
     own = find_test_client_ids(cfg, dataset, partition) if cfg.evaluate.clients else None
     ids = dataset.test_client_ids
     if own is None or ids is None:
@@ -326,10 +336,10 @@ def build_client_test_sets(
 
 
 def _parts(cfg: DictConfig, group: str) -> list[tuple[Any, DictConfig]]:
-    """Return the named parts of a group.
+    """Return (name, settings) for each entry of a group such as `metrics` or `callbacks`.
 
     Raises:
-        ValueError: A part has no `_target_`.
+        ValueError: An entry has no `_target_`.
     """
     parts = [*(cfg.get(group) or {}).items()]
     for name, part in parts:
@@ -341,7 +351,7 @@ def _parts(cfg: DictConfig, group: str) -> list[tuple[Any, DictConfig]]:
 
 
 def nothing(**settings: object) -> None:
-    """Return None, whatever is set: the option `none` of a group.
+    """Ignore all settings and return None; this is the `_target_` of a group's option `none`.
 
     A sweep can then give all options of a group the same settings, and compare them with none.
     """

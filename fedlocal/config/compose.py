@@ -32,7 +32,13 @@ from fedlocal.utils.used_settings import apply_used_settings, read_used_settings
 
 
 class Composed(NamedTuple):
-    """A configuration, with its overrides as given and the chosen option of each group."""
+    """A composed configuration and the input that it was composed from.
+
+    Attributes:
+        cfg: The configuration.
+        overrides: The overrides as the user gave them.
+        choices: The chosen option of each config group.
+    """
 
     cfg: DictConfig
     overrides: list[str]
@@ -151,7 +157,7 @@ def run_name(overrides: Sequence[str]) -> str:
 
 
 def add_option_names(about: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the configuration of `about` as it is used, with each group's option as its `name`.
+    """Return a run description's effective config, with each group's option as its `name`.
 
     >>> config = {"K": 2, "strategy": {"lr": 0.1}}
     >>> description = {"config": config, "choices": {"strategy": "fedavg"}}

@@ -44,7 +44,7 @@ _LOCK = RLock()
 
 @dataclass(frozen=True)
 class Replay:
-    """The calls that gave a run of an earlier release its rows.
+    """How to call a user's data function to reproduce the split of an earlier release's run.
 
     Attributes:
         release: A key of `CALLS`.
@@ -93,7 +93,13 @@ class DataFunction:
         self._imported = {seed: self._import_modules(seed)}
 
     def load(self, group: DictConfig, bind: Binder) -> Dataset:
-        """Return the dataset that the function gives for these settings."""
+        """Call the user's function with seeded global generators, and return its dataset.
+
+        Args:
+            group: The settings of the dataset.
+            bind: Given such settings, returns the function with its arguments bound, and a
+                converter from its result to a `Dataset`.
+        """
         seed = self._choose_seed()
         run_seed = self._cfg.get("seed", 0) % (1 << 32)
         states = self._imported.get(seed) or self._import_modules(seed)
@@ -108,6 +114,7 @@ class DataFunction:
             return (call_once if self.replay.redraws else call)(*bind(group), run_seed)
 
     def _choose_seed(self) -> int:
+        """Return the 32-bit seed for the import: the replay's, or `dataset.seed`, or 0."""
         seed = self._cfg.dataset.get("seed") if self.replay is None else self.replay.seed
         # A function that takes `seed` may give it any type.
         return seed % (1 << 32) if isinstance(seed, int) else 0
@@ -130,7 +137,11 @@ class DataFunction:
             return get_global_states()
 
     def _reload(self, start: Mapping[str, Any]) -> str:
-        """Import the function; return the reason if only an earlier import can be used, or ""."""
+        """Import the user's modules again, starting from the given global generator states.
+
+        Returns:
+            "" on success; the error message if the job must fall back on the earlier import.
+        """
         earlier = unload_modules(self._target)
         set_global_states(start)
         try:
@@ -146,7 +157,7 @@ class DataFunction:
         return ""
 
     def _list_targets(self) -> dict[str, str]:
-        """Return the paths whose import precedes the call, in order and by their groups."""
+        """Return the `_target_` paths to import before loading the data, in order, by group."""
         if self.replay is None:
             return {"dataset": self._target}
         # In a replayed release, a seed at the top of any component's file affects the data.

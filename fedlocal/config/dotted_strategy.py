@@ -19,7 +19,7 @@ def find_dotted_target(config_path: str) -> str | None:
 
 
 def allow_strategy_keys(overrides: Sequence[str]) -> list[str]:
-    """Let the keys of a dotted strategy be given with or without a plus, as no file lists them.
+    """With `strategy=module.Name`, prefix `strategy.*` overrides with ++: no file lists them.
 
     >>> allow_strategy_keys(["strategy=mine.Mine", "strategy.mu=1", "+strategy.lr=1", "K=2"])
     ['strategy=mine.Mine', '++strategy.mu=1', '++strategy.lr=1', 'K=2']

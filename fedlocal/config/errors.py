@@ -47,9 +47,8 @@ class ConfigError(Exception):
 
 def instantiate_group(name: str, group: Any, **options: Any) -> Any:
     """Instantiate a group of the configuration; an error in it gets the group's name as a note."""
-    if isinstance(group, DictConfig) and any(
-        map(find_shadowing_module, ("strategies", "partitions"))
-    ):
+    packages = ("strategies", "partitions")
+    if isinstance(group, DictConfig) and any(map(find_shadowing_module, packages)):
         group = qualify_targets(OmegaConf.to_container(group, resolve=True))
     try:
         return instantiate(group, **options)
@@ -85,6 +84,7 @@ def _message(error: BaseException) -> str:
 
 
 def _explain_unknown_option(given: str, options: list[str]) -> str:
+    """Return the message for a missing "GROUP/OPTION" file, with a fix or the valid options."""
     group, _, option = given.rpartition("/")
     # Hydra looks for .yaml only.
     if other := next((p for at in (".", "*") for p in Path().glob(f"{at}/{given}.yml")), None):
@@ -104,7 +104,7 @@ def _explain_unknown_option(given: str, options: list[str]) -> str:
 
 
 def _explain_module(group: str, module: str, options: list[str]) -> str:
-    """Return how to choose an object of a module in the working directory; "" if there is none."""
+    """Return advice for a user's module that was given as an option; "" if no such file exists."""
     files = [file for file in (f"{module}.py", f"{module}/__init__.py") if os.path.isfile(file)]
     if not files or not module.isidentifier() or "own" not in options:
         return ""
@@ -120,7 +120,7 @@ def _explain_module(group: str, module: str, options: list[str]) -> str:
 
 
 def _suggest_option(option: str, options: list[str]) -> str:
-    """Return the options of this name in other groups, and the nearest of `options`, in brackets.
+    """Return " (did you mean ...?)" with namesakes in other groups and the nearest option.
 
     >>> _suggest_option("VRL-SGD", ["local_sgd", "vrl_sgd"]), _suggest_option("ldawa", ["diana"])
     (' (did you mean vrl_sgd?)', '')
@@ -139,6 +139,7 @@ def _suggest_option(option: str, options: list[str]) -> str:
 
 
 def _normalize_name(option: str) -> str:
+    """Return a name in lowercase, without hyphens, underscores and spaces."""
     return sub(r"[-_ ]", "", option.lower())
 
 
@@ -168,6 +169,7 @@ def prefix_group_name(error: Exception, line: str) -> str:
 
 
 def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
+    """Return the message for an unknown key, with the likely key and the keys of its group."""
     parent = error.parent_node if isinstance(error.parent_node, DictConfig) else {}
     known = [str(key) for key in parent if key != "hydra" and not str(key).startswith("_")]
     place = str(error.full_key).rpartition(".")[0]
@@ -188,13 +190,13 @@ def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
 
 
 def _has_user_target(group: Any) -> bool:
-    """Return whether a group has an object of the user's, whose keywords no option lists."""
+    """Return whether the `_target_` of a group lies outside fedlocal's packages."""
     plain: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
     return not plain.get("_target_", OURS[0]).startswith(OURS)
 
 
 def suggest_key(group: Any, place: str, key: str, known: Sequence[str]) -> str:
-    """Return the likely key, in brackets; "" if there is none.
+    """Return a hint such as " (did you mean lr?)" for an unknown key; "" if there is none.
 
     Args:
         group: The group in which the key was given, which may have it further inside.
@@ -209,9 +211,8 @@ def suggest_key(group: Any, place: str, key: str, known: Sequence[str]) -> str:
     # A user's target has no aliases.
     same = same[:3] or [name for name in known if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.
-    hint = (
-        find_setting_hint(key) if place in ("", "strategy") and not _has_user_target(group) else ""
-    )
+    has_usual_meaning = place in ("", "strategy") and not _has_user_target(group)
+    hint = find_setting_hint(key) if has_usual_meaning else ""
     return format_suggestions(same) or (f" ({hint})" if hint else did_you_mean(key, known))
 
 
@@ -225,7 +226,10 @@ def _lines(error: BaseException) -> list[str]:
 
 
 def list_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """Return an error's frames without the wrapper for aliases, in which wrong calls fail."""
+    """Return an error's traceback frames, without those of the keyword alias wrapper.
+
+    A call with wrong arguments fails inside that wrapper, but is the fault of its caller.
+    """
     frames = traceback.extract_tb(error.__traceback__)
     return [frame for frame in frames if frame.filename != spelling.__file__]
 

@@ -64,7 +64,10 @@ def drop_experiment_keys(
 def _list_unoffered_keys(
     cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]
 ) -> Iterator[str]:
-    """Yield a recipe's keys that a typed option's file lacks, such as `norm` for `model=cnn`."""
+    """Yield a recipe's keys that an option chosen on the command line lacks in its YAML file.
+
+    An example is `model.norm` with `model=cnn`.
+    """
     block = cfg.get(PUBLISHED)
     if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
         return
@@ -81,13 +84,13 @@ def _list_unoffered_keys(
 def _list_refused_keys(
     cfg: DictConfig, overrides: Sequence[str], files: Sequence[ConfigFile]
 ) -> Iterator[str]:
-    """Yield a recipe's keys that the target of a replaced part does not take."""
+    """Yield a recipe's keys that a replacement `_target_` rejects and that nothing else uses."""
     refused = [key for key in _list_replaced_keys(cfg, files) if not is_accepted(cfg, key)]
     yield from select_unused_keys(cfg, refused, overrides)
 
 
 def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
-    """Yield the keys that a recipe sets or selects for a part that has since been replaced."""
+    """Yield a recipe's keys in the groups whose option or `_target_` has since been replaced."""
     setters = map_keys_to_files(files)
     recipes = [file for file in files if file.is_recipe]
     for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
@@ -124,7 +127,7 @@ def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator
 
 
 def _find_refused_part(cfg: DictConfig, key: str) -> str | None:
-    """Return the key, or the mapping around it, that its target does not take; None if it does."""
+    """Return the shortest prefix of a dotted key that a `_target_` rejects; None if none does."""
     # It imports torch, which help and completion do not need.
     from fedlocal.config.type_checks import list_accepted_keys
 

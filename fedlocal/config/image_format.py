@@ -1,4 +1,4 @@
-"""The size and scaling of the images that reach a network's layers, and the file that has them."""
+"""Describe the size and scaling of a network's input images, as in `image_format.json`."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -86,6 +86,10 @@ def infer_image_format(
 
 
 def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | None:
+    """Return how the dataset with the settings `group` turns image files into model inputs.
+
+    Returns None unless the dataset has labeled images with a known scaling.
+    """
     scaling = get_image_scaling(dataset)
     shape = dataset.input_shape
     if scaling is None or not dataset.has_labels or len(shape) < 2 or shape[:-2] not in _CHANNELS:
@@ -100,7 +104,7 @@ def _describe_reading(dataset: Dataset, group: DictConfig) -> ImageReading | Non
 
 
 def read_image_format(path: Path) -> ImageFormat:
-    """Read the file of a run.
+    """Read a run's `image_format.json`.
 
     Raises:
         ValueError: The file is damaged, or has a later format.
@@ -111,14 +115,20 @@ def read_image_format(path: Path) -> ImageFormat:
         images = content["images"]
         size = tuple(map(int, images["size"]))
         scaling = images["scaling"]
-        flags = (images["pretrained"], images["transform_input"])
+        pretrained = images["pretrained"]
+        transform_input = images["transform_input"]
         reading = images.get("reading")
         return ImageFormat(
-            size, scaling and _parse_pixels(scaling), *flags, reading and _parse_reading(reading)
+            size=size,
+            scaling=scaling and _parse_pixels(scaling),
+            pretrained=pretrained,
+            transform_input=transform_input,
+            reading=reading and _parse_reading(reading),
         )
 
 
 def _parse_reading(stored: dict[str, Any]) -> ImageReading:
+    """Parse the preprocessing of image files from its entry in `image_format.json`."""
     if stored["fit"] not in (None, *_FITS.values()):
         raise ValueError(f"the fit {stored['fit']!r} is unknown")
     return ImageReading(
@@ -131,4 +141,5 @@ def _parse_reading(stored: dict[str, Any]) -> ImageReading:
 
 
 def _parse_pixels(stored: dict[str, Any]) -> Pixels:
+    """Parse the per-channel mean and std from their entry in `image_format.json`."""
     return Pixels(*(tuple(map(float, stored[key])) for key in ("mean", "std")))

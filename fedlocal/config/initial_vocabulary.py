@@ -49,6 +49,7 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
 
 
 def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
+    """Read a run's vocabulary, or the class names of its table; None if it stored neither."""
     if (folder / VOCABULARY).exists():
         return read_vocabulary(folder / VOCABULARY)
     if (folder / PREPARATION).exists():
@@ -59,19 +60,25 @@ def _read_stored_vocabulary(folder: Path) -> Vocabulary | None:
 def _present(dataset: Dataset) -> Vocabulary | None:
     """Return the vocabulary of this run's dataset; for a table, its class names."""
     table = dataset.preparation
-    return (
-        get_vocabulary(dataset) if table is None else Vocabulary(classes=table.target.classes or ())
-    )
+    if table is None:
+        return get_vocabulary(dataset)
+    return Vocabulary(classes=table.target.classes or ())
 
 
 def _kind(one: Vocabulary) -> str:
     """Name the unit of a vocabulary: tokens, characters or words; "" if it has none."""
     if one.tokenizer:
         return f"tokens of {one.tokenizer}"
-    return "characters" if one.characters else "words" if one.words else ""
+    if one.characters:
+        return "characters"
+    return "words" if one.words else ""
 
 
 def _describe_token_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+    """Describe how the tokens of two vocabularies differ; "" if they agree or are unknown.
+
+    `reuse` tells the user how to reuse the stored vocabulary, if the dataset can.
+    """
     if stored.characters and now.characters:
         is_covered = {*now.characters} <= {*stored.characters}
         advice = reuse if is_covered else "train both runs with the same characters, or on bytes"
@@ -89,6 +96,10 @@ def _describe_token_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | N
 
 
 def _describe_class_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+    """Describe how the classes of two vocabularies differ; "" if they agree or are unknown.
+
+    `reuse` tells the user how to reuse the stored vocabulary, if the dataset can.
+    """
     if not (stored.classes and now.classes):
         return ""
     can_reuse = stored.words and {*now.classes} <= {*stored.classes}
@@ -96,7 +107,7 @@ def _describe_class_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | N
 
 
 def _difference(kind: str, stored: Sequence[str], now: Sequence[str], advice: str | None) -> str:
-    """Describe how two numberings differ; "" if they are equal."""
+    """Describe the renumbered, new and missing words, characters or classes; "" if none."""
     if [*stored] == [*now]:
         return ""
     index = {name: at for at, name in enumerate(stored)}

@@ -72,9 +72,12 @@ def _read_summary(folder: Path) -> dict[str, Any]:
 
 
 def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resize: bool) -> None:
-    found = [
-        *_list_image_differences(stored, now, "model.image_size" if can_resize else "dataset.size")
-    ]
+    """Warn if the weights were trained on another image format than this run's.
+
+    `can_resize` says whether the model has the setting `image_size`.
+    """
+    size_key = "model.image_size" if can_resize else "dataset.size"
+    found = [*_list_image_differences(stored, now, size_key)]
     if not found:
         return
     differences, remedies = zip(*found, strict=True)
@@ -127,6 +130,7 @@ def _format_scaling(scaling: Pixels) -> str:
 def _check_settings(
     weights: Path, stored: Mapping[str, Any], cfg: DictConfig, keys: list[str]
 ) -> None:
+    """Warn if any of `keys` differs between this run and the run that wrote the weights."""
     now = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
     }

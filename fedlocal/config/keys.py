@@ -18,7 +18,7 @@ EXTENSIONS = "extensions"
 
 
 def has_extensions(cfg: DictConfig) -> bool:
-    """Return whether the key `extensions` holds named parts, and is no variable of the user's."""
+    """Return whether the key `extensions` configures components, rather than a user variable."""
     parts = None if EXTENSIONS not in cfg else cfg[EXTENSIONS]
     return isinstance(parts, DictConfig) and any(
         isinstance(part, DictConfig) and "_target_" in part for part in parts.values()

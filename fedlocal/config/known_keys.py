@@ -11,7 +11,7 @@ from fedlocal.utils.reading import read_text
 
 @cache
 def read_top_level_names() -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the keys of conf/config.yaml, and its groups."""
+    """Return (top-level keys, config group names) of conf/config.yaml."""
     main = OmegaConf.create(read_text(Path(str(files("fedlocal.conf") / "config.yaml"))))
     assert isinstance(main, DictConfig)
     chosen = [item for item in main.defaults if not isinstance(item, str)]

@@ -18,7 +18,11 @@ _EARLIER_LAYERS = {
 
 
 def find_legacy_layer(cfg: DictConfig) -> str | None:
-    """Return a layer that an extending file names, and that only the earlier network has."""
+    """Return a layer name showing that a user's experiment expects a recipe's 0.4 network.
+
+    Looks among the frozen layers, the personal layers and the initial weights for a name that only
+    that network has; returns None if there is none.
+    """
     recipe = OmegaConf.select(cfg, f"{PUBLISHED}.recipe", throw_on_resolution_failure=False)
     if recipe not in [*_EARLIER_LAYERS] or cfg.hydra.runtime.choices.get("experiment") == recipe:
         return None

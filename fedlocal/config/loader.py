@@ -49,7 +49,7 @@ log = get_logger(__name__)
 
 
 class Loader(ConfigLoaderImpl):
-    """Hydra's loader, with the additions that the module describes."""
+    """Hydra's config loader, extended by aliases, user names, `per_strategy` and recipes."""
 
     def __init__(self, config_search_path: Any) -> None:
         super().__init__(config_search_path)
@@ -64,7 +64,7 @@ class Loader(ConfigLoaderImpl):
         *more: Any,
         **named: Any,
     ) -> DictConfig:
-        """See Hydra; the configuration carries the warnings of its composition."""
+        """Compose a configuration; for a single run, attach the warnings of its composition."""
         with collect_warnings() as collected:
             cfg = self._compose_run(config_name, overrides, run_mode, *more, **named)
         if run_mode == RunMode.RUN:
@@ -136,13 +136,14 @@ class Loader(ConfigLoaderImpl):
     def compute_defaults_list(
         self, config_name: str | None, overrides: list[str], run_mode: RunMode
     ) -> Any:
-        """See Hydra; without an experiment's nested choices for a replaced option."""
+        """Return Hydra's defaults list, without an experiment's choices in replaced options."""
         compute = partial(super().compute_defaults_list, config_name, overrides, run_mode)
         return self._drop_unused_choices(compute, config_name, overrides)
 
     def _drop_unused_choices(
         self, compose: Callable[[], Any], config_name: str | None, overrides: list[str]
     ) -> Any:
+        """Call `compose`, retrying without an experiment's choices inside replaced options."""
         compute = super().compute_defaults_list
 
         def check(experiment: str) -> None:

@@ -76,6 +76,9 @@ def compose_per_strategy(
 def _record_typed_overrides(
     cfg: DictConfig, given: Sequence[str], of_recipe: Collection[str] = ()
 ) -> DictConfig:
-    """Record the typed `per_strategy` settings as overrides, and none of a recipe's settings."""
+    """Store the command line's `per_strategy` settings in Hydra's task overrides; return `cfg`.
+
+    The overrides that came from the recipe's `per_strategy` settings are removed from that record.
+    """
     recorded = [one for one in get_task_overrides(cfg) if one not in of_recipe]
     return restore_overrides(cfg, recorded, given, [*filter(parse_strategy_setting, given)])

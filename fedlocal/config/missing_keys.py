@@ -38,7 +38,11 @@ def get_group(key: str) -> str:
 def compose_known_keys(
     load: Load, overrides: Sequence[str], optional: Collection[str]
 ) -> tuple[DictConfig, list[str]]:
-    """Return the configuration, and the `optional` overrides whose keys it does not have."""
+    """Compose a configuration, skipping the `optional` overrides whose keys do not exist.
+
+    Returns:
+        The configuration, and the skipped overrides.
+    """
     missing = list[str]()
     while True:
         kept = [one for one in overrides if one not in missing]
@@ -52,6 +56,7 @@ def compose_known_keys(
 
 
 def _is_cause(override: str, error: Exception) -> bool:
+    """Return whether a composition error reports the key of this nested override as unknown."""
     if not is_nested_override(override):
         return False
     if "@" in override_key(override):
@@ -63,7 +68,7 @@ def _is_cause(override: str, error: Exception) -> bool:
 
 
 def compose_sweep(load: Load, overrides: list[str]) -> DictConfig:
-    """Compose a whole sweep. A grid over options passes on the keys that the defaults lack."""
+    """Compose a sweep's configuration; a grid over options leaves unknown keys to its jobs."""
     cfg, missing = compose_known_keys(load, overrides, overrides)
     if not missing:
         return cfg
@@ -79,7 +84,14 @@ def compose_sweep(load: Load, overrides: list[str]) -> DictConfig:
 def restore_overrides(
     cfg: DictConfig, recorded: Sequence[str], given: Sequence[str], left_out: Collection[str]
 ) -> DictConfig:
-    """Record the overrides of a job, with those that were left out in their given places."""
+    """Put skipped overrides back into Hydra's record of a job's overrides; return `cfg`.
+
+    Args:
+        cfg: The configuration; changed in place.
+        recorded: The job's overrides that composition has applied.
+        given: All overrides, in their original order.
+        left_out: The skipped overrides, which get their original positions.
+    """
     task = [*recorded]
     of_job = (one for one in given if not override_key(one).startswith(("hydra.", "hydra/")))
     for place, one in enumerate(of_job):
@@ -103,7 +115,10 @@ def record_dropped_keys(cfg: DictConfig, keys: Iterable[str], is_checked: bool =
 
 
 def get_dropped_keys(hydra: Any) -> dict[str, bool]:
-    """Return the recorded keys, each with its `is_checked`, from Hydra's configuration."""
+    """Return the experiment's keys that the chosen options lack, from Hydra's configuration.
+
+    Each key maps to whether a sweep refuses an option that has the key under another name.
+    """
     return dict(hydra.runtime[_DROPPED]) if _DROPPED in hydra.runtime.keys() else {}
 
 

@@ -47,6 +47,7 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
 
 
 def _list_options(one: LazySet) -> dict[str, Any]:
+    """Return the `DataLoader` options that sets on one client should share, by display name."""
     return {
         "collate_fn": one.collate,
         "drop_last": bool(one.options and one.options.drop_last),

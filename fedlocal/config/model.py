@@ -60,11 +60,9 @@ def model_of(
         FileNotFoundError: There is no file of initial weights.
         ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
     """
-    make = (
-        build_model_factory(cfg)
-        if client is None
-        else partial(build_model_factory(cfg), client_id=client)
-    )
+    make = build_model_factory(cfg)
+    if client is not None:
+        make = partial(make, client_id=client)
     make = partial(make, **select_scaling(cfg, get_image_scaling(dataset)))
     # For two classes, binary cross-entropy needs a single logit.
     one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
@@ -116,7 +114,10 @@ def model_of(
 
 
 def select_scaling(cfg: DictConfig, pixels: Pixels | None) -> dict[str, Any]:
-    """Return the argument that tells a library's network the scaling of its images."""
+    """Return the keyword `scaling` (image mean and std) for a torchvision or timm model.
+
+    Returns {} for other models, and if the user has set `model.scaling`.
+    """
     is_taken = cfg.model._target_ in _RESCALING and "scaling" not in cfg.model
     return {"scaling": pixels and asdict(pixels)} if is_taken else {}
 
@@ -128,7 +129,7 @@ def find_forward(cfg: DictConfig) -> Any:
 
 
 def _select_shared_options(cfg: DictConfig) -> dict[str, Any]:
-    """Return the settings of `OF_EVERY_MODEL` that the model's function does not get."""
+    """Return the generic `model.*` settings that fedlocal applies in place of the constructor."""
     group = cfg.model
     given = [key for key in OF_EVERY_MODEL if key in group.keys()]
     keys = {key for key in given if not can_take_parameter("model", group, key)}

@@ -33,7 +33,7 @@ _MAY_NAME = (
 
 
 def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) -> None:
-    """List the settings that the data may decide under `OPEN`.
+    """Record in the configuration which of `partition` and `K` the data may decide.
 
     Args:
         cfg: A composed configuration; changed in place.
@@ -81,13 +81,13 @@ def assume_client_count(cfg: DictConfig) -> Iterator[None]:
 
 
 def pop_open_settings(cfg: DictConfig) -> list[str]:
-    """Remove the list of open settings from a configuration, and return it."""
+    """Remove and return the record of which of `partition` and `K` the data may decide."""
     with open_dict(cfg):
         return [*cfg.pop(OPEN, ())]
 
 
 def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset") -> str:
-    """Set the open `keys`, and a `K` of null, from the client ids of the data.
+    """Set `partition` and `K` from the data's client ids, if in `keys`; also a `K` of null.
 
     Returns:
         A line that says how to get the default split of version 0.4; "" if the run has that split.
@@ -115,7 +115,7 @@ def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset
 
 
 def _describe_split(cfg: DictConfig) -> dict[str, str]:
-    """Return the override of each key that the data may decide."""
+    """Return the current `partition` and `K` as overrides, by key."""
     scheme = str(OmegaConf.select(cfg, "partition._target_")).rpartition(".")[2]
     return {"partition": f"partition={scheme}", "K": f"K={cfg.K}"}
 
@@ -134,7 +134,7 @@ def use_natural_partition(cfg: DictConfig) -> None:
 
 
 def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: bool) -> None:
-    """Warn if the clients of a run are not those that its data name.
+    """Warn if the partition ignores the dataset's client ids, or merges its clients.
 
     Args:
         cfg: The configuration.
@@ -178,6 +178,7 @@ def _choose_client_count(dataset: "Dataset") -> int:
 
 
 def _count_ids(dataset: "Dataset") -> int:
+    """Return the number of distinct client ids in the training set; 0 without ids."""
     import numpy as np
 
     ids = dataset.client_ids

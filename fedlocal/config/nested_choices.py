@@ -17,12 +17,16 @@ _UNUSED = re.compile(r"In 'experiment/(.+)': Could not override '(\w+@\w+(?:\.\w
 
 
 class ChoiceRepository(UsersFirst):
-    """Configuration files, where experiments lack the nested choices in `dropped_choices`."""
+    """A config repository that can omit nested choices from the defaults lists of experiments.
+
+    Attributes:
+        dropped_choices: The omitted choices, each as GROUP@PACKAGE.
+    """
 
     dropped_choices: tuple[str, ...] = ()
 
     def load_config(self, config_path: str) -> Any:
-        """See Hydra."""
+        """Load a config file; an experiment's defaults list loses the `dropped_choices`."""
         loaded = super().load_config(config_path)
         if loaded is not None and config_path.startswith("experiment/"):
             loaded.defaults_list = [
@@ -33,7 +37,7 @@ class ChoiceRepository(UsersFirst):
         return loaded
 
     def drop_unused_choices(self, compose: Callable[[], T], check: Callable[[str], object]) -> T:
-        """Return the result of `compose`, repeated without each choice that has no place.
+        """Return `compose()`, retrying without each nested choice that Hydra cannot apply.
 
         Args:
             compose: Composes from this repository.

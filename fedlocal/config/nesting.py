@@ -60,7 +60,10 @@ def check_yaml_depth(stream: TextIO) -> None:
 
 
 def _allow_depth(depth: int, name: str) -> None:
-    """Raise Python's recursion limit for this depth, or refuse the depth."""
+    """Increase Python's recursion limit for a nesting depth; raise ValueError if too deep.
+
+    `name` is the file or override that the error message names.
+    """
     if depth > MAX_DEPTH:
         raise ValueError(
             f"{name} is nested more than {MAX_DEPTH} levels deep, which is the limit; check its"

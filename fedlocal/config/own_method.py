@@ -84,9 +84,16 @@ def build_user_method(cfg: DictConfig) -> tuple[Method, RunProtocol] | None:
 
 
 def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method, dict[str, Any]]:
-    """Return the method, and the settings of the protocol that its constructor does not take.
+    """Instantiate the user's `Method`, retrying without each protocol setting that it rejects.
 
     Only a call shows what a constructor does with its `**settings`.
+
+    Args:
+        group: The settings of the group `strategy`.
+        length: The keyword argument `period` or `epochs`, if any.
+
+    Returns:
+        The method, and the rejected settings, such as `momentum`, which the run applies instead.
     """
     # The copy keeps its parent: a setting may refer to the rest of the configuration.
     group = deepcopy(group)
@@ -124,7 +131,7 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
 
 
 def _warn_of_defaults(method: Method) -> None:
-    """Warn if a default of the command has replaced one that the user's class has chosen."""
+    """Warn if the command's default `lr` or `H` has replaced a default of the user's class."""
     kind = type(method)
     for name, (key, of_command) in _DEFAULTS.items():
         own = getattr(signature(kind).parameters.get(name), "default", Parameter.empty)
@@ -138,6 +145,7 @@ def _warn_of_defaults(method: Method) -> None:
 
 
 def _locate_strategy(cfg: DictConfig) -> Any:
+    """Import and return the function or class that `strategy._target_` names."""
     return locate_target("strategy", cfg.strategy._target_)
 
 

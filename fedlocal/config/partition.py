@@ -41,7 +41,7 @@ REDUNDANT = "partitions.redundant"
 
 
 def labels_of(dataset: Dataset) -> NDArray[np.int64]:
-    """Return the column that schemes split by, [n]: categories, classes, or else zeros."""
+    """Return the labels to partition the examples by, [n]: categories, classes, or else zeros."""
     if (categories := get_categories(dataset)) is not None:
         return categories
     if not dataset.has_labels:
@@ -50,7 +50,7 @@ def labels_of(dataset: Dataset) -> NDArray[np.int64]:
 
 
 def warn_of_other_labels(dataset: Dataset, task: Task | None) -> None:
-    """Warn if the loss gets other classes than the labels that the command has found."""
+    """Warn if the class targets of a batch differ from the labels used for partitioning."""
     targets = None if task is None or task.has_labels or not dataset.has_labels else task.targets
     if targets is not None and targets.dim() == 1 and not targets.is_floating_point():
         log.warning(
@@ -134,7 +134,10 @@ def is_split_by_client_id(cfg: DictConfig) -> bool:
 
 
 def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
-    """Refuse settings that copy examples between machines, even on a server without examples."""
+    """Raise ValueError if settings would copy examples that must stay on their machines.
+
+    The check also applies on a server that holds no examples.
+    """
     if dataset.here is None or cfg.K == 1:
         return
     for group, target in (("strategy", RI_SGD), ("partition", REDUNDANT)):
@@ -147,7 +150,7 @@ def _check_copies(cfg: DictConfig, dataset: Dataset) -> None:
 
 
 def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the scheme, which `strategy=ri_sgd` wraps in `redundant`.
+    """For `strategy=ri_sgd`, wrap the scheme so that clients share copies; else return it.
 
     Raises:
         ValueError: The scheme would be wrapped twice.

@@ -24,7 +24,13 @@ _FIXED = re.compile(rf"(strategy|experiment|baselines|(hydra|{PER_STRATEGY})([./
 
 
 class MethodSetting(NamedTuple):
-    """A setting of one strategy; `value` is written as in an override."""
+    """A setting that applies only to one strategy: `+per_strategy.STRATEGY.KEY=VALUE`.
+
+    Attributes:
+        strategy: The option of the group `strategy`.
+        key: The dotted key of the setting.
+        value: The value, written as in an override.
+    """
 
     strategy: str
     key: str
@@ -32,7 +38,7 @@ class MethodSetting(NamedTuple):
 
     @property
     def override(self) -> str:
-        """The setting as it is typed."""
+        """The setting as written on the command line, with its `+per_strategy` prefix."""
         return f"+{PER_STRATEGY}.{self.strategy}.{self.key}={self.value}"
 
     @property
@@ -52,7 +58,9 @@ def parse_strategy_setting(override: str) -> MethodSetting | None:
 
 
 def _split_name(first: str, rest: str) -> tuple[str, str]:
-    """Return the strategy and the key; a dotted strategy ends where a key of fedlocal begins.
+    """Split the dotted path `first`.`rest` into (strategy name, config key).
+
+    A strategy name such as `module.Class` ends where a top-level key of fedlocal begins.
 
     >>> _split_name("mine", "Mine.strategy.mu"), _split_name("fedavg", "variable.lr")
     (('mine.Mine', 'strategy.mu'), ('fedavg', 'variable.lr'))
@@ -79,7 +87,7 @@ def has_per_strategy_reference(*texts: object) -> bool:
 def collect_strategy_settings(
     overrides: Sequence[str], recipe: Any, strategies: Collection[str]
 ) -> list[MethodSetting]:
-    """Return the typed settings, and the settings of a recipe that no typed key overrides.
+    """Return the `per_strategy` settings of a recipe and of the command line, which prevails.
 
     Args:
         overrides: The overrides of a run.
@@ -121,7 +129,10 @@ def _of_recipe(recipe: Any) -> list[MethodSetting]:
 
 
 def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[str]:
-    """Remove the settings of other strategies, and the keys that this strategy sets itself.
+    """Return the overrides that apply to one strategy.
+
+    This drops the `per_strategy` settings of other strategies, and the ordinary overrides whose
+    keys this strategy's `per_strategy` settings replace.
 
     >>> given = ["lr=0.1", "H=5", "+per_strategy.fedavg.lr=0.3", "+per_strategy.mime.H=1"]
     >>> select_strategy_overrides(given, "fedavg")
@@ -145,11 +156,10 @@ def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[st
     seen = set[tuple[str, ...]]()
     for job in jobs:
         chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
-        own = (
-            select_strategy_overrides(job, chosen[-1])
-            if chosen and select_ordinary_overrides(job) != [*job]
-            else [*job]
-        )
+        if chosen and select_ordinary_overrides(job) != [*job]:
+            own = select_strategy_overrides(job, chosen[-1])
+        else:
+            own = [*job]
         if own == [*job] or (*own,) not in seen:
             kept.append(own)
             seen.add((*own,))
@@ -159,5 +169,5 @@ def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[st
 
 
 def describe_unused_setting(setting: MethodSetting) -> str:
-    """Return the warning about a typed setting whose strategy does not run."""
+    """Return the warning about a `per_strategy` override whose strategy does not run."""
     return f"{setting.override} has no effect, because no run has strategy={setting.strategy}"

@@ -1,4 +1,4 @@
-"""Find a run's published results in its recipe, and the settings in which it leaves the protocol.
+"""Find a run's published results in its recipe, and how it deviates from their protocol.
 
 The block `published` of a recipe lists results by the overrides that select them. The protocol of a
 result is the recipe with these overrides and no others. docs/reproduce.md describes the block.
@@ -35,7 +35,7 @@ _KEYS = ("recipe", "sources", "deviations", "incomparable", "examples")
 
 
 def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictConfig]) -> None:
-    """Replace the block `published` of a configuration by the run's own record.
+    """Replace a recipe's block `published` by this run's reference results and deviations.
 
     Args:
         cfg: The configuration of a run; changed in place.
@@ -82,7 +82,7 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
 
 
 def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
-    """Add to a run's record the overrides, by key, that were applied after composition."""
+    """Record overrides applied after composition, by key, as changes to the published protocol."""
     if RECORD in cfg.keys():
         added = [line for key, line in overrides.items() if not _is_within(key, _FREE)]
         cfg[RECORD].changed = [*cfg[RECORD].changed, *added]
@@ -91,7 +91,7 @@ def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
 def complete_published_record(
     record: Mapping[str, Any], shape: Sequence[int], tests: int
 ) -> dict[str, Any]:
-    """Complete a run's record once its data are known: other training examples are a change.
+    """Return a run's record of published results, noting training data of an unexpected shape.
 
     Args:
         record: The record that composition made.
@@ -110,6 +110,7 @@ def complete_published_record(
 
 
 def _check_keys(block: Mapping[str, Any]) -> None:
+    """Raise ValueError if a recipe's block `published` has unknown keys or wrong types."""
     if unknown := [key for key in block if key not in _KEYS]:
         raise ValueError(f"there is no key {unknown[0]}; it has {', '.join(_KEYS)}")
     if not isinstance(block.get("recipe"), str):
@@ -120,7 +121,7 @@ def _check_keys(block: Mapping[str, Any]) -> None:
 
 
 def _results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResult]]:
-    """Yield each result with the overrides that select it."""
+    """Yield (selecting overrides, published result) for each result in a recipe's `sources`."""
     for source in sources:
         if not isinstance(source, dict) or not isinstance(source.get("results"), dict):
             raise ValueError("each source needs results, such as {strategy=fedavg: 68.2}")
@@ -148,7 +149,7 @@ def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
 
 
 def _has_settings(cell: Sequence[str], cfg: DictConfig) -> bool:
-    """Return whether a run has the settings of a result."""
+    """Return whether a configuration has all the values that these overrides specify."""
     return all(
         (_get_chosen_option(cfg, one.key_or_group) or _value(cfg, one.key_or_group)) == one.value()
         for one in OverridesParser.create().parse_overrides([*cell])
@@ -156,7 +157,10 @@ def _has_settings(cell: Sequence[str], cfg: DictConfig) -> bool:
 
 
 def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[str]:
-    """Yield the settings in which a run differs from its protocol, as overrides."""
+    """Yield the settings in which a run differs from the published protocol, as overrides.
+
+    `is_npz` says that the run reads the protocol's images from an npz file, which is no change.
+    """
     ignored = [*_FREE, *unread(cfg)]
     if is_npz:
         # A key that only one of the two loaders has counts only if the run sets it.
@@ -178,10 +182,12 @@ def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[st
 
 
 def _is_within(key: str, groups: Sequence[str]) -> bool:
+    """Return whether a dotted key equals one of `groups` or is nested in one."""
     return any(f"{key}.".startswith(f"{group}.") for group in groups)
 
 
 def _read_unresolved(cfg: DictConfig) -> Any:
+    """Return a configuration as plain containers, with its interpolations unresolved."""
     return OmegaConf.to_container(cfg, resolve=False)
 
 

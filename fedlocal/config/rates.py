@@ -47,7 +47,7 @@ def warn_of_long_warmup(cfg: DictConfig, rate: object, steps: int | None) -> Non
 
 
 def _read_warmup(group: Any) -> dict[str, Any]:
-    """Return the given settings of `OF_EVERY_RATE` that the group's target does not take."""
+    """Return the `rate.warmup_*` settings that the schedule's own target does not take."""
     if not isinstance(group, DictConfig) or "_target_" not in group:
         return {}
     given = [key for key in OF_EVERY_RATE if key in group.keys()]
@@ -55,6 +55,7 @@ def _read_warmup(group: Any) -> dict[str, Any]:
 
 
 def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
+    """Return a resolved copy of a config group without these keys."""
     # The copy keeps its parent: a setting may refer to the rest of the configuration.
     copy = deepcopy(group)
     # A setting may also refer to a removed key.
@@ -66,6 +67,14 @@ def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
 
 
 def _add_warmup(rate: Rate | float, steps: int, first: float, by_round: bool) -> WarmupRate:
+    """Wrap a learning rate or schedule in a warm-up; a cosine or linear decay starts after it.
+
+    Args:
+        rate: The learning rate or its schedule.
+        steps: Length of the warm-up in local steps.
+        first: Value from which the learning rate factor grows to 1, in [0, 1].
+        by_round: Whether the factor changes only between rounds.
+    """
     check_integer("rate.warmup_steps", steps, 0)
     if not 0 <= first <= 1:
         raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {first}")

@@ -34,7 +34,7 @@ _TARGET = "_target_"
 
 
 class ConfigFile(NamedTuple):
-    """A file of a composition.
+    """One of the YAML files from which Hydra composes a configuration.
 
     Attributes:
         path: Its name, such as "model/cnn".
@@ -48,14 +48,16 @@ class ConfigFile(NamedTuple):
 
     @property
     def is_recipe(self) -> bool:
-        """Whether the file has a block `published`, or was changed to follow its source."""
+        """Whether the file is a recipe: it has a block `published`, or a legacy version."""
         return f"{PUBLISHED}.recipe" in self.settings or to_legacy_path(self.path) != self.path
 
 
 def drop_added_keys(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
-    """Remove the keys that an option gained after users could replace its `_target_`.
+    """Remove keys that later releases added to an option whose `_target_` the user replaced.
+
+    This keeps a target that was written for an earlier release working.
 
     Args:
         cfg: The configuration of a run; changed in place.
@@ -71,7 +73,8 @@ def drop_added_keys(
         if is_added_key(key):
             # A recipe's `per_strategy` value is among the overrides.
             overrides = [one for one in overrides if override_key(one) != key]
-            unexpected += [] if _is_required(cfg, key) else [key]
+            if not _is_required(cfg, key):
+                unexpected.append(key)
         else:
             OmegaConf.update(cfg, key, former)
     for key in select_unused_keys(cfg, unexpected, overrides):
@@ -82,10 +85,10 @@ def drop_added_keys(
 def drop_shadowed_per_strategy(
     cfg: DictConfig, overrides: Sequence[str], read_files: Callable[[], list[ConfigFile]]
 ) -> None:
-    """Remove the `per_strategy` settings of a repaired recipe whose keys an extending file sets.
+    """Remove a recipe's `per_strategy` settings whose keys a file extending the recipe sets.
 
-    These recipes had no such settings in release 0.4, so the file's values applied. In 0.5 the
-    recipe's values did, so a warning says how to get them.
+    This concerns only recipes with a legacy version. They had no such settings in release 0.4, so
+    the file's values applied. In 0.5 the recipe's values did, so a warning says how to get them.
 
     Args:
         cfg: The configuration of a run; changed in place.
@@ -106,11 +109,15 @@ def drop_shadowed_per_strategy(
 
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     methods = written[PER_STRATEGY]
-    for strategy, settings in methods.items() if isinstance(methods, dict) else ():
+    if not isinstance(methods, dict):
+        return
+    for strategy, settings in methods.items():
         flat = flatten(settings) if isinstance(settings, dict) else {}
         if overridden := {key for key in flat if is_overridden(strategy, key)}:
             cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
-        for key in sorted(overridden) if strategy == cfg.hydra.runtime.choices.strategy else ():
+        if strategy != cfg.hydra.runtime.choices.strategy:
+            continue
+        for key in sorted(overridden):
             file = files[places[key]]
             own = f"{PER_STRATEGY}.{strategy}.{key}"
             is_given = is_set_by_override(key, overrides) or is_set_by_override(own, overrides)
@@ -143,6 +150,7 @@ def delete_key(cfg: DictConfig, key: str) -> None:
 
 
 def _read_settings(cfg: DictConfig) -> dict[str, Any]:
+    """Return the unresolved settings by dotted key, without those of Hydra."""
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     return flatten({key: value for key, value in written.items() if key != "hydra"})
 
@@ -162,7 +170,13 @@ def can_have_replaced_options(cfg: DictConfig, overrides: Sequence[str]) -> bool
 def _list_unpassed_added_keys(
     cfg: DictConfig, file: ConfigFile, setters: Mapping[str, ConfigFile]
 ) -> Iterator[str]:
-    """Yield the keys that the option in a file has gained, and that its new target does not get."""
+    """Yield the keys added to an option in later releases that a user's target must not get.
+
+    Args:
+        cfg: The configuration of a run.
+        file: The file of the option.
+        setters: The last file that sets each key.
+    """
     for table in (PASSED_IF_ACCEPTED, PASSED_IF_REQUIRED):
         is_passed = is_accepted if table is PASSED_IF_ACCEPTED else _is_required
         for key in added_keys(file.path, table):
@@ -170,13 +184,17 @@ def _list_unpassed_added_keys(
             inside = [one for name, one in setters.items() if f"{name}.".startswith(f"{key}.")]
             is_default = {one.path for one in inside} == {file.path} and has_key(cfg, key)
             if is_default and has_other_target(cfg, key.rpartition(".")[0], file):
-                yield from [] if is_passed(cfg, key) else [key]
+                if not is_passed(cfg, key):
+                    yield key
 
 
 def _find_changed_settings(
     cfg: DictConfig, files: Sequence[ConfigFile], setters: Mapping[str, ConfigFile]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the `CHANGED_SETTINGS` that would reach a user's target, with their former values."""
+    """Yield (key, legacy value) for each changed default that would reach a user's `_target_`.
+
+    `setters` has the last file that sets each key.
+    """
     for target, (key, former, present) in CHANGED_SETTINGS.items():
         group = key.partition(".")[0]
         own = [file for file in files if file.settings.get(f"{group}.{_TARGET}") == target][:1]
@@ -184,7 +202,8 @@ def _find_changed_settings(
             continue
         is_ours = has_key(cfg, key) and (setters[key] in own or setters[key].is_recipe)
         if is_ours and has_other_target(cfg, group, *own):
-            yield from [(key, former)] if OmegaConf.select(cfg, key) == present else []
+            if OmegaConf.select(cfg, key) == present:
+                yield key, former
 
 
 def has_key(cfg: DictConfig, key: str) -> bool:

@@ -25,7 +25,7 @@ def records_folder(run: str) -> str | None:
 
 
 def as_ending(name: str | None) -> str:
-    """Return a run's name as the end of a folder's name; "" if it has none.
+    """Return a run's name as a safe suffix for its folder name; "" if the run has no name.
 
     >>> as_ending("FedBN, 5 steps")
     '-FedBN_5_steps'
@@ -34,7 +34,7 @@ def as_ending(name: str | None) -> str:
 
 
 def goal_metric(personal: Sequence[str] | None, buffers: str, clients: bool | None) -> str | None:
-    """Return the accuracy that a goal and a search take by default; None leaves it to the method.
+    """Return the default metric of goals and searches; None leaves the choice to the strategy.
 
     Args:
         personal: Names of personal parameters.
@@ -87,6 +87,10 @@ def qualify_resolvers(cfg: DictConfig) -> None:
 
 
 def _qualify_node(node: DictConfig | ListConfig, written: Any) -> None:
+    """Prefix the resolver calls in a node with "fedlocal.", recursively and in place.
+
+    `written` is the node as plain containers.
+    """
     for key, value in written.items() if isinstance(written, dict) else enumerate(written):
         if isinstance(value, dict | list):
             _qualify_node(node[key], value)

@@ -46,10 +46,11 @@ def _is_binary_residue(value: float) -> bool:
 
 @cache
 def _is_decimal_residue(value: float) -> bool:
-    """Return whether a number is the residue of a range whose binary errors cancel.
+    """Return whether a number is the error that Hydra's decimal range leaves in place of zero.
 
-    Only the digits of the step beyond the 28th remain: `range(-0.2,0.1,0.1)` leaves 2.6e-29. The
-    last addition is therefore repeated for each step of up to three digits.
+    If the binary errors cancel, only the digits of the step beyond the 28th remain:
+    `range(-0.2,0.1,0.1)` leaves 2.6e-29. The last addition is therefore repeated for each step of
+    up to three digits.
     """
     for digits, power in product(range(-999, 1000), range(1, 10)):
         step = digits / 10**power

@@ -70,12 +70,16 @@ def print_sweep_banner(job: Job) -> None:
 
 
 def _record_table_warnings(job: Job) -> None:
-    for line in () if job.preparation is None else job.preparation.lines():
+    """Add the warnings about the preprocessing of tabular data to the run's stored warnings."""
+    if job.preparation is None:
+        return
+    for line in job.preparation.lines():
         if line.startswith(_TABLE_WARNINGS):
             record_warning(line)
 
 
 def _advise_on_split(job: Job) -> list[str]:
+    """Return the job's advice on a partition that the data chose, as zero or one lines."""
     return [job.split_advice] if job.split_advice else []
 
 
@@ -88,7 +92,11 @@ def _describe_model(choices: Mapping[str, str], model: Mapping[str, Any]) -> str
 
 
 def _describe_table(job: Job, alone: bool = True) -> tuple[str, ...]:
-    """Return the lines that describe tabular data; a sweep's jobs may have different clients."""
+    """Return the lines that describe tabular data and their preprocessing; () for other data.
+
+    `alone` is False for a sweep, whose jobs may have different clients. The clients are
+    then listed only if they are the table's natural clients.
+    """
     table = job.overview
     overview = () if table is None else table.lines(each=alone or table.natural)
     return () if job.preparation is None else (*job.preparation.lines(), *overview)
@@ -161,16 +169,17 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
         parameters = format_count(len(sim.start), "parameter", ",")
     else:
         note = "; each client keeps its own model" * sim.keeps_models
-        parameters = format_count(sim.trained_size, "parameter", ",") + " on client 0" * (
-            sim.model is None
-        )
+        parameters = format_count(sim.trained_size, "parameter", ",")
+        if sim.model is None:
+            parameters += " on client 0"
     length = format_count(sim.rounds, "round")
     if sim.max_steps is not None:
         length = f"{format_count(sim.max_steps, 'local step')} in at most {length}"
     if budget := find_budget(sim.goal):
         length = f"until {budget} or {length}"
     attack = get_attack(sim) if isinstance(sim, Simulation) else sim.protocol.attack
-    note += "" if attack is None else f"; {_describe_attack(attack, choices)}"
+    if attack is not None:
+        note += f"; {_describe_attack(attack, choices)}"
     examples = format_count(int(held_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
@@ -181,6 +190,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
 
 
 def _describe_attack(attack: Attack, choices: Mapping[str, str]) -> str:
+    """Return the headline's phrase that names the attack and its Byzantine clients."""
     if isinstance(attack, NoAttack):
         return f"all clients are honest, and metrics over clients leave out {attack.names}"
     option = choices.get("attack", "own")

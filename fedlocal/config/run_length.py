@@ -51,6 +51,7 @@ def warn_of_other_steps(cfg: DictConfig, strategy: Strategy) -> None:
 
 
 def _warn_of_schedules(cfg: DictConfig, cause: str) -> None:
+    """Warn that `cause` may end the run in another round than its lr schedules plan for."""
     written: Any = OmegaConf.to_container(cfg, resolve=False)
     for group in ("rate", "outer_rate"):
         if "rounds}" in str(written.get(group)):
@@ -61,6 +62,6 @@ def _warn_of_schedules(cfg: DictConfig, cause: str) -> None:
 
 
 def _count_rounds(strategy: Strategy, steps: int) -> int | None:
-    """Return the rounds that take so many local steps; None if only the run shows that."""
+    """Return the rounds needed for `steps` local steps; None if that depends on the run."""
     steps_in: Any = strategy.period.steps_in
     return None if steps_in(steps) is None else bisect_left(range(steps), steps, key=steps_in)

@@ -15,7 +15,7 @@ log = get_logger(__name__)
 
 
 def instantiate_runtime(cfg: DictConfig) -> Any:
-    """Return the runtime or the engine."""
+    """Instantiate the group `runtime`: an in-process runtime, or an engine such as Flower's."""
     group = cfg.runtime
     if has_arrivals_option(group):
         group = deepcopy(group)
@@ -25,7 +25,11 @@ def instantiate_runtime(cfg: DictConfig) -> Any:
 
 
 def instantiate_clock(cfg: DictConfig) -> Clock:
-    """Return the clock; raise ValueError if the run asks for a stored order and for a new one."""
+    """Instantiate the group `clock`; `runtime.arrivals=real` replaces it by measured time.
+
+    Raises:
+        ValueError: The run asks both to replay a stored order of arrivals and to measure a new one.
+    """
     clock = instantiate_group("clock", cfg.clock)
     if cfg.runtime.get("arrivals") != "real" or not has_arrivals_option(cfg.runtime):
         return clock

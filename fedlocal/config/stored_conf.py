@@ -35,7 +35,10 @@ _PRIMARY = "config.yaml"
 
 
 def save_conf(path: Path, began: str) -> None:
-    """Write the installed defaults and options into one file, for a sweep of version `began`."""
+    """Write the installed conf/ into one JSON file for a sweep.
+
+    `began` is the fedlocal version that began the sweep.
+    """
     root = Path(str(files("fedlocal.conf")))
     texts = {
         file.relative_to(root).as_posix(): read_text(file)
@@ -48,7 +51,7 @@ def save_conf(path: Path, began: str) -> None:
 
 
 class StoredConf(ReadOnce):
-    """The files of a copy, and the installed files that it lacks.
+    """A Hydra config source that reads a sweep's copy of conf/, or else the installed files.
 
     Attributes:
         texts: The text of each stored file, by its path in conf/.
@@ -63,15 +66,16 @@ class StoredConf(ReadOnce):
             check_format(file, content["format"])
             self.texts: dict[str, str] = dict(content["files"])
             self.began = parse_release(content["began"])
-            self._file, self._version = file, str(content["fedlocal"])
+            self._file = file
+            self._version = str(content["fedlocal"])
 
     def is_config(self, config_path: str) -> bool:
-        """See Hydra."""
+        """Return whether the copy or the installed conf/ has this config file."""
         name = self._normalize_file_name(config_path)
         return name in self.texts or super().is_config(config_path)
 
     def load_config(self, config_path: str) -> Any:
-        """See Hydra."""
+        """Load a config file, from the copy if possible; warn if the installed file differs."""
         if (name := self._normalize_file_name(config_path)) not in self.texts:
             return super().load_config(config_path)
         pickled, has_changed = _parse_stored(name, self.texts[name], self._version)
@@ -82,7 +86,11 @@ class StoredConf(ReadOnce):
 
 @cache
 def _parse_stored(name: str, text: str, version: str) -> tuple[bytes, bool]:
-    """Return a stored file for the present code, and whether the installed file differs from it."""
+    """Parse a YAML file that fedlocal `version` stored, and migrate it to the current version.
+
+    Returns:
+        The pickled `ConfigResult`, and whether the installed file `name` differs from it.
+    """
     source = ReadOnce("main", CONF)
     result = parse_config(source, text, Path(name))
     stored = with_present_targets(OmegaConf.to_container(result.config))
@@ -95,7 +103,7 @@ def _parse_stored(name: str, text: str, version: str) -> tuple[bytes, bool]:
 
 
 def _complete_primary(stored: Any, installed: Any) -> Any:
-    """Add the later keys and groups, which the code reads, and Hydra's present settings."""
+    """Return a stored config.yaml with the installed one's new keys, groups and Hydra settings."""
     chosen = {(*one,): one for one in stored["defaults"] if isinstance(one, dict)}
     defaults = [chosen.get((*one,), one) for one in installed["defaults"]]
     merged: Any = OmegaConf.to_container(OmegaConf.merge(installed, stored))
@@ -103,6 +111,7 @@ def _complete_primary(stored: Any, installed: Any) -> Any:
 
 
 def _warn_of_change(name: str, file: Path) -> None:
+    """Warn once that conf/`name` differs from its version in the sweep's copy, `file`."""
     log_once(
         log,
         f"conf/{name} has changed since the sweep in {file.parent} began; its jobs use the earlier"

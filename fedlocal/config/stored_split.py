@@ -1,4 +1,4 @@
-"""Find the calls of a user's data function that give a stored run its rows again.
+"""Reproduce the data split that a user's data function gave a run of an earlier release.
 
 Before 0.8, the rows could depend on the run's seed and on the earlier jobs of a sweep, and no file
 says how. The first resume therefore tries each possibility against the stored digests.
@@ -44,9 +44,12 @@ UNRECORDED = {
 
 
 def keep_split(cfg: DictConfig, folder: Path) -> list[str]:
-    """Let `build` give the run in a folder the rows with which it began; return the overrides.
+    """Change `cfg` so that a user's data function reproduces the split of the run in a folder.
 
-    If no calls give these rows, the configuration stays as it is, and the resume refuses the data.
+    If no calls give that split, the configuration stays as it is, and the resume refuses the data.
+
+    Returns:
+        The change as overrides; [] if nothing was changed.
 
     Raises:
         ConfigError: A file of the run is damaged.
@@ -66,7 +69,7 @@ def keep_split(cfg: DictConfig, folder: Path) -> list[str]:
 
 
 def has_stored_partition(job: Job, folder: Path) -> bool:
-    """Return whether each client has the positions and the class counts that the folder records."""
+    """Return whether each client has the example indices and class counts stored in a folder."""
     path = folder / PARTITION
     with explain_parse_errors(path, "a partition", "run again in another folder"):
         if digest(load_npz(path)) != digest(job.partition):
@@ -77,6 +80,7 @@ def has_stored_partition(job: Job, folder: Path) -> bool:
 
 
 def _read_replay(folder: Path) -> Replay | None:
+    """Read how a run's data split is reproduced; None if an ordinary call reproduces it."""
     with explain_parse_errors(
         folder / SPLIT, "the record of a split", "remove it to let the run find its rows"
     ):
@@ -97,7 +101,13 @@ class _Match(IntEnum):
 
 
 class _Trial(NamedTuple):
-    """The match of rebuilt data, with the digests of their training targets and of all of them."""
+    """The result of one attempt to rebuild the data of a stored run.
+
+    Attributes:
+        match: How closely the rebuilt data match the stored run.
+        targets: Digest of the rebuilt training targets.
+        data: Digest of all rebuilt data.
+    """
 
     match: _Match
     targets: str = ""
@@ -113,7 +123,7 @@ class _StoredRun:
         self._identity: Identity | None = None
 
     def compare(self, replay: Replay | None) -> _Trial:
-        """Build the run with these calls, and compare its data."""
+        """Rebuild the data with `replay`, or normally for None; compare with the stored run."""
         cfg = deepcopy(self._cfg)
         with open_dict(cfg):
             cfg.update(UNRECORDED)
@@ -128,6 +138,7 @@ class _StoredRun:
             return _Trial(match, examples_digest(job.simulation.clients.y), data)
 
     def _match(self, job: Job) -> tuple[_Match, str]:
+        """Return how closely a job's data match the stored run, and the digest of these data."""
         if (saved := self._read_identity()) is None:
             with explain_parse_errors(self._folder / SUMMARY, "the summary of a run"):
                 stored = read_json(self._folder / SUMMARY).get("data_sha256")
@@ -143,7 +154,10 @@ class _StoredRun:
         return _Match.TARGETS if now.has_same_split(saved) else _Match.NOTHING, now.data
 
     def _read_identity(self) -> Identity | None:
-        """Read the checkpoint once, after a build has imported the classes of its states."""
+        """Return the cached fingerprint from the run's checkpoint; None without a checkpoint.
+
+        Call this after a build, which imports the classes of the checkpoint's states.
+        """
         if self._identity is None:
             saved = load_checkpoint(self._folder / CHECKPOINT, torch.device("cpu"), True)
             self._identity = saved.identity if saved else None
@@ -151,6 +165,10 @@ class _StoredRun:
 
 
 def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
+    """Search for the calls of the user's data function that reproduce a stored run's split.
+
+    Returns None if an ordinary call reproduces it, or if there is no unique match.
+    """
     run = _StoredRun(cfg, folder)
     today = run.compare(None)
     if today.match is _Match.EXAMPLES:
@@ -176,7 +194,7 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
 
 
 def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial]]:
-    """Yield each repeatable way in which the run may have got its rows, with its trial."""
+    """Yield each repeatable way to call the data function, and how well it matches the run."""
     with explain_parse_errors(
         folder / ORIGIN, "the origin of a run", "run again in another folder"
     ):
@@ -204,7 +222,10 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial
 
 
 def _list_histories(folder: Path, own: dict[str, Any]) -> list[list[dict[str, Any]]]:
-    """Return the sequences of calls that may have preceded a job's own, the likeliest first."""
+    """Return the possible sequences of data function calls before a job's, the likeliest first.
+
+    Each call is given by its dataset settings; `own` are those of the job in `folder`.
+    """
     siblings = [path.parent for path in folder.parent.glob(f"*/{ORIGIN}")]
     if folder.name.isdecimal():
         siblings = [folder.parent / str(number) for number in range(int(folder.name))]

@@ -110,6 +110,7 @@ def _imported(given: str, module: str) -> ModuleType:
 
 
 def _import_with_warnings(module: str) -> ModuleType:
+    """Import a module, and remember its import warnings for later jobs that use it."""
     with collect_warnings() as collected:
         if module not in sys.modules:
             _IMPORT_WARNINGS[module] = collected.messages
@@ -117,7 +118,7 @@ def _import_with_warnings(module: str) -> ModuleType:
 
 
 def _explain_missing_name(found: Any, name: str) -> str:
-    """Say that a module or class lacks a name, and what a module defines."""
+    """Return the message for a name that a module or class lacks, with a module's definitions."""
     home = getattr(found, "__name__", repr(found))
     # The file shows whether a package of the same name hides the user's own.
     file = f" ({found.__file__})" if hasattr(found, "__file__") else ""
@@ -128,7 +129,11 @@ def _explain_missing_name(found: Any, name: str) -> str:
 
 
 def build_callable(place: str, part: Any) -> Any:
-    """Return the function of a `_target_` with its keywords, or an instance of a class.
+    """Return a `_target_` function with its keywords bound, or an instance of a class.
+
+    Args:
+        place: Dotted key of the config group, for error messages.
+        part: The group's `_target_` and keyword arguments.
 
     Raises:
         ValueError: The class cannot be made from its keywords.

@@ -50,7 +50,7 @@ WORDS = {bool: "true or false", int: "a whole number", float: "a number", str: "
 
 
 def check_settings(cfg: DictConfig) -> None:
-    """Check the top level and every group.
+    """Check the types of the top-level settings, and the keys and types of every group.
 
     Raises:
         ValueError: Names the key, what was given and what is allowed.
@@ -94,7 +94,10 @@ def _check_group(name: str, group: Any) -> None:
 
 
 def _list_hints(name: str, group: DictConfig) -> dict[str, Any]:
-    """Return `_settings`, and those that the run applies for a user's method or data function."""
+    """Return the type of every key that a group accepts.
+
+    This includes the keys that the run applies for a user's `Method`, data function or engine.
+    """
     hints = _settings(name, group)
     if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
         if is_method_class(locate_target(name, group._target_)):
@@ -112,9 +115,9 @@ def _list_hints(name: str, group: DictConfig) -> dict[str, Any]:
 
 def has_arrivals_option(runtime: DictConfig) -> bool:
     """Return whether a runtime is an engine, for which the run applies the key `arrivals`."""
-    is_engine = "_target_" in runtime and hasattr(
-        locate_target("runtime", runtime._target_), "run_job"
-    )
+    if "_target_" not in runtime:
+        return False
+    is_engine = hasattr(locate_target("runtime", runtime._target_), "run_job")
     return is_engine and not can_take_parameter("runtime", runtime, "arrivals")
 
 
@@ -141,7 +144,7 @@ def _keys(group: DictConfig) -> list[str]:
 
 
 def _settings(name: str, group: DictConfig) -> dict[str, Any]:
-    """Return the annotation of each setting that a group may have."""
+    """Return the types of a group's target parameters, and of the keys all its options share."""
     if "_target_" not in group:
         return dict.fromkeys(_keys(group), Any)
     hints = _parameters(locate_target(name, group["_target_"])) | _seed(name, _keys(group))
@@ -173,18 +176,21 @@ def _settings(name: str, group: DictConfig) -> dict[str, Any]:
 
 
 def _seed(name: str, keys: list[str]) -> dict[str, Any]:
-    """Return the type of a partition's seed; null stands for the seed of the run."""
+    """Return the type hint for the key `seed` of a partition group; {} for other groups.
+
+    A seed of null stands for the seed of the run.
+    """
     return {"seed": int | None} if name.split(".")[0] == "partition" and "seed" in keys else {}
 
 
 def can_take_parameter(name: str, group: DictConfig, key: str) -> bool:
-    """Return whether the target of a group has a parameter `key`, or takes any."""
+    """Return whether the target of a group has a parameter `key`, or takes `**kwargs`."""
     found = _parameters(locate_target(name, group["_target_"]))
     return key in found or Parameter.VAR_KEYWORD in found.values()
 
 
 def _parameters(target: Any) -> dict[str, Any]:
-    """Return the annotation of each parameter."""
+    """Return the type hint of each parameter; `**kwargs` maps to `Parameter.VAR_KEYWORD`."""
     hints = _read_type_hints(target)
     return {
         key: parameter.kind if parameter.kind == Parameter.VAR_KEYWORD else hints.get(key, Any)
@@ -193,6 +199,7 @@ def _parameters(target: Any) -> dict[str, Any]:
 
 
 def _read_type_hints(target: Any) -> dict[str, Any]:
+    """Return the type hints of a function or constructor; {} if they cannot be resolved."""
     made = target.__init__ if isinstance(target, type) and not is_dataclass(target) else target
     try:
         return get_type_hints(made)
@@ -202,6 +209,7 @@ def _read_type_hints(target: Any) -> dict[str, Any]:
 
 
 def _read_signature(target: Any) -> Mapping[str, Parameter]:
+    """Return the parameters of a callable; only `**kwargs` if it has no signature."""
     try:
         return signature(target).parameters
     except ValueError:
@@ -210,6 +218,7 @@ def _read_signature(target: Any) -> Mapping[str, Parameter]:
 
 
 def _check_type(key: str, value: Any, hint: Any) -> None:
+    """Raise ValueError, naming the key and the allowed types, if a value does not fit a hint."""
     if not _has_type(value, hint):
         words = dict.fromkeys(_describe_type(kind) for kind in _list_allowed_types(hint))
         allowed = " or ".join(word for word in words if word) or "another kind of value"
@@ -232,14 +241,15 @@ def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
 
 
 def _describe_type(kind: Any) -> str:
+    """Return a type in words, such as "a whole number"; "" if there are no words for it."""
     if not (item := _get_item_type(kind)):
         return WORDS.get(kind, "")
-    return (
-        f"a list in which each item is {_describe_type(item)}" if _describe_type(item) else "a list"
-    )
+    description = _describe_type(item)
+    return f"a list in which each item is {description}" if description else "a list"
 
 
 def _has_type(value: Any, hint: Any) -> bool:
+    """Return whether a config value fits a type hint; an int fits float, and a str fits Path."""
     kinds = _list_allowed_types(hint)
     if Any in kinds:
         return True

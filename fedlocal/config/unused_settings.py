@@ -1,4 +1,4 @@
-"""Find settings that have no effect because the method or another setting overrides them.
+"""Find settings that have no effect because the strategy or another setting overrides them.
 
 For example `lr` with `strategy=diloco`, whose learning rate is `strategy.lr`.
 """
@@ -59,15 +59,15 @@ OF_ADAMW = ("strategy.betas", "strategy.eps")
 
 
 def unread(cfg: DictConfig) -> dict[str, str]:
-    """Return the settings of `REFERRED` that nothing of a composed run reads.
+    """Return the learning rate, period and step settings that have no effect in a run.
 
     Each setting maps to the key that takes effect instead; "" if there is none.
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
-    left = {*TOP, *_find_superseded_settings(plain)} - (
-        {"steps"} if plain.get("stop_at_steps") else set()
-    )
+    left = {*TOP, *_find_superseded_settings(plain)}
+    if plain.get("stop_at_steps"):
+        left.discard("steps")
     texts = [str(raw[key]) for key in raw if key not in left and key.split(".")[0] not in ABOUT]
     while texts:
         text = texts.pop()
@@ -84,7 +84,7 @@ def unread(cfg: DictConfig) -> dict[str, str]:
 
 
 def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
-    """Return the settings of the method that a schedule or a number of epochs overrides."""
+    """Return the settings of the strategy that a schedule or a number of epochs overrides."""
     strategy = config.get("strategy") or {}
     ours = str(strategy.get("_target_")).startswith(OURS)
     epochs = ours and strategy.get("epochs") is not None
@@ -151,9 +151,9 @@ def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
 
 
 def used(cfg: DictConfig) -> dict[str, Any]:
-    """Return the effective values of the settings that a run does not read; None if unused.
+    """Map each ignored setting, such as `lr`, to the value in effect; None if there is none.
 
-    The numbers of local steps follow from the method, see `fill_step_counts`.
+    The numbers of local steps follow from the strategy; see `fill_step_counts`.
     """
     found = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
@@ -170,13 +170,15 @@ def _has_builtin_workers(cfg: DictConfig) -> bool:
     # Import late: `type_checks` imports torch, which `--help` must not wait for.
     from fedlocal.config.type_checks import can_take_parameter
 
-    return str(cfg.dataset._target_).startswith(OURS) or not can_take_parameter(
-        "dataset", cfg.dataset, "workers"
-    )
+    is_builtin = str(cfg.dataset._target_).startswith(OURS)
+    return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
 
 
 def fill_step_counts(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
-    """Fill in `steps` and `H` of `used`; `H` is None unless all rounds have equally many steps."""
+    """Return effective settings with any `steps` and `H` computed from the simulation.
+
+    `H` is None unless all rounds have equally many local steps.
+    """
     steps_in = sim.period.steps_in
     rounds = sim.rounds
     steps = steps_in(rounds)

@@ -56,7 +56,7 @@ def list_libraries() -> set[str]:
 
 
 def unload_modules(target: str) -> dict[str, ModuleType]:
-    """Remove the tracked modules and that of a function from `sys.modules`, and return them."""
+    """Remove the tracked user modules and that of `target` from `sys.modules`; return them."""
     home = target
     while home and home not in sys.modules:
         home = home.rpartition(".")[0]
@@ -73,7 +73,7 @@ def unload_modules(target: str) -> dict[str, ModuleType]:
 
 
 def restore_modules(modules: Mapping[str, ModuleType]) -> None:
-    """Put modules back in place of those that have replaced them."""
+    """Put modules back into `sys.modules` and their parent packages, replacing reloaded ones."""
     for name, module in modules.items():
         if (present := sys.modules.get(name)) is not module:
             sys.modules[name] = module
@@ -115,6 +115,7 @@ def _find_file(name: str) -> Path | None:
 
 
 def _has_foreign_code(name: str) -> bool:
+    """Return whether a loaded module has a file and is outside the stdlib and `fedlocal`."""
     package = get_package(name)
     if package in sys.stdlib_module_names or package == "fedlocal":
         return False

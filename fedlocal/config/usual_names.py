@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Term(NamedTuple):
-    """A setting.
+    """A setting's names in other libraries, and how to set it in fedlocal.
 
     Attributes:
         meaning: The field's term for it.

@@ -27,10 +27,10 @@ _PACKAGE = re.compile(r"(?:---)?\s*#\s*@package\s+(\S+)\s*")
 
 
 class Decoded(FileConfigSource):
-    """Files in a folder, such as one of `hydra.searchpath`."""
+    """A Hydra config source for a folder, whose files are decoded like all other user files."""
 
     def load_config(self, config_path: str) -> Any:
-        """See Hydra."""
+        """Decode and parse a YAML file of the folder."""
         if not self.is_config(config_path):
             return super().load_config(config_path)
         path = Path(self.path, self._normalize_file_name(config_path))
@@ -38,12 +38,12 @@ class Decoded(FileConfigSource):
 
 
 class ReadOnce(ImportlibResourcesConfigSource):
-    """Files in a package."""
+    """A Hydra config source for a package, which parses each file once per process."""
 
     _results: ClassVar[dict[tuple[str, str], bytes]] = {}
 
     def load_config(self, config_path: str) -> Any:
-        """See Hydra."""
+        """Return a fresh copy of a cached config file."""
         key = self.path, config_path
         if key not in self._results:
             if self.path.startswith(("hydra.", "fedlocal.")) or not self.is_config(config_path):
@@ -56,7 +56,7 @@ class ReadOnce(ImportlibResourcesConfigSource):
 
 
 def replace_source(source: Any) -> Any:
-    """Return fedlocal's source for the folder or package of one of Hydra's; others as they are."""
+    """Return fedlocal's equivalent of Hydra's folder or package source; others unchanged."""
     kind = {"file": Decoded, "pkg": ReadOnce}.get(source.scheme())
     return source if kind is None else kind(source.provider, source.full_path())
 
@@ -71,18 +71,15 @@ def parse_config(source: Any, text: str, path: Path) -> ConfigResult:
     check_yaml_depth(_stream(text, path))
     config = OmegaConf.load(_stream(text, path))
     header = source._get_header_dict(text[:512])
+    package = _parse_package_directive(text)
     # Hydra does not expand these two names, and ignores them below another comment.
-    if (
-        (package := _parse_package_directive(text))
-        and "_group_" not in package
-        and "_name_" not in package
-    ):
+    if package and "_group_" not in package and "_name_" not in package:
         header["package"] = package
     return ConfigResult(source.provider, f"{source.scheme()}://{source.path}", config, header)
 
 
 def _stream(text: str, path: Path) -> io.StringIO:
-    """Return a text under the name of its file, which errors quote."""
+    """Wrap a text in a stream with the name of its file, which YAML errors quote."""
     stream = io.StringIO(text)
     stream.name = str(path)
     return stream

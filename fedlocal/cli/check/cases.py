@@ -15,9 +15,28 @@ from fedlocal.utils.systems import is_windows
 
 # Groups of the configuration of which every option is a case.
 GROUPS = (
-    *("strategy", "uplink", "downlink", "mixing", "correction", "companion", "inner", "attack"),
-    *("privacy", "loss", "metrics", "period", "rate", "outer_rate", "sampling", "guard"),
-    *("deadline", "faults", "availability", "clock", "augment", "model"),
+    "strategy",
+    "uplink",
+    "downlink",
+    "mixing",
+    "correction",
+    "companion",
+    "inner",
+    "attack",
+    "privacy",
+    "loss",
+    "metrics",
+    "period",
+    "rate",
+    "outer_rate",
+    "sampling",
+    "guard",
+    "deadline",
+    "faults",
+    "availability",
+    "clock",
+    "augment",
+    "model",
 )
 _NO_OPTIONS = ("own", "none")
 # Short names of large networks; smaller networks of their libraries are cases.
@@ -84,11 +103,21 @@ _NEEDS = {
 }
 # Settings that are no option of a group.
 _SETTINGS = (
-    *("privacy=client privacy.clip=adaptive", "privacy=client privacy.place=clients"),
-    *("diagnostics=true", "evaluate.clients=true evaluate.fine_tune_steps=1", "accumulate=2"),
-    *("clip_norm=0.1", "batch_size=0", "partition=quantity batch_size=32", "model.l2=0.01"),
-    *("model.batch_norm=true", "model.personal=[last_layer]", "model.frozen=[last_layer]"),
-    *("runtime.executor=sequential", "runtime.program=direct", "spill=. strategy=scaffold"),
+    "privacy=client privacy.clip=adaptive",
+    "privacy=client privacy.place=clients",
+    "diagnostics=true",
+    "evaluate.clients=true evaluate.fine_tune_steps=1",
+    "accumulate=2",
+    "clip_norm=0.1",
+    "batch_size=0",
+    "partition=quantity batch_size=32",
+    "model.l2=0.01",
+    "model.batch_norm=true",
+    "model.personal=[last_layer]",
+    "model.frozen=[last_layer]",
+    "runtime.executor=sequential",
+    "runtime.program=direct",
+    "spill=. strategy=scaffold",
 )
 # Cases that run further kernels or processes on a GPU, with the settings that they need.
 _GPU_PATHS = {
@@ -112,14 +141,21 @@ _EXTRAS = {
     **dict.fromkeys(("model=timm", "model=vit_tiny"), (("timm",), "timm")),
 }
 _QUICK = (
-    *("strategy=fedavg", "strategy=scaffold", "strategy=diloco", "strategy=d_psgd"),
-    *("strategy=fedasync", "uplink=qsgd", "mixing=median", "period=epochs", "model=lenet5"),
+    "strategy=fedavg",
+    "strategy=scaffold",
+    "strategy=diloco",
+    "strategy=d_psgd",
+    "strategy=fedasync",
+    "uplink=qsgd",
+    "mixing=median",
+    "period=epochs",
+    "model=lenet5",
     "model=gpt",
 )
 
 
 class Case(NamedTuple):
-    """A short run.
+    """A short run that tests one option or setting in `fedlocal-check`.
 
     Attributes:
         name: The overrides that the case tests.
@@ -169,9 +205,10 @@ def list_all_cases() -> list[Case]:
 
 
 def quick_cases() -> list[Case]:
-    """Return a few cases that need no extra."""
+    """Return the cases of `--quick`, which need no optional dependency."""
     return [*map(_build_case, _QUICK)]
 
 
 def _build_case(option: str) -> Case:
+    """Return the case for an override such as "model=gpt", with the settings that it requires."""
     return Case(option, "participation=0.5" if "sampling=" in option else _NEEDS.get(option, ""))

@@ -40,11 +40,13 @@ _MIXED_TOLERANCES = {
 
 
 class Outcome(NamedTuple):
-    """The result of a case.
+    """The result of comparing a case on the device with its reference run on the CPU.
 
     Attributes:
-        detail: The reason of a failure or a skip; else how the steps were executed.
-        difference: Largest difference from the reference, as a share of the case's tolerance.
+        case: The compared case.
+        status: Whether the case passed, failed or was skipped.
+        detail: The reason for a failure or a skip; otherwise how the steps were executed.
+        difference: Largest difference from the reference, as a fraction of the case's tolerance.
     """
 
     case: Case
@@ -54,7 +56,13 @@ class Outcome(NamedTuple):
 
 
 class _Final(NamedTuple):
-    """The end of a run: the global and the clients' models, the last metrics, and its executor."""
+    """The results of a run that are compared between devices.
+
+    Attributes:
+        models: The global parameters, followed by the clients' parameters if they are available.
+        row: The metrics of the last round.
+        executor: Description of how the local steps were executed.
+    """
 
     models: list[Tensor]
     row: Row
@@ -72,7 +80,7 @@ def compute_tolerance(dtype: str) -> float:
 
 
 def compare(case: Case, device: torch.device) -> Outcome:
-    """Run a case on the device, and with `runtime=loop` in full precision on the CPU."""
+    """Compare a case on the device with a full-precision `runtime=loop` run on the CPU."""
     if case.obstacle:
         return Outcome(case, "skipped", case.obstacle)
     dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
@@ -159,7 +167,10 @@ def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
 
 
 def _pair_numbers(found: _Final, expected: _Final, dtype: str) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the models and each column of the metrics; in float32 a class may flip by rounding."""
+    """Yield (actual, expected) pairs of the models and the metrics of two runs.
+
+    In float32, losses are the only metrics compared, since rounding may flip a predicted class.
+    """
     # Flower's nodes keep the clients' models.
     yield from ((a.cpu(), b) for a, b in zip(found.models, expected.models, strict=False))
     for name, value in expected.row.items():
@@ -169,6 +180,6 @@ def _pair_numbers(found: _Final, expected: _Final, dtype: str) -> Iterator[tuple
 
 
 def _difference(found: Tensor, expected: Tensor) -> float:
-    """Return the largest difference relative to the largest value, or to 1; infinite for NaN."""
+    """Return max |actual - expected| / max(1, max |expected|); infinity if there is a NaN."""
     apart = torch.where(found == expected, 0, found - expected).abs().nan_to_num(inf, inf).max()
     return float(apart) / max(1.0, float(expected.nan_to_num(0, 0, 0).abs().max()))

@@ -42,6 +42,7 @@ def write_inputs(folder: Path) -> None:
 
 
 def _write_arrays(path: Path, x: NDArray[np.float32], y: NDArray[np.int64]) -> None:
+    """Write inputs and labels as an npz dataset whose last examples are the test set."""
     cut = -_TESTED
     np.savez(path, x_train=x[:cut], y_train=y[:cut], x_test=x[cut:], y_test=y[cut:])
 

@@ -1,4 +1,4 @@
-"""Models, data and a method that `fedlocal-check` uses in place of a user's own."""
+"""Models, data and a method that stand in for user code in `fedlocal-check`."""
 
 from collections.abc import Callable, Sequence
 from math import prod
@@ -28,7 +28,7 @@ IDIOMS: dict[str, Callable[[Tensor], Tensor]] = {
 
 
 class WithIdiom(nn.Module):
-    """A perceptron whose hidden layer passes through one of the `IDIOMS`."""
+    """An MLP that applies one of `IDIOMS`, operations that are hard for vmap or CUDA graphs."""
 
     def __init__(self, input_shape: Sequence[int], num_outputs: int, idiom: str) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class WithIdiom(nn.Module):
 
 
 class WithLSTM(nn.Module):
-    """torch's `nn.LSTM`, a fused kernel of cuDNN, which reads each input as a sequence."""
+    """A classifier that reads each input as a sequence, to test cuDNN's fused LSTM kernel."""
 
     def __init__(self, input_shape: Sequence[int], num_outputs: int) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ class WithLSTM(nn.Module):
 
 
 class _WithAdapter(nn.Module):
-    """A frozen layer with a low-rank adapter under the names of peft, which is an extra."""
+    """A frozen linear layer with a LoRA adapter; mimics peft's layout without requiring peft."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         super().__init__()
@@ -72,12 +72,12 @@ class _WithAdapter(nn.Module):
 
 
 def adapted(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
-    """Return a perceptron whose first layer has a low-rank adapter."""
+    """Return an MLP whose first layer has a LoRA adapter."""
     return nn.Sequential(_WithAdapter(prod(input_shape), 24), nn.Tanh(), nn.Linear(24, num_outputs))
 
 
 def smooth(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
-    """Return a perceptron without ReLU, whose gradient would jump with a rounding error."""
+    """Return an MLP with tanh, since a rounding error can make the gradient of ReLU jump."""
     return nn.Sequential(nn.Linear(prod(input_shape), 32), nn.Tanh(), nn.Linear(32, num_outputs))
 
 
@@ -92,7 +92,7 @@ def log_probabilities(input_shape: Sequence[int], num_outputs: int) -> nn.Module
 
 
 class Autocast(Method):
-    """FedAvg with mixed precision in its own training loop."""
+    """FedAvg as a custom `Method` whose training loop uses bfloat16 autocast."""
 
     def train(self, client: Client, message: Any) -> Any:
         client.model.load_state_dict(message)
@@ -108,7 +108,7 @@ class Autocast(Method):
 
 
 class LazyVectors(Dataset[tuple[Tensor, int]]):
-    """Examples that are computed when they are read."""
+    """A dataset of random vectors that are generated on access, to test streaming."""
 
     def __len__(self) -> int:
         return 160

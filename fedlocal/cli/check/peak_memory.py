@@ -28,7 +28,8 @@ def track_peak_memory(device: torch.device) -> Iterator[Callable[[], int]]:
         yield lambda: module.max_memory_allocated(device) - before
         return
     return_freed()
-    process, ended = psutil.Process(), Event()
+    process = psutil.Process()
+    ended = Event()
     read = getattr(module, "current_allocated_memory", lambda: process.memory_info().rss)
     before = peak = read()
 

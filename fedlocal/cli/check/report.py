@@ -61,6 +61,7 @@ def print_report(device: torch.device, quick: bool) -> bool:
 
 
 def _describe_environment(device: torch.device) -> str:
+    """Return a line of Markdown with the device, library versions and operating system."""
     libraries = [f"fedlocal {__version__}", f"torch {torch.__version__}"]
     system = f"Python {platform.python_version()}, {platform.system()} {platform.machine()}"
     if device.type == "cuda":
@@ -97,6 +98,7 @@ def _print_comparisons(cases: Sequence[Case], device: torch.device) -> Counter[s
 
 
 def _compare_cases(cases: Sequence[Case], device: torch.device) -> Iterator[Outcome]:
+    """Yield the outcome of each case against its CPU reference, and print the progress."""
     for done, case in enumerate(cases):
         if done % _PROGRESS == 0:
             _progress(f"case {done + 1} of {len(cases)}")
@@ -106,9 +108,9 @@ def _compare_cases(cases: Sequence[Case], device: torch.device) -> Iterator[Outc
 
 
 def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
-    """Print whether two runs are bit-identical; a difference is not a failure.
+    """Print whether two runs of each case are bit-identical; return whether no run raised.
 
-    torch does not promise identical results.
+    A difference is not a failure, because torch does not promise identical results.
     """
     rows = []
     passed = True
@@ -117,13 +119,15 @@ def _print_reproducibility(cases: Sequence[Case], device: torch.device) -> bool:
             with _quiet():
                 rows.append((case.name, "yes" if is_reproducible(case, device) else "no"))
         except Exception as error:
-            rows, passed = [*rows, (case.name, f"failed: {described(error)}")], False
+            rows.append((case.name, f"failed: {described(error)}"))
+            passed = False
     print("\n### Reproducibility\n\nTwo runs in float32 with `deterministic=true`.")
     _print_table(("case", "equal bits"), rows)
     return passed
 
 
 def _print_speed(device: torch.device, quick: bool) -> bool:
+    """Print time and peak memory against a plain PyTorch loop; return whether no run raised."""
     size = ON_CPU if device.type == "cpu" else ON_GPU
     rows = []
     passed = True
@@ -134,7 +138,8 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
             with _quiet():
                 ours, plain = measure(workload, size, device)
         except Exception as error:
-            rows, passed = [*rows, (name, "", "", "", f"failed: {described(error)}")], False
+            rows.append((name, "", "", "", f"failed: {described(error)}"))
+            passed = False
             continue
         times = f"{1000 * ours.seconds:.2f} ({1000 * plain.seconds:.2f})"
         memory = f"{ours.peak_bytes / 1e6:,.0f} ({plain.peak_bytes / 1e6:,.0f})"
@@ -154,6 +159,7 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
 
 
 def _print_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print a Markdown table, unless it has no rows."""
     lines = [f"| {' | '.join(markdown(visible(cell)) for cell in row)} |" for row in rows]
     if lines:
         print("", f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines, sep="\n")
@@ -166,7 +172,7 @@ def _progress(text: str) -> None:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Drop the advice that tiny runs get, and the progress bars of libraries."""
+    """Suppress logging, warnings and output, such as advice on tiny runs and progress bars."""
     before = logging.root.manager.disable
     logging.disable()
     try:

@@ -32,7 +32,14 @@ _Rounds = Iterator[str]
 
 
 class Workload(NamedTuple):
-    """A model and the shape of its random examples; a one-dimensional shape means tokens."""
+    """A model to benchmark on random examples.
+
+    Attributes:
+        name: The model's name in the report.
+        model: Builds the model.
+        shape: Shape of one example; a one-dimensional shape means tokens.
+        batch: The batch size.
+    """
 
     name: str
     model: Callable[[], nn.Module]
@@ -48,7 +55,13 @@ WORKLOADS = (
 
 
 class Size(NamedTuple):
-    """Number of clients per round, of local steps per client, and of rounds."""
+    """The size of a timed FedAvg run.
+
+    Attributes:
+        clients: Number of clients per round.
+        steps: Number of local steps per client and round.
+        rounds: Number of rounds.
+    """
 
     clients: int
     steps: int
@@ -56,7 +69,13 @@ class Size(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """Seconds of a round per client and step, peak bytes, and how the steps were executed."""
+    """The measured time and memory of a workload.
+
+    Attributes:
+        seconds: Median time of a round, per client and local step.
+        peak_bytes: Peak memory above that at the start.
+        execution: Description of how the local steps were executed.
+    """
 
     seconds: float
     peak_bytes: int
@@ -64,10 +83,11 @@ class Cost(NamedTuple):
 
 
 def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost, Cost]:
-    """Return the cost of fedlocal's default plan, and that of the plain loop."""
+    """Measure time and memory; return (fedlocal's cost, the plain PyTorch loop's cost)."""
     clients = [_examples(workload, size.steps) for _ in range(size.clients)]
     plain = _cost(_run_pytorch_rounds(workload, clients, size.steps, device), size, device)
-    return _cost(_run_fedlocal_rounds(workload, clients, size.steps, device), size, device), plain
+    fedlocal_cost = _cost(_run_fedlocal_rounds(workload, clients, size.steps, device), size, device)
+    return fedlocal_cost, plain
 
 
 def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
@@ -85,7 +105,7 @@ def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
 
 
 def _examples(workload: Workload, steps: int) -> _Examples:
-    """Generate one client's random examples for this number of local steps."""
+    """Generate one client's random (inputs, targets) for this number of local steps."""
     shape = steps * workload.batch, *workload.shape
     if len(workload.shape) == 1:
         return torch.randint(_TOKENS, shape), torch.randint(_TOKENS, shape)
@@ -95,6 +115,7 @@ def _examples(workload: Workload, steps: int) -> _Examples:
 def _run_fedlocal_rounds(
     workload: Workload, clients: list[_Examples], steps: int, device: torch.device
 ) -> _Rounds:
+    """Run one FedAvg round in fedlocal per iteration, and yield how its steps were executed."""
     strategy = Strategy(SGD(_LEARNING_RATE), ConstantPeriod(steps))
     sim = prepare(
         Problem(workload.model(), clients),
