@@ -1,4 +1,4 @@
-"""Warn when sets that are joined by class number give the same number to different classes."""
+"""Warn when datasets that are combined give the same class index to different classes."""
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,17 +19,23 @@ ONE_LIST = "give all of them one list of classes"
 
 
 def compare_dataset_classes(sets: Mapping[str, Any]) -> None:
-    """Compare the class names of Hugging Face and torch datasets, given by their roles."""
+    """Warn if Hugging Face or torch datasets, keyed by display name, number classes differently."""
     _warn_of_difference(list_numberings(sets), ONE_LIST)
 
 
 def list_numberings(sets: Mapping[str, Any]) -> list[Numbering]:
-    """Return the distinct numberings behind some sets, loaders, subsets and concatenations."""
+    """Return the distinct class numberings (class name to index) of several datasets.
+
+    `sets` maps a display name to a dataset, `DataLoader`, `Subset` or `ConcatDataset`.
+    """
     return _collect_numberings(sets, {})
 
 
 def _collect_numberings(sets: Mapping[str, Any], known: dict[int, Numbering]) -> list[Numbering]:
-    """See `list_numberings`; `known` caches each set by its id, since many subsets may share it."""
+    """Return the distinct class numberings of datasets that are keyed by display name.
+
+    `known` caches each dataset's numbering by `id`, since many subsets may share one dataset.
+    """
     distinct = dict[object, Numbering]()
     for name, given in sets.items():
         for one in _find_numberings(name, given, known):
@@ -38,7 +44,7 @@ def _collect_numberings(sets: Mapping[str, Any], known: dict[int, Numbering]) ->
 
 
 def compare_parquet_classes(files: Sequence[Path]) -> None:
-    """Compare the class names that Hugging Face's `datasets` has stored in Parquet files."""
+    """Warn if the Hugging Face metadata of Parquet files number the classes differently."""
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
     found = {file: _read_parquet_classes(file) for file in files} if len(files) > 1 else {}
     for column in dict.fromkeys(column for names in found.values() for column in names):
@@ -50,6 +56,7 @@ def compare_parquet_classes(files: Sequence[Path]) -> None:
 
 
 def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
+    """Log the first disagreement between two class numberings, followed by `advice`."""
     earlier = list[Numbering]()
     names = set[str]()
     for one in numberings:
@@ -64,7 +71,11 @@ def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
 
 
 def _find_numberings(name: str, given: Any, known: dict[int, Numbering]) -> list[Numbering]:
-    """Return the numberings of a set's parts, or else its own; none if a transform may renumber."""
+    """Return the class numberings of the datasets that `given` wraps, or else of `given` itself.
+
+    The result is empty if a `target_transform` may renumber the labels. `name` is the dataset's
+    name in messages, and `known` caches numberings by `id`.
+    """
     if _has_target_transform(given):
         return []
     parts = {}
@@ -83,7 +94,10 @@ def _find_numberings(name: str, given: Any, known: dict[int, Numbering]) -> list
 
 
 def _read_numbering(name: str, given: Any) -> Numbering:
-    """Read a dataset's class numbering; for compatibility, only forms 0.7 checked are strict."""
+    """Read a dataset's class numbering from its `ClassLabel`, `class_to_idx` or `classes`.
+
+    For compatibility, `is_strict` is set only for the forms that fedlocal 0.7 checked.
+    """
     if is_hugging_face(given):
         is_transformed = given.format["type"] == "custom"
         target = None if is_transformed else given.features.get(find_target(given))
@@ -116,6 +130,7 @@ def _read_attribute(given: Any, key: str) -> Any:
 
 
 def _read_parquet_classes(file: Path) -> dict[str, Sequence[str]]:
+    """Return each column's class names from a Parquet file's Hugging Face metadata, if any."""
     try:
         from pyarrow.parquet import read_schema
 

@@ -41,10 +41,12 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, eq=False, repr=False)
 class OpenedDataset(CategorizedDataset):
-    """The examples of a user's torch `Dataset`s or loaders.
+    """A dataset built from the torch `Dataset`s or `DataLoader`s of a user's data function.
 
     Attributes:
-        has_optional_ids: Whether runs with other partitions get these examples without client ids.
+        origin: How the examples are read, such as lazily or with random transforms.
+        has_optional_ids: Whether the client ids are present only because this run's settings ask
+            for them. Runs with other partitions get the same examples without ids.
     """
 
     origin: DataOrigin = field(default_factory=DataOrigin)
@@ -52,7 +54,10 @@ class OpenedDataset(CategorizedDataset):
 
 
 class _CollatedDataset(OpenedDataset):
-    """Examples of any structure. Its targets only serve partitions, and may be zeros."""
+    """A dataset whose examples have any structure, and are batched by a collate function.
+
+    The targets are used only for partitioning, and may be all zeros.
+    """
 
     def validate(self) -> None:
         """Skip validation; the trial run of the model checks these examples."""
@@ -64,19 +69,21 @@ class _CollatedDataset(OpenedDataset):
 
 
 class UnseededDraw(Exception):
-    """Loading draws random numbers before the run's seed is set."""
+    """Raised when data loading draws random numbers before the run's seed is set."""
 
 
 @dataclass
 class _Opener(SetOpener):
-    """Leaves the checks of loaded pairs to `Dataset`.
+    """Reads the datasets of a user's data function, and leaves (x, y) validation to `Dataset`.
 
     Attributes:
-        is_seeded: False stops at the first random transform, as the first call of 0.7 did.
-        has_loss: True if the run states its loss.
-        has_own_loss: False for a built-in loss, which refuses targets that do not fit it.
-        has_own_model: False for a built-in model, whose outputs follow from the targets.
-        least_classes: Lower limit of the number of classes, for a part of a larger dataset.
+        is_seeded: False raises `UnseededDraw` at the first random transform, which reproduces the
+            first call of the data function in fedlocal 0.7.
+        has_loss: True if the run sets its loss explicitly.
+        has_own_loss: True for a custom loss. A built-in loss rejects targets that do not fit.
+        has_own_model: True for a custom model. A built-in model infers its outputs from the
+            targets.
+        least_classes: Minimum number of classes, for a part of a larger dataset.
     """
 
     is_seeded: bool = True
@@ -87,11 +94,11 @@ class _Opener(SetOpener):
 
     @property
     def takes_any_targets(self) -> bool:
-        """True if a user's model and a stated loss decide which targets are valid."""
+        """True if a custom model and an explicit loss decide which targets are valid."""
         return self.has_loss and self.has_own_model
 
     def expects_floats(self, y: Tensor) -> bool:
-        """Return whether the stated loss explains why these whole numbers are floats."""
+        """Return whether the run's loss may need the whole-number targets `y` as floats."""
         if self.has_own_loss and not self.has_own_model:
             # The model gets one output, on which torch's cross-entropy is always 0. The scoring
             # detects such a loss only for binary labels.
@@ -99,7 +106,10 @@ class _Opener(SetOpener):
         return self.has_loss
 
     def is_unusual(self, x: Tensor, y: Tensor) -> bool:
-        """Return whether a run may take these pairs although a plain `Dataset` cannot."""
+        """Return whether (x, y) must be collated, as the run accepts them but `Dataset` does not.
+
+        Examples are scalar inputs, and negative or multidimensional integer targets.
+        """
         is_known = y.is_floating_point() or are_token_targets(x, y) or are_masks(x, y)
         if is_known or not self.takes_any_targets:
             return x.dim() == 1
@@ -120,7 +130,11 @@ def get_origin(dataset: Dataset) -> DataOrigin:
 
 
 def has_optional_ids(dataset: Dataset) -> bool:
-    """Return whether folds and limits must ignore the ids, to be equal under all partitions."""
+    """Return whether the dataset has client ids only under some partitions.
+
+    Cross-validation folds and size limits then ignore the ids, so that they select the same
+    examples under every partition.
+    """
     return isinstance(dataset, OpenedDataset) and dataset.has_optional_ids
 
 
@@ -162,6 +176,10 @@ def as_dataset(
 
 
 def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
+    """Raise ValueError if a data function's lists of per-client datasets are malformed.
+
+    `is_site` marks the function of one deployment site, which must not return lists at all.
+    """
     if is_site:
         raise ValueError(
             f"dataset {name}: a site is one client, so its function cannot return a list of sets;"
@@ -182,6 +200,7 @@ def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
 
 
 def _are_unusual_arrays(made: Any, opener: _Opener) -> bool:
+    """Return whether a data function has returned (x, y) arrays that need collation."""
     is_pair = opener.takes_any_targets and isinstance(made, tuple) and _is_set(made[:2])
     return is_pair and opener.is_unusual(*opener.check_pair(made[:2], "dataset"))
 
@@ -206,7 +225,11 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
 
 
 def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
-    """Return a training set and an optional test set, or lists of them; () for other values."""
+    """Return the training set and the optional test set in a data function's result.
+
+    Each may be a list with one dataset per client. Any other result gives (). `has_forward` means
+    that the examples will be collated, so (x, y) arrays become `TensorDataset`s.
+    """
     sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
     if has_forward and len(sets) == len(PARTS):
         sets = tuple(sets[:2]), tuple(sets[2:])
@@ -218,12 +241,21 @@ def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
 
 
 def _wrap_arrays(given: Any) -> Any:
+    """Wrap an (x, y) tuple of arrays in a `TensorDataset`; return other values unchanged."""
     return TensorDataset(*map(torch.as_tensor, given)) if isinstance(given, tuple) else given
 
 
 def _open_sets(
     sets: Sequence[Any], name: str, opener: _Opener, needs_ids: Callable[[], bool] | None
 ) -> Dataset:
+    """Read a user's training set and optional test set into one `Dataset`.
+
+    Args:
+        sets: The training set, then any test set; each may be a list with one dataset per client.
+        name: The dataset's name.
+        opener: Loads or streams the examples.
+        needs_ids: Returns whether the run asks for client ids; None for the data of one site.
+    """
     named = [name_sets(one, role, name) for one, role in zip(sets, ("train", "test"), strict=False)]
     compare_dataset_classes(named[0] | named[-1])
     with opener.cleanup:
@@ -248,6 +280,7 @@ def _open_sets(
 
 
 def _collate_sets(named: Mapping[str, Any], opened: JoinedSets, opener: _Opener) -> JoinedSets:
+    """Reopen the datasets `named` with collated inputs, unless `opened` is already collated."""
     if isinstance(opened.x, CollatedInputs):
         return opened
     wrapped = {key: _wrap_arrays(one) for key, one in named.items()}
@@ -255,10 +288,11 @@ def _collate_sets(named: Mapping[str, Any], opened: JoinedSets, opener: _Opener)
 
 
 def _find_categories(named: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
-    """Return the attribute `targets` of Hugging Face sets without a label column, numbered.
+    """Return partition categories from the attribute `targets` of Hugging Face datasets, [n].
 
-    Only partitions get these values. As targets, they would change the model, the validation set
-    and the digest of commands that ran in earlier releases.
+    The result is None if there is no such attribute, or if there is a label column. Only partitions
+    use the categories. As targets, they would change the model, the validation set and the digest
+    of commands that ran in earlier releases.
     """
     sets = named.values()
     if not any(map(is_hugging_face, walk_sets(sets))) or not has_attribute(sets, "targets"):
@@ -280,18 +314,23 @@ def _find_categories(named: Mapping[str, Any], dataset: Dataset) -> IntArray | N
 
 
 def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) -> Dataset:
-    """Return collated sets, with classes if the training labels are indices of two or more."""
+    """Build a dataset from a collated training set and an optional collated test set.
+
+    The labels count as classes if the training labels are indices of at least two classes.
+    """
     labels = opened[0].y
     limit = max(1000, len(labels))
     are_classes = not labels.is_floating_point() and 0 <= labels.min() < labels.max() < limit
     targets = [one.y.long().clamp(0) if are_classes else one.y[:, None].double() for one in opened]
-    x_test, y_test = (opened[1].x, targets[1]) if len(opened) > 1 else (None, None)
+    has_test = len(opened) > 1
+    x_test = opened[1].x if has_test else None
+    y_test = targets[1] if has_test else None
     classes = count_classes(torch.cat(targets).numpy(), f"dataset {name}") if are_classes else None
     return _CollatedDataset(name, opened[0].x, targets[0], x_test, y_test, classes, origin=origin)
 
 
 def _is_set(given: Any) -> bool:
-    """Return whether this is a whole set (inputs and targets) rather than one array."""
+    """Return whether a value is a dataset, a `DataLoader` or an (x, y) tuple of arrays."""
     if isinstance(given, tuple):
         arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in given)
         return len(given) == 2 and all(arrays)

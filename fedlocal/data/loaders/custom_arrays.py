@@ -20,7 +20,15 @@ PARTS = ("x_train", "y_train", "x_test", "y_test")
 def convert_arrays(
     made: Sequence[Any], name: str, least_classes: int, expects_floats: Callable[[Tensor], bool]
 ) -> Dataset:
-    """Return the dataset of two or four arrays; see `as_dataset` for their meaning."""
+    """Build a `Dataset` from arrays, inferring the task as `as_dataset` describes.
+
+    Args:
+        made: (x_train, y_train), or (x_train, y_train, x_test, y_test).
+        name: The dataset's name.
+        least_classes: Minimum number of classes.
+        expects_floats: Returns whether the loss needs whole-number targets as floats, which
+            suppresses the warning about such targets.
+    """
     if len(made) not in (2, 4):
         raise ValueError(
             f"dataset {name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train) or"
@@ -49,10 +57,12 @@ def convert_arrays(
     classes = classes and max(classes, least_classes)
     are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
     size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
-    return Dataset(name, x_train, targets[0], x_test, (*targets, None)[1], classes, num_tokens=size)
+    test_targets = targets[1] if len(targets) > 1 else None
+    return Dataset(name, x_train, targets[0], x_test, test_targets, classes, num_tokens=size)
 
 
 def _count_tokens(*parts: Tensor) -> int:
+    """Return the largest token id in the tensors plus one."""
     return 1 + max((int(part.long().amax()) for part in parts if part.numel()), default=0)
 
 

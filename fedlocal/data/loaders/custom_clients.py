@@ -1,4 +1,4 @@
-"""Find the clients in the sets of a user's data function: a list of sets, or `client_ids`."""
+"""Find the clients in a user's data: a list of datasets, or their attribute `client_ids`."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,12 +21,12 @@ _IDS = "client_ids"
 
 @dataclass(frozen=True)
 class Part:
-    """The training or the test examples of a data function.
+    """The training split or the test split that a user's data function has returned.
 
     Attributes:
-        named: The user's sets, by their names in messages.
-        opened: Their examples.
-        is_list: Whether each set belongs to one client.
+        named: The user's datasets, keyed by their names in messages.
+        opened: The concatenated examples of these datasets.
+        is_list: Whether each dataset belongs to one client.
     """
 
     named: Mapping[str, Any]
@@ -40,7 +40,7 @@ class Part:
 
     @property
     def positions(self) -> IntArray:
-        """The position of each example's set, [n]."""
+        """For each example, the index of the dataset that it comes from, [n]."""
         return np.repeat(np.arange(len(self.named)), self.opened.sizes)
 
 
@@ -56,7 +56,12 @@ def has_client_list(made: Any) -> bool:
 
 
 def name_sets(given: Any, role: str, name: str) -> dict[str, Any]:
-    """Return a set, or the sets of a list, by their names in messages.
+    """Return a dataset, or a list of per-client datasets, as a dict keyed by display name.
+
+    Args:
+        given: The dataset or the list.
+        role: "train" or "test".
+        name: Name of the whole dataset.
 
     Raises:
         ValueError: An entry of a list is no dataset, or is empty.
@@ -78,8 +83,8 @@ def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]
     Args:
         parts: The training examples, and the test examples if there are any.
         name: The name of the dataset.
-        needs_ids: Returns whether the run's settings ask for client ids. Only then does the
-            attribute count, because other settings ran without it in earlier releases.
+        needs_ids: Returns whether the run's settings ask for client ids. Only then is the
+            attribute `client_ids` read, because earlier releases ignored it under other settings.
 
     Raises:
         ValueError: The run reads ids that are invalid.
@@ -106,7 +111,7 @@ def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]
 
 
 def _number_ids(parts: Sequence[Part], name: str) -> tuple[list[str], list[IntArray]]:
-    """Return the sorted names, and the indices of these names in each part that has ids."""
+    """Return the sorted client names, and the examples' client indices for each split with ids."""
     ids = [read_attribute(part.named, part.opened.x, _IDS) for part in parts if part.has_ids]
     if len({one.dtype.kind for one in ids}) > 1:
         raise ValueError(
@@ -118,7 +123,11 @@ def _number_ids(parts: Sequence[Part], name: str) -> tuple[list[str], list[IntAr
 
 
 def _describe_listed_clients(parts: Sequence[Part], name: str) -> dict[str, Any]:
-    """Number the clients by position, and name them if each set has one id of its own."""
+    """Return the client fields of `Dataset` for a list with one dataset per client.
+
+    Clients are numbered by list position. If each training set has a single, distinct value of
+    `client_ids`, these values become the client names.
+    """
     positions = [part.positions for part in parts if part.is_list]
     if parts[0].has_ids:
         names, ids = _number_ids(parts, name)
@@ -140,6 +149,10 @@ def _describe_listed_clients(parts: Sequence[Part], name: str) -> dict[str, Any]
 def _describe_clients(
     names: Sequence[str] | None, ids: Sequence[IntArray], name: str
 ) -> dict[str, Any]:
+    """Return the `Dataset` fields `client_names`, `client_ids` and perhaps `test_client_ids`.
+
+    `ids` holds the client indices of the training examples, and optionally of the test examples.
+    """
     described = {"client_names": names, "client_ids": ids[0]}
     if len(ids) == 1:
         return described

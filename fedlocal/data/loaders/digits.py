@@ -40,10 +40,17 @@ def digits(test_fraction: float = 0.2, seed: int = 0, flat: bool = True) -> Data
     x = x if flat else x.view(-1, 1, 8, 8)
     y = torch.from_numpy(labels)
     train, test = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
-    sets = x[train], y[train], x[test], y[test]
     scaling = None if flat else Pixels((_MEAN,), (_STD,))
     return ScaledImages(
-        "digits", *sets, num_classes=10, learnt=(), set_aside=("test",), scaling=scaling
+        "digits",
+        x[train],
+        y[train],
+        x[test],
+        y[test],
+        num_classes=10,
+        learnt=(),
+        set_aside=("test",),
+        scaling=scaling,
     )
 
 

@@ -15,7 +15,7 @@ _PACKED = {"bunzip2": rb"BZh[1-9]1AY&SY", "unxz": rb"\xfd7zXZ\x00", "unzstd": rb
 
 
 def require_file(path: str | Path, name: str, content: str) -> Path:
-    """Return `path` with `~` expanded.
+    """Check that a dataset file exists, and return its path with `~` expanded.
 
     Args:
         path: As the user gave it.
@@ -34,7 +34,7 @@ def require_file(path: str | Path, name: str, content: str) -> Path:
 
 
 def check_unpacked(path: Path) -> None:
-    """Raise FileRefused for a regular file that bzip2, xz or zstd has packed, whatever its name."""
+    """Raise FileRefused if a regular file's first bytes show bzip2, xz or zstd compression."""
     with path.open("rb") as file:
         start = file.read(10)
     for program, magic in _PACKED.items():

@@ -1,4 +1,4 @@
-"""UCI's heart disease data, prepared and split as FLamby's Fed-Heart-Disease.
+"""UCI's heart disease data, preprocessed and split as FLamby's Fed-Heart-Disease.
 
     du Terrail et al. FLamby. 2022. https://arxiv.org/abs/2210.04620
     https://github.com/owkin/FLamby, flamby/datasets/fed_heart_disease/dataset.py
@@ -30,6 +30,13 @@ LEARNT = "each hospital's means and deviations"
 
 
 class _Patients(NamedTuple):
+    """The examples of some patients of one hospital.
+
+    Attributes:
+        x: Features, [n, 13].
+        y: Labels, [n]; 1 is disease.
+    """
+
     x: FloatArray
     y: NDArray[np.int64]
 
@@ -54,9 +61,8 @@ def flamby_heart(path: str | Path) -> Dataset:
         ValueError: A malformed line, or a hospital with fewer than four complete patients.
     """
     folder = Path(path).expanduser()
-    train, test = zip(
-        *(_preprocess_hospital(folder, hospital) for hospital in HOSPITALS), strict=True
-    )
+    hospital_splits = (_preprocess_hospital(folder, hospital) for hospital in HOSPITALS)
+    train, test = zip(*hospital_splits, strict=True)
     return Dataset(
         "flamby_heart",
         *_concat_hospitals(train),
@@ -93,6 +99,7 @@ def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
 
 
 def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
+    """Return the indices of one hospital's test patients in FLamby's fixed split."""
     from sklearn.model_selection import train_test_split
 
     _, rows = train_test_split(
@@ -106,9 +113,11 @@ def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:
 
 
 def _concat_hospitals(hospitals: tuple[_Patients, ...]) -> tuple[Tensor, Tensor]:
+    """Return the concatenated float32 inputs and the labels of all hospitals."""
     x, y = (torch.from_numpy(np.concatenate(part)) for part in zip(*hospitals, strict=True))
     return x.float(), y
 
 
 def _build_client_ids(hospitals: tuple[_Patients, ...]) -> NDArray[np.int64]:
+    """Return the hospital index of each patient, [n]."""
     return np.repeat(np.arange(len(hospitals)), [len(each.y) for each in hospitals])

@@ -15,10 +15,10 @@ from fedlocal.utils.reading import explain_parse_errors, require_regular_file
 
 
 class SingleSplit(NamedTuple):
-    """All examples of a dataset.
+    """All examples of a Flower Labs dataset, which is published without a train/test split.
 
     Attributes:
-        source: Their repository or path, for messages.
+        source: The repository or local path, for messages.
         table: A `pyarrow.Table` without missing values.
     """
 
@@ -26,7 +26,7 @@ class SingleSplit(NamedTuple):
     table: Any
 
     def owners(self, column: str) -> tuple[list[str], NDArray[np.int64]]:
-        """Return the sorted names in a column, and the index of each row's name, [n]."""
+        """Return the sorted client names in a column, and each row's index into them, [n]."""
         # An array of all rows' names would take more memory than the examples.
         encoded = self.table[column].dictionary_encode().combine_chunks()
         distinct = np.array(encoded.dictionary.to_pylist())
@@ -76,7 +76,7 @@ def _snapshot_splits(name: str, columns: Sequence[str], folder: Path) -> dict[st
 
 
 def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
-    """Return the table of a folder, or of the CSV file that a repository has."""
+    """Read a local copy of flwrlabs/NAME, a dataset folder or a CSV file, as a `pyarrow.Table`."""
     from pyarrow import csv
 
     file = path if path.is_file() else path / f"{name}.csv"
@@ -91,6 +91,7 @@ def _local(name: str, path: Path, columns: Sequence[str]) -> Any:
 
 
 def _get_only_split(source: str, splits: dict[str, Any]) -> Any:
+    """Return the only split as a `pyarrow.Table`; raise ValueError unless there is exactly one."""
     if len(splits) != 1:
         raise ValueError(
             f"{source}: the splits are {', '.join(splits)}, but the published dataset has only"

@@ -10,7 +10,7 @@ makes 22 features.
 Differences from FLamby's Fed-Heart-Disease: it drops slope, ca and thal, most of whose values are
 missing outside Cleveland, and then every patient with a missing value, which leaves 740 of 920. We
 keep all and impute. A cholesterol or blood pressure of 0, as all of Switzerland's cholesterol, is
-not a measurement and counts as missing. `flamby_heart` prepares the files as FLamby does.
+not a measurement and counts as missing. `flamby_heart` preprocesses the files as FLamby does.
 """
 
 import csv
@@ -110,11 +110,11 @@ def heart_disease(
         fits = [
             _fit_statistics(table) if per_hospital and len(table) else pooled for table in train
         ]
-        terms = (
-            []
-            if per_hospital
-            else _describe_features(pooled, np.isnan(np.concatenate(train)).sum(0).tolist())
-        )
+        if per_hospital:
+            terms = []
+        else:
+            missing_counts = np.isnan(np.concatenate(train)).sum(0).tolist()
+            terms = _describe_features(pooled, missing_counts)
         x_train, x_test = (_encode_hospitals(part, fits, indicators) for part in (train, test))
     else:
         known = _known(Path(path), preparation, per_hospital)
@@ -141,7 +141,7 @@ def heart_disease(
 
 
 def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
-    """Return the preprocessing that the public-knowledge file defines."""
+    """Load the preprocessing from the file `preparation`, of public ranges and categories."""
     if per_hospital:
         raise ValueError(
             "dataset heart_disease: per_hospital fits the statistics that preparation already"
@@ -157,14 +157,19 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
 def _encode_with_public(
     tables: list[FloatArray], known: Preparation, indicators: bool
 ) -> torch.Tensor:
-    """Return the inputs of all hospitals, preprocessed with public knowledge."""
+    """Encode all hospitals' tables with publicly known ranges and categories, float32 [n, d].
+
+    `indicators` appends missing-value indicators.
+    """
     import pandas as pd
 
     table = np.concatenate(tables)
     frame = pd.DataFrame(table, columns=[*COLUMNS])
     for line in find_schema_warnings(known.sheet_of(frame), known):
         log.warning("heart_disease: %s", line)
-    parts = [known.encoded(frame), *([_mark_missing_values(table)] if indicators else [])]
+    parts = [known.encoded(frame)]
+    if indicators:
+        parts.append(_mark_missing_values(table))
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
 
 
@@ -174,7 +179,13 @@ def _build_client_ids(tables: list[FloatArray]) -> NDArray[np.int64]:
 
 
 class _Fit(NamedTuple):
-    """Fill value and scale of each of the 13 columns."""
+    """Statistics for imputing and standardizing the 13 columns.
+
+    Attributes:
+        fill: The value that replaces a missing value, [13].
+        mean: The mean after imputation, [13].
+        std: The standard deviation after imputation, or 1 for a constant column, [13].
+    """
 
     fill: FloatArray
     mean: FloatArray
@@ -182,7 +193,7 @@ class _Fit(NamedTuple):
 
 
 def _read(folder: Path, hospital: str) -> tuple[FloatArray, NDArray[np.int64]]:
-    """Read a hospital's columns and labels, with NaN also for zeros that are no measurements."""
+    """Read a hospital's columns and labels; a cholesterol or blood pressure of 0 becomes NaN."""
     table, labels = read_hospital(folder, hospital, "heart_disease")
     return np.where((table == 0) & np.isin(COLUMNS, NEVER_ZERO), np.nan, table), labels
 
@@ -219,6 +230,7 @@ def read_hospital(folder: Path, hospital: str, loader: str) -> tuple[FloatArray,
 
 
 def _parse_row(cells: list[str]) -> list[float]:
+    """Parse and validate one patient's 13 columns and target; "?" becomes NaN."""
     if len(cells) != len(COLUMNS) + 1:
         raise ValueError(f"{len(cells)} columns; {len(COLUMNS) + 1} needed")
     values = [float("nan" if cell.strip() == "?" else cell) for cell in cells]
@@ -241,6 +253,7 @@ def _fit_statistics(table: FloatArray) -> _Fit:
 
 
 def _choose_fill_value(name: str, measured: FloatArray) -> float:
+    """Return a column's imputation value: the most frequent category, or the median of numbers."""
     if name in LEVELS:
         # The lowest level wins a tie, and is also used if none was measured.
         return max(LEVELS[name], key=lambda level: np.count_nonzero(measured == level))
@@ -258,6 +271,7 @@ def _describe_features(fit: _Fit, missing: list[int]) -> list[Term]:
 
 
 def _encode_hospitals(tables: list[FloatArray], fits: list[_Fit], indicators: bool) -> torch.Tensor:
+    """Encode each hospital's table with its entry of `fits`, and concatenate them as float32."""
     encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, fits, strict=True)]
     return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 
@@ -268,6 +282,7 @@ def _mark_missing_values(table: FloatArray) -> FloatArray:
 
 
 def _encode_table(table: FloatArray, fit: _Fit, indicators: bool) -> FloatArray:
+    """Impute, standardize and one-hot encode a table; `indicators` appends missing-value flags."""
     missing = np.isnan(table)
     filled = np.where(missing, fit.fill, table)
     scaled = (filled - fit.mean) / fit.std

@@ -114,7 +114,7 @@ def huggingface(
     splits_scripts = reading > 4
     finds_ids = reading > 5
     path, splits = _load(path, reading, repo, subset, revision, download, client)
-    # Later readings choose splits and words as reading 3 does.
+    # Later loader versions choose splits and words as version 3 does.
     reading = min(max(reading, 2), 3)
     wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
     given = {use: str(name) for use, name in wishes if name is not None}
@@ -135,9 +135,10 @@ def huggingface(
     y, classes = _targets(whole, columns.target, str(path), unify)
     num_classes = len(classes) or None
     words = list[str]()
-    names, owners = (
-        (None, None) if client is None else _read_client_ids(whole, client, str(path), unify)
-    )
+    names = None
+    owners = None
+    if client is not None:
+        names, owners = _read_client_ids(whole, client, str(path), unify)
     if len(used) > 1:
         ends = np.cumsum([0, *map(len, used)]).tolist()
         rows = [np.arange(*pair) for pair in pairwise(ends)]
@@ -195,7 +196,11 @@ def _load(
     download: bool,
     client: str | None,
 ) -> tuple[Path, dict[str, Any]]:
-    """Return the folder or repository, for messages, and its splits by name."""
+    """Load a dataset from a local folder or the Hub; the arguments are those of `huggingface`.
+
+    Returns:
+        The folder or the repository's name, for messages, and the splits by name.
+    """
     require_datasets("huggingface")
     read = partial(folder_splits, "huggingface", reading=reading, subset=subset, client=client)
     if path is None and repo is not None:
@@ -218,6 +223,7 @@ def _load(
 
 
 def _drop_columns(path: Path, first: Any, drop: Sequence[Any], required: Sequence[Any]) -> Any:
+    """Remove the columns `drop` from a split, after checking that they and `required` exist."""
     for column in (*drop, *required):
         if column is not None and column not in first.column_names:
             hint = did_you_mean(column, first.column_names)
@@ -228,13 +234,18 @@ def _drop_columns(path: Path, first: Any, drop: Sequence[Any], required: Sequenc
 def _used(
     path: Path, splits: Mapping[str, Any], columns: Columns, given: Mapping[str, str], reading: int
 ) -> list[Any]:
-    """Return the training, test and validation splits, and log the choice."""
+    """Return the training split, then any test and validation splits, and log the choice.
+
+    `given` maps "train", "test" or "validation" to the split name that the user has set, and
+    `reading` is the loader version.
+    """
     labelled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
     names = chosen(path, splits, labelled, given, reading)
     uses = [
         f"{name} to {use}" for name, use in zip(names, ("train", "test", "validate"), strict=False)
     ]
-    uses += ["a part of that split to test"] * (len(names) == 1)
+    if len(names) == 1:
+        uses.append("a part of that split to test")
     others = [
         name + " (no targets)" * (name not in labelled) for name in splits if name not in names
     ]
@@ -251,6 +262,7 @@ def _has_targets(part: Any, target: str) -> bool:
 
 
 def _concat_splits(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
+    """Concatenate some columns of the splits, after unifying their types and class lists."""
     from datasets import concatenate_datasets
 
     with explain_parse_errors(path, "splits with the same columns"):
@@ -260,7 +272,10 @@ def _concat_splits(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
 
 
 def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
-    """Return the targets and the class names; a regression has no class names."""
+    """Read the target column, and return the targets and the class names ([] for regression).
+
+    `unify` merges spelling variants of a class name.
+    """
     values = column_of(whole, target, name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
@@ -281,6 +296,10 @@ def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, l
 def _read_client_ids(
     whole: Any, client: str, name: str, unify: bool
 ) -> tuple[list[str], NDArray[np.int64]]:
+    """Return the names in the column `client`, and each example's index into them, [n].
+
+    `unify` merges spelling variants of a name, and uses the names of a `ClassLabel` column.
+    """
     values = column_of(whole, client, name)
     merged = _merge_label_spellings(whole, client, values, name) if unify else None
     labels, values = merged or (getattr(whole.features[client], "names", None), values)
@@ -294,7 +313,11 @@ def _read_client_ids(
 def _merge_label_spellings(
     whole: Any, column: str, values: NDArray[Any], name: str
 ) -> tuple[list[str], NDArray[np.int64]] | None:
-    """Return the names and indices of a `ClassLabel` that spells a name in several ways."""
+    """Merge the names of a `ClassLabel` column that are spelling variants of one another.
+
+    Returns:
+        The merged names and the renumbered `values`; None if no names merge or a value is negative.
+    """
     labels = getattr(whole.features[column], "names", None) or []
     names = unify_names(labels, f"{name}: {column}")
     places = {each: place for place, each in enumerate(dict.fromkeys(names.values()))}

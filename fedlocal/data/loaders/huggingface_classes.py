@@ -1,4 +1,4 @@
-"""Give the columns of several Hugging Face datasets one type, and their classes one numbering."""
+"""Unify the column types and the class indices of several Hugging Face datasets."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -46,7 +46,7 @@ def unify_class_lists(parts: Sequence[Any], source: str) -> list[Any]:
 
 
 def unify_column_types(parts: Sequence[Any], source: str) -> list[Any]:
-    """Return the datasets with one type per column: its one `ClassLabel`, or the widest type."""
+    """Cast each column to one type in all datasets: a `ClassLabel` if any, else the widest type."""
     import pyarrow as pa
     from datasets import Features
 
@@ -73,6 +73,7 @@ def _names(features: Any, column: str) -> tuple[str, ...]:
 
 
 def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> Any:
+    """Return a dataset whose labels in `column` are indices into the shared class list `names`."""
     import pyarrow as pa
     from datasets import ClassLabel
 

@@ -35,7 +35,7 @@ _FORMATS = "give Parquet, JSON Lines or CSV files, or write it with .save_to_dis
 
 
 def require_datasets(name: str) -> None:
-    """Raise ValueError unless the package `datasets`, which the loader `name` needs, is there."""
+    """Raise ValueError unless the package `datasets` is usable; `name` is the calling loader."""
     try:
         import_module("datasets")
     except ImportError as error:
@@ -53,12 +53,12 @@ def check_datasets_version(setting: str) -> None:
 def folder_splits(
     name: str, path: Path, reading: int = 3, subset: str | None = None, client: str | None = None
 ) -> dict[str, Any]:
-    """Return the splits by name, each a `datasets.Dataset`; a single one is `all`.
+    """Load a folder's splits by name, each a `datasets.Dataset`; an unnamed split is `all`.
 
     Args:
         name: The loader, for messages.
         path: The folder.
-        reading: See `fedlocal.data.huggingface`.
+        reading: Loader version; see `fedlocal.data.huggingface`.
         subset: A configuration that README.md declares; None for the default one.
         client: Column that names clients.
 
@@ -116,7 +116,8 @@ def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
     for file in files:
         with explain_parse_errors(file, "a Parquet file", "download it again"):
             # Spark writes a folder with this ending.
-            features += [] if file.is_dir() else [read_features(require_regular_file(file))]
+            if not file.is_dir():
+                features.append(read_features(require_regular_file(file)))
     conflicts = find_class_conflicts(features)
     shards = listed([file.name for file in files])
     if conflicts and not by_name:
@@ -137,9 +138,10 @@ def _read_parquet(folder: Path, files: Sequence[Path], by_name: bool) -> Any:
 def _read_text_files(
     folder: Path, splits: Mapping[str, list[Path]], client: str | None
 ) -> dict[str, Any]:
+    """Read each split's JSON or CSV files as a `datasets.Dataset`; `client` is a column name."""
     from pyarrow import concat_tables
 
-    def read(names: Sequence[str]) -> dict[str, Any]:
+    def read_splits(names: Sequence[str]) -> dict[str, Any]:
         files = [file for name in names for file in splits[name]]
         with explain_parse_errors(folder, "a dataset", _FORMATS):
             tables = dict(zip(files, read_tables(files, client), strict=True))
@@ -149,11 +151,11 @@ def _read_text_files(
                 for name, some in parts.items()
             }
 
-    found = read([name for name in splits if not name.startswith("./")])
+    found = read_splits([name for name in splits if not name.startswith("./")])
     # Files that belong to no split may be anything, such as a list of class names.
     for name in [name for name in splits if name not in found]:
         try:
-            found |= read([name])
+            found |= read_splits([name])
         except FileRefused as error:
             log.warning("not used: %s", error)
     return found

@@ -1,4 +1,7 @@
-"""Apply the identifier rule of `dataset=csv` to all Hugging Face tables of a run together."""
+"""Detect identifier columns, such as row counters, across all Hugging Face tables of a run.
+
+The detection rule is that of `dataset=csv`.
+"""
 
 import re
 from collections.abc import Collection, Sequence
@@ -26,7 +29,15 @@ _UNUSED = "%s %s and is not used; %s makes it an input"
 def choose_identifiers(
     train: Any, others: Sequence[Any], target: str | None, keep: Collection[str], name: str
 ) -> set[str]:
-    """Return the columns of a dataset's splits that are not inputs, and log the reasons."""
+    """Return the identifier columns to exclude from the inputs, and log the reasons.
+
+    Args:
+        train: The training split.
+        others: The other splits.
+        target: The target column; None detects it.
+        keep: Columns that stay inputs in any case.
+        name: The dataset's name in messages.
+    """
     target = target or find_target(train)
     found, indices = _inspect_columns([train], others, target)
     ids = {*found, *filter(ID_NAME.fullmatch, train.column_names)} - {*keep}
@@ -42,13 +53,13 @@ def choose_identifiers(
 
 
 def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> None:
-    """Warn of identifiers that are inputs, and of measurements that are not, in sets from Python.
+    """Warn if a user's tables have identifiers as inputs, or lose features named like an index.
 
     The columns stay as they are, because the user's model and checkpoints depend on their number.
 
     Args:
         clients: The training sets of a run; all but Hugging Face tables are ignored.
-        others: Its test and validation sets.
+        others: The run's test and validation sets.
     """
     clients, others = ([*filter(is_hugging_face, sets)] for sets in (clients, others))
     try:
@@ -57,8 +68,9 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
         # There is no table, or its ambiguous columns are reported when they are read.
         return
     found, indices = _inspect_columns(clients, others, columns.target)
-    for key in found if len(found) < len(columns.inputs) else ():
-        log.warning("the input %s %s; call .remove_columns(%r) on every set", key, found[key], key)
+    if len(found) < len(columns.inputs):
+        for key, reason in found.items():
+            log.warning("the input %s %s; call .remove_columns(%r) on every set", key, reason, key)
     for key in [key for key in indices if key not in columns.inputs]:
         fix = f".rename_column({key!r}, {key + '_value'!r}) on every set"
         log.warning(_UNUSED, key, _LIKE_INDEX, fix)
@@ -67,11 +79,12 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
 def _inspect_columns(
     clients: Sequence[Any], others: Sequence[Any], target: str | None
 ) -> tuple[dict[str, str], dict[str, bool]]:
-    """Return the columns on which `ID_NAME` and the rule of `dataset=csv` disagree.
+    """Find the columns on which the name pattern `ID_NAME` and `dataset=csv`'s ID rule disagree.
 
     Returns:
-        Further identifiers, each with the reason; and numbers that are only named like an index,
-        each with whether it is certainly a usable measurement: fractional, and never missing.
+        Two dicts keyed by column. The first has the identifiers that `ID_NAME` misses, each with
+        the reason. The second has the numeric columns that are only named like an index, each with
+        whether it is certainly a usable measurement: fractional, and never missing.
     """
     import pandas as pd
 
@@ -88,7 +101,8 @@ def _inspect_columns(
     whole = pd.concat(frames)
     # The counter of a shuffled split or of a shard is consecutive only together with the others.
     for joined in (pd.concat(frames[: len(clients)]), whole):
-        found |= record_names([joined], names) if len(joined) >= MANY else {}
+        if len(joined) >= MANY:
+            found |= record_names([joined], names)
     indices = filter_by_dtype(
         whole, [key for key in filter(_INDEX.fullmatch, names) if key not in found], "iuf"
     )

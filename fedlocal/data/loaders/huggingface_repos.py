@@ -55,11 +55,8 @@ def load_hub_splits(
             raise
         log.warning("%s: commit %s, from %s", repo, snapshot.name, snapshot.parents[1])
         return read_folder(snapshot)
-    if (
-        commit
-        and (snapshot := _find_cached_snapshot(repo, commit))
-        and _has_class_conflicts(snapshot)
-    ):
+    snapshot = _find_cached_snapshot(repo, commit) if commit else None
+    if snapshot and _has_class_conflicts(snapshot):
         if by_name:
             return read_folder(snapshot)
         log.warning("%s: its files have different class lists, but are joined by number", repo)
@@ -81,15 +78,16 @@ def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
 
     root = Path(constants.HF_HUB_CACHE, f"datasets--{repo.replace('/', '--')}")
     snapshot = find_snapshot(root, revision)
-    return (
-        snapshot
-        if snapshot and (list_parquet_files(snapshot) or list_text_files(snapshot))
-        else None
-    )
+    if snapshot and (list_parquet_files(snapshot) or list_text_files(snapshot)):
+        return snapshot
+    return None
 
 
 def _has_class_conflicts(snapshot: Path) -> bool:
-    """Return whether Parquet files in one folder differ in classes; subsets have their own."""
+    """Return whether Parquet files within one folder of a snapshot have different class lists.
+
+    Folders are not compared with each other, since each subset may have different classes.
+    """
     features = defaultdict[Path, list[Any]](list)
     for file in list_parquet_files(snapshot):
         # `datasets` has read all files that are needed.
@@ -120,7 +118,7 @@ def _load(
 
 
 def _check_name(repo: str) -> None:
-    """Refuse names for which `load_dataset` would read local files."""
+    """Raise ValueError unless `repo` is ORG/NAME and no local path shadows it in `load_dataset`."""
     if Path(repo).expanduser().exists():
         raise ValueError(
             f"{repo} is a local path, which hides the repository of that name; set"
@@ -131,7 +129,10 @@ def _check_name(repo: str) -> None:
 
 
 def _check_revision(repo: str, revision: str, commit: str, download: bool) -> None:
-    """Refuse another version: without the Hub, `datasets` takes the newest cached one."""
+    """Raise ValueError unless the loaded `commit` is known to be the requested `revision`.
+
+    Without access to the Hub, `datasets` loads the newest cached version.
+    """
     from huggingface_hub import try_to_load_from_cache
 
     card = try_to_load_from_cache(repo, "README.md", revision=revision, repo_type="dataset")
@@ -167,14 +168,20 @@ def _explain_load_error(error: Exception, repo: str, download: bool) -> Exceptio
         return FileNotFoundError(
             f"{repo} is not in the Hugging Face cache; add dataset.download=true, or {_LOCAL}"
         )
-    fixes = ["set dataset.subset=NAME"] * ("config" in reason.lower())
-    fixes += ["add dataset.download=true"] * (not download)
+    fixes = list[str]()
+    if "config" in reason.lower():
+        fixes.append("set dataset.subset=NAME")
+    if not download:
+        fixes.append("add dataset.download=true")
     return ValueError(f"cannot load {repo} ({reason}); {', or '.join(fixes) or _LOCAL}")
 
 
 @contextmanager
 def _set_offline_mode(is_offline: bool) -> Iterator[None]:
-    """Set the switch that `datasets` reads from HF_HUB_OFFLINE when it is imported."""
+    """Put `datasets` in offline mode within the block, if `is_offline` is set.
+
+    This changes its config, since the package reads HF_HUB_OFFLINE only on import.
+    """
     from datasets import config
 
     before = config.HF_HUB_OFFLINE
@@ -187,7 +194,7 @@ def _set_offline_mode(is_offline: bool) -> Iterator[None]:
 
 @contextmanager
 def _silence_hub_logs() -> Iterator[None]:
-    """Hide the libraries' lines about retries and about their cache."""
+    """Suppress the retry and cache messages of `datasets` and `huggingface_hub` in the block."""
     levels = {one: one.level for one in map(logging.getLogger, ("datasets", "huggingface_hub"))}
     for logger in levels:
         logger.setLevel(logging.ERROR)

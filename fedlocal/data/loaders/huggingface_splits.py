@@ -16,7 +16,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Names of splits by their use, in the order of preference.
+# Names of splits by their role, in the order of preference.
 USES = {
     "train": ("train", "training"),
     "test": ("test", "testing", "eval", "evaluation"),
@@ -57,7 +57,7 @@ def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
 
 
 def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, list[Path]]:
-    """Return the splits that follow from the names of the files."""
+    """Group a folder's files into splits by their names; `reading` is the loader version."""
     if reading < 3:
         splits = _group_by_split(
             {name: _find_split_word(str(name), _FORMER) or "all" for name in names}
@@ -93,10 +93,12 @@ def _strip_shard_number(name: Path) -> str:
 
 
 def _format_paths(names: Sequence[Path]) -> str:
+    """Join the first five paths for a message, and count the rest."""
     return ", ".join(map(str, names[:5])) + f" and {len(names) - 5} more" * (len(names) > 5)
 
 
 def _find_split_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
+    """Return the first word of `name` that is a split name in `uses`, such as "dev"; or None."""
     words = re.split(r"[^a-z]+", name.lower())
     return next((word for word in words if any(word in each for each in uses.values())), None)
 
@@ -137,13 +139,19 @@ def _read_declared_splits(
 def _list_split_files(
     path: Path, config: Mapping[str, Any], names: Sequence[Path]
 ) -> dict[str, list[Path]]:
-    """Return the splits of a configuration, whose data_files are patterns or named splits."""
+    """Return the files of each split that one configuration of a dataset card declares.
+
+    The configuration's `data_files` are glob patterns, or named splits with patterns.
+    """
     given = config.get("data_files", [])
     splits = defaultdict[str, list[Path]](list)
     for each in [given] if isinstance(given, str) else given:
-        split, patterns = (
-            ("train", each) if isinstance(each, str) else (each["split"], each["path"])
-        )
+        if isinstance(each, str):
+            split = "train"
+            patterns = each
+        else:
+            split = each["split"]
+            patterns = each["path"]
         for pattern in [patterns] if isinstance(patterns, str) else patterns:
             there = path / config.get("data_dir", "")
             found = {there / name for name in glob(pattern, root_dir=there, recursive=True)}
@@ -152,9 +160,10 @@ def _list_split_files(
 
 
 def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
-    """Return the splits of `data/SPLIT-00000-of-00002.parquet`.
+    """Group files that are named like `data/SPLIT-00000-of-00002.parquet` by split.
 
-    The folder of one configuration of the Hub counts as `data`: its card, one level up, says so.
+    The folder of a single Hub configuration is treated like `data`, since the dataset card that
+    declares its splits is one level up.
     """
     shards = {name: found[1] for name in names if (found := _SHARD.fullmatch(name.name))}
     if len(shards) == len(names) and len({name.parent for name in names}) == 1:
@@ -179,12 +188,16 @@ def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Pa
 
 
 def _match_split_words(name: str) -> tuple[str, ...]:
+    """Return the roles ("train", "test", "validation") that the words of a path indicate."""
     words = {*re.split(r"[-._ 0-9/]", name.lower())}
     return tuple(use for use, known in USES.items() if words & {*known})
 
 
 def find_candidate_splits(splits: Collection[str], use: str) -> list[str]:
-    """Return the split with a standard name for `use`, or else all splits that contain one.
+    """Return the names of the splits that could serve as `use`: "train", "test" or "validation".
+
+    A split with a standard name is returned alone. Otherwise every split whose name contains a
+    standard name is a candidate.
 
     >>> find_candidate_splits(["train", "train_extra"], "train")
     ['train']
@@ -203,14 +216,14 @@ def chosen(
     given: Mapping[str, str],
     reading: int,
 ) -> list[str]:
-    """Choose the training split, and the test and validation splits if they exist.
+    """Return the names of the training split, and then of any test and validation splits.
 
     Args:
         path: The folder, for messages.
         splits: Names of all splits.
         labelled: Names of the splits with targets.
-        given: The splits that the user has chosen, by their use.
-        reading: See `fedlocal.data.huggingface`.
+        given: The splits that the user has chosen, keyed by "train", "test" or "validation".
+        reading: Loader version; see `fedlocal.data.huggingface`.
 
     Raises:
         ValueError: The splits are ambiguous, or the user's choice cannot be used.
@@ -229,13 +242,12 @@ def chosen(
     else:
         found = {use: find_candidate_splits(free, use) for use in USES}
     found |= {use: [name] for use, name in given.items()}
-    if "validation" not in given and not found["test"]:
-        found |= {"test": found["validation"], "validation": []}
-    elif (
-        "validation" not in given and _find_split_word(found["test"][0], USES) in USES["validation"]
-    ):
-        # validation_mismatched is a second test set beside validation_matched.
-        found["validation"] = []
+    if "validation" not in given:
+        if not found["test"]:
+            found |= {"test": found["validation"], "validation": []}
+        elif _find_split_word(found["test"][0], USES) in USES["validation"]:
+            # validation_mismatched is a second test set in addition to validation_matched.
+            found["validation"] = []
     needed = ("train", "test") if found["validation"] else ("train",)
     asked = [
         f"dataset.{use}_split={' or '.join(names or free) or 'NAME'}"

@@ -57,26 +57,29 @@ def _read_json(file: Path) -> _Columns:
 
 
 def _read_csv(files: Sequence[Path], client: str | None) -> list[_Columns]:
-    def read(texts: set[str]) -> list[Any]:
+    """Read each CSV file's values by column; `client` is the column that names clients."""
+
+    def read_sheets(texts: set[str]) -> list[Any]:
         return [read_sheet(file, header=True, texts=texts, client=client) for file in files]
 
-    def text_columns(sheet: Any) -> set[str]:
+    def find_text_columns(sheet: Any) -> set[str]:
         return {*sheet.frame.select_dtypes(exclude=["number", "bool"]).columns}
 
-    sheets = read(set())
+    sheets = read_sheets(set())
     for sheet in sheets:
         warn_of_non_numeric(sheet.path, sheet.odd)
         if sheet.notes:
             log.warning("%s: read as %s", sheet.path, sheet.notes)
-    texts = set[str]().union(*map(text_columns, sheets))
-    if any(text_columns(sheet) != texts & {*sheet.frame.columns} for sheet in sheets):
+    texts = set[str]().union(*map(find_text_columns, sheets))
+    if any(find_text_columns(sheet) != texts & {*sheet.frame.columns} for sheet in sheets):
         # A column that is text in one file is text in all files.
-        sheets = read(texts)
+        sheets = read_sheets(texts)
     frames = (sheet.frame.astype(object).where(sheet.frame.notna(), None) for sheet in sheets)
     return [frame.to_dict("list") for frame in frames]
 
 
 def _as_array(values: list[Any], name: str, folder: Path) -> Any:
+    """Convert a column to an Arrow array; mixed types become text, with a warning."""
     import pyarrow as pa
 
     try:

@@ -47,9 +47,12 @@ _OVERLAP = 79
 
 
 class _User(NamedTuple):
-    """Name and examples of a user.
+    """The examples of one LEAF user, who becomes a client.
 
-    x: Numbers; code points of windows of text, as y; names of images; or texts, as objects.
+    Attributes:
+        name: The user's id in the JSON files.
+        x: Numeric features, code points of text windows, image file names, or tweets as objects.
+        y: Class labels, or the code point of the character after each text window.
     """
 
     name: str
@@ -119,6 +122,9 @@ def leaf(
         path, [x] if x_test is None else [x, x_test], preparation, reading > 2
     )
     num_tokens = UNKNOWN + 1 + len(words) if words else None
+    fitted_statistics = ()
+    if preparation is None:
+        fitted_statistics = _list_fitted_statistics(train[0].x.dtype.kind, alphabet)
     data = DatasetWithVocabulary(
         "leaf",
         inputs[0],
@@ -131,9 +137,7 @@ def leaf(
         pixels=IMAGENET if inputs[0].dtype == torch.uint8 else None,
         test_client_ids=test_owners,
         client_names=list(names),
-        learnt=_list_fitted_statistics(train[0].x.dtype.kind, alphabet)
-        if preparation is None
-        else (),
+        learnt=fitted_statistics,
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet or "", words=words or ()),
     )
@@ -150,6 +154,7 @@ def _warn_of_unread_validation(path: Path) -> None:
 
 
 def _read_users(folder: Path) -> Iterator[_User]:
+    """Yield each user who has examples in the JSON files of a folder."""
     for file in sorted(folder.glob("*.json")):
         if is_macos_metadata(file):
             continue
@@ -189,7 +194,7 @@ def _examples(x: list[Any], y: list[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
 
 
 def _to_code_points(texts: list[str]) -> NDArray[np.uint32]:
-    """Return texts of one length as [n, length]."""
+    """Convert texts of equal length to Unicode code points, [n, length]."""
     points = np.frombuffer("".join(texts).encode("utf-32-le"), "<u4")
     if len({len(text) for text in texts}) != 1:
         raise ValueError(
@@ -199,7 +204,11 @@ def _to_code_points(texts: list[str]) -> NDArray[np.uint32]:
 
 
 def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) -> str:
-    """Return LEAF's alphabet, or else the characters of the public text or of the examples."""
+    """Return the character vocabulary for next-character prediction.
+
+    The public text `preparation` defines it if given. Otherwise it is LEAF's alphabet if that
+    covers the examples, or else the characters of the examples.
+    """
     found = set[int]().union(*(np.unique(part).tolist() for user in users for part in user[1:]))
     characters = {*map(chr, found)}
     known = CHARACTERS if preparation is None else read_public_characters(preparation, "leaf")
@@ -214,7 +223,10 @@ def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) ->
 
 
 def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
-    """Return the statistics taken from the examples; `kind` is the inputs' `dtype.kind`."""
+    """Name the statistics that were fitted on the examples, for `Dataset.learnt`.
+
+    `kind` is the `dtype.kind` of the inputs, which is "O" for tweets.
+    """
     if alphabet not in (None, CHARACTERS):
         return ("the characters of the texts",)
     return LEARNT if kind == "O" else ()
@@ -224,7 +236,8 @@ def _concat_users(
     users: list[_User], ids: Mapping[str, int], alphabet: str | None
 ) -> tuple[NDArray[Any], Tensor, NDArray[np.int64]]:
     """Return inputs and targets of all users, and the user id of each example."""
-    x, y = (np.concatenate([user[part] for user in users]) for part in (1, 2))
+    x = np.concatenate([user.x for user in users])
+    y = np.concatenate([user.y for user in users])
     owners = np.repeat([ids[user.name] for user in users], [len(user.y) for user in users])
     if alphabet is not None:
         points = np.array([*map(ord, alphabet)])
@@ -235,7 +248,17 @@ def _concat_users(
 def _encode_inputs(
     path: Path, parts: list[NDArray[Any]], preparation: str | None, splits: bool
 ) -> tuple[list[Tensor], list[str]]:
-    """Return the inputs to train and to test on, and the vocabulary of tweets."""
+    """Convert raw inputs to tensors: decode image files, tokenize tweets, and keep numbers.
+
+    Args:
+        path: The dataset's folder.
+        parts: The training inputs, then any test inputs.
+        preparation: A public text that defines the vocabulary, if any.
+        splits: Whether scripts without spaces, such as Chinese, may be split into characters.
+
+    Returns:
+        A tensor for each part, and the vocabulary's words ([] unless the inputs are tweets).
+    """
     kind = parts[0].dtype.kind
     if kind == "U":
         files = [[path / _IMAGES / name for name in part.tolist()] for part in parts]

@@ -105,7 +105,14 @@ def libsvm(
 
 
 class _Entries(NamedTuple):
-    """Label of each example of a file, and row, index and value of each entry."""
+    """The labels of a LIBSVM file, and its features in coordinate (COO) format.
+
+    Attributes:
+        labels: The label of each example.
+        rows: The example index of each stored value.
+        columns: The feature index of each stored value, as written in the file.
+        values: The stored values.
+    """
 
     labels: list[float]
     rows: list[int]
@@ -156,7 +163,7 @@ def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
 def _build_dense_matrix(
     files: list[Path], read: list[_Entries], num_features: int | None
 ) -> np.ndarray:
-    """Return the examples of all files; an index is the same feature in each of them."""
+    """Stack the parsed examples of all files into one dense float32 matrix, [n, features]."""
     first = min(1, *(min(each.columns) for each in read))
     last, path = max((max(each.columns), file) for each, file in zip(read, files, strict=True))
     width = num_features or last + 1 - first
@@ -189,6 +196,7 @@ def _allocate_matrix(path: Path, rows: int, columns: int) -> np.ndarray:
 
 
 def _parse_line(fields: list[str], fractions: bool) -> tuple[float, list[int], list[float]]:
+    """Return a line's label, feature indices and values; `fractions` allows non-integer labels."""
     try:
         label = float(fields[0])
     except ValueError:
@@ -215,6 +223,7 @@ def _parse_line(fields: list[str], fractions: bool) -> tuple[float, list[int], l
 
 
 def _find_malformed_field(fields: list[str]) -> str:
+    """Return the start of the first field that is not `index:value`, for an error message."""
     for field in fields:
         try:
             index, value = field.split(":")

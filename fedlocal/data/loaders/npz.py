@@ -136,7 +136,13 @@ def npz(
 def _read(
     path: Path, unify: bool
 ) -> tuple[dict[str, np.ndarray], list[str] | None, list[str] | None]:
-    """Return the arrays as numbers, and the names of clients and classes if they have any."""
+    """Read and validate the arrays, and replace string labels and client names by indices.
+
+    `unify` merges spelling variants of a name.
+
+    Returns:
+        The arrays by key, the client names and the class names. Names are None for numeric arrays.
+    """
     arrays = read_arrays(path)
     missing = [key for key in _KNOWN[:2] if key not in arrays]
     unknown = [key for key in arrays if key not in _KNOWN]
@@ -178,9 +184,9 @@ def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
     """Reject training and test arrays whose dtypes would be interpreted differently."""
     pairs = [(names[0], other) for names in (_INPUTS, _Y) for other in names[1:]]
     for train, test in pairs:
-        if test in arrays and _interpret_dtype(train, arrays[train]) != _interpret_dtype(
-            test, arrays[test]
-        ):
+        if test not in arrays:
+            continue
+        if _interpret_dtype(train, arrays[train]) != _interpret_dtype(test, arrays[test]):
             raise ValueError(
                 f"{path}: {train} is {arrays[train].dtype} and {test} {arrays[test].dtype}; save"
                 " both in one dtype"
@@ -188,6 +194,7 @@ def _check_matching_dtypes(path: Path, arrays: dict[str, np.ndarray]) -> None:
 
 
 def _interpret_dtype(key: str, array: np.ndarray) -> str:
+    """Return how the array `key` is read: as "pixels", "fractions" (float targets) or "numbers"."""
     if key in _INPUTS and array.dtype == np.uint8:
         return "pixels"
     return "fractions" if key in _Y and array.dtype.kind == "f" else "numbers"
@@ -196,6 +203,7 @@ def _interpret_dtype(key: str, array: np.ndarray) -> str:
 def _is_classification(
     path: Path, given: list[np.ndarray], num_classes: int | None, task: str | None
 ) -> bool:
+    """Return whether the targets are classes; raise ValueError if ambiguous or contradictory."""
     if task not in (None, "classification", "regression"):
         raise ValueError(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
@@ -218,6 +226,7 @@ def _is_classification(
 
 
 def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
+    """Raise ValueError unless `y` holds segmentation masks of the size of the images `x`."""
     if x.ndim < 3 or y.shape[1:] != x.shape[-2:]:
         masks = f"; segmentation masks are {[len(x), *x.shape[-2:]]}" if x.ndim > 2 else ""
         raise ValueError(
@@ -269,4 +278,5 @@ def normalize_array_name(name: str) -> str:
     parts = [part for part, known in _PARTS.items() if {*known} & {*words}]
     if len(kinds) != 1 or len(parts) != len(words) - 1:
         return name
-    return f"{kinds[0]}_{(*parts, 'train')[0]}"
+    split = parts[0] if parts else "train"
+    return f"{kinds[0]}_{split}"

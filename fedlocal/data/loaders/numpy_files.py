@@ -41,12 +41,13 @@ def read_archive(path: Path, *names: str) -> dict[str, NDArray[Any]]:
 
 
 def _decode_byte_strings(array: NDArray[Any]) -> NDArray[Any]:
-    """Return names as text; HDF5 and Python 2 give them as bytes."""
+    """Decode an array of byte strings, as HDF5 and Python 2 write them; keep other arrays."""
     return np.char.decode(array, "utf-8") if array.dtype.kind == "S" and array.ndim else array
 
 
 @contextmanager
 def _explain_pickle_error(path: Path) -> Iterator[None]:
+    """Replace NumPy's `allow_pickle` error with advice on saving arrays without Python objects."""
     try:
         yield
     except FileRefused as error:

@@ -17,11 +17,11 @@ def quadratic(
     seed: int = 0,
     noise: float = 0.0,
 ) -> Dataset:
-    """Client i minimizes 0.5 * ||A_i x - b_i||^2 / n_i; the clients' minimizers differ.
+    """Generate least-squares data: client i minimizes 0.5 * ||A_i x - b_i||^2 / n_i.
 
     Every Hessian A_i' A_i / n_i has eigenvalues from 1 / condition to 1, evenly spaced in the
-    logarithm, with eigenvectors specific to client i: each objective is 1-smooth and (1 /
-    condition)- strongly convex. Client i's own minimizer is a common point plus `heterogeneity`
+    logarithm, with eigenvectors specific to client i: each objective is 1-smooth and
+    (1 / condition)-strongly convex. Client i's minimizer is a common point plus `heterogeneity`
     times a standard normal vector, and reaches loss 0 without `noise`. Use `squared_error` and the
     model `linear` with one output and no bias.
 

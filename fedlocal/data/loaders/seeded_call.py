@@ -1,4 +1,4 @@
-"""Call a user's data function, and read its examples with the transforms that the seed gives."""
+"""Call a user's data function, and seed the random transforms of the examples that it returns."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -33,9 +33,9 @@ def call_once(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) 
     """Call a data function once under the current global RNG states, and read its examples.
 
     Args:
-        call: The function.
-        read: `as_dataset` with its options.
-        seed: Fixes the transforms, except for generators that the function seeds itself.
+        call: The user's data function, with its arguments bound.
+        read: Converts the function's result to a `Dataset`: `as_dataset` with bound options.
+        seed: Seed of the random transforms, except for generators that the function seeds itself.
     """
     before = get_global_states()
     with record_seeding() as seeded:
@@ -55,10 +55,12 @@ def call_once(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) 
 
 
 def _call_as_in_0_6(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
+    """Call a data function and read its result as fedlocal 0.6 did, ignoring `seed`."""
     return read(call())
 
 
 def _call_as_in_0_7(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:
+    """Call a data function as fedlocal 0.7 did: again under `seed` if a transform is random."""
     with suppress(UnseededDraw):
         return read(call(), is_seeded=False)
     with seed_globals(seed):
@@ -71,9 +73,12 @@ CALLS = {"0.6": _call_as_in_0_6, "0.7": _call_as_in_0_7}
 
 @contextmanager
 def record_seeding() -> Iterator[dict[str, Any]]:
-    """Yield a dict that gets the state of each global generator that the block seeds.
+    """Record the calls of `random.seed`, `np.random.seed` and `torch.manual_seed` in the block.
 
-    The states alone would not show a seed that equals the one which was set before the block.
+    Comparing RNG states would miss a seed that equals the one set before the block.
+
+    Yields:
+        A dict from "python", "numpy" or "torch" to that generator's state after its last seeding.
     """
     seeded = dict[str, Any]()
 

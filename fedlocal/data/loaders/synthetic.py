@@ -113,5 +113,6 @@ def _client(
 def _stack(
     parts: list[tuple[FloatArray, NDArray[np.int64]]],
 ) -> tuple[torch.Tensor, torch.Tensor]:
+    """Concatenate the clients' (x, y) arrays into float32 inputs and int64 labels."""
     x = np.concatenate([x for x, _ in parts]).astype(np.float32)
     return torch.from_numpy(x), torch.from_numpy(np.concatenate([y for _, y in parts]))

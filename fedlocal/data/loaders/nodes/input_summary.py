@@ -1,4 +1,4 @@
-"""Summarize the values of a site's inputs for its operator. No run sends this summary."""
+"""Summarize a site's input values for the site's operator. The summary never leaves the site."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -26,7 +26,15 @@ _MOST_TENSORS = 8
 
 @dataclass
 class _Summary:
-    """The shapes and the finite values of one tensor of several batches."""
+    """Running statistics of one input tensor over several batches.
+
+    Attributes:
+        shapes: The tensor's shape in each batch.
+        low: The smallest finite value.
+        high: The largest finite value.
+        total: The sum of the finite values.
+        count: The number of finite values.
+    """
 
     shapes: list[list[int]] = field(default_factory=list)
     low: float = inf
@@ -35,6 +43,7 @@ class _Summary:
     count: int = 0
 
     def add(self, batch: Tensor) -> None:
+        """Update the statistics with the tensor of one batch."""
         self.shapes.append([*batch.shape])
         values = batch.detach().cpu().double().numpy()
         is_finite = np.isfinite(values)
@@ -70,7 +79,7 @@ def summarize_inputs(x: Tensor) -> str:
 
 
 def _read_sample(x: Tensor) -> Iterator[tuple[int, Any]]:
-    """Yield batches, each with its number of examples."""
+    """Yield (batch size, batch) for all of a small loaded tensor, or else for a random sample."""
     if not isinstance(x, StreamedInputs) and x.numel() <= _MOST_VALUES:
         yield len(x), x
         return
@@ -87,6 +96,7 @@ def _read_sample(x: Tensor) -> Iterator[tuple[int, Any]]:
 
 
 def _list_tensors(batch: Any) -> list[Tensor]:
+    """Return the first few dense, real-valued tensors in a possibly nested batch."""
     tensors = (one for one in iterate_values(batch) if isinstance(one, Tensor))
     dense = (one for one in tensors if one.layout == torch.strided and not one.is_nested)
     return [one for one in dense if not one.is_complex()][:_MOST_TENSORS]

@@ -121,7 +121,8 @@ def read_local(
             str(path),
             x,
             targets[: len(x)],
-            *((x_test[0], targets[len(x) :]) if splits else (None, None)),
+            x_test[0] if splits else None,
+            targets[len(x) :] if splits else None,
             num_classes=count,
             preparation=replace(made, target=Target("class", found)),
             learnt=(),
@@ -149,6 +150,7 @@ def read_local(
 
 
 def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
+    """Return the array x of an .npz file as float32 inputs, and the array y as raw targets."""
     x, y = read_archive(path, "x", "y").values()
     if x.dtype.kind not in "fiub" or y.dtype.kind not in "fiubU" or y.ndim == 0:
         raise ValueError(
@@ -158,6 +160,10 @@ def _read_npz(path: Path) -> tuple[Tensor, NDArray[Any]]:
 
 
 def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDArray[np.str_]]:
+    """Return the image files in a folder's class subfolders, and the class name of each file.
+
+    `names` is the explicit class list. Without one, an ambiguous folder layout causes a warning.
+    """
     found = class_names(folder)
     listed = list_class_images(folder)
     if not listed:
@@ -179,6 +185,7 @@ def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDA
 def _open_images(
     files: list[Path], labels: NDArray[np.str_], size: int | None, stream: bool, workers: int
 ) -> Tensor:
+    """Return ImageNet-standardized images, [n, 3, H, W], in memory or streamed from disk."""
     if stream:
         # The stream compares these numbers only with one another.
         numbers = np.unique(labels, return_inverse=True)[1]

@@ -1,4 +1,4 @@
-"""Find the names of the classes and columns of a machine's data, and compare its own sets."""
+"""Find a site's class and column names, and check that its training and test sets agree."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -33,7 +33,7 @@ _SETS = ("the training set", "the test set")
 
 
 def describe_schema(data: Dataset) -> Schema:
-    """Return the schema of a machine's data."""
+    """Return a dataset's schema: class names, column digests and scaling, which sites compare."""
     return get_schema(data) or Schema(
         classes=number_names(_list_stored_classes(data)),
         input_columns=digest_columns(list_stored_columns(data)),
@@ -47,7 +47,14 @@ def describe_function(
     columns: tuple[Sequence[str], Sequence[str]],
     num_classes: int | None,
 ) -> Schema:
-    """Return the schema of a function, from the results of `find_numberings` and `find_columns`."""
+    """Build the schema of the data that a site's data function has returned.
+
+    Args:
+        data: The function's result as a `Dataset`.
+        numberings: Its class numberings; see `find_numberings`.
+        columns: Its input column names and target column names; see `find_columns`.
+        num_classes: The run's number of classes, if it is known.
+    """
     classes = {name: number for one in numberings for name, number in one.numbers.items()}
     return replace(
         describe_schema(data),
@@ -72,7 +79,16 @@ def list_stored_columns(data: Dataset) -> list[str]:
 
 
 def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[Numbering]:
-    """Return the numberings in a function's result; raise ValueError if they conflict."""
+    """Return the class numberings (class name to index) in the result of a site's data function.
+
+    Args:
+        made: The function's return value.
+        data: That value as a `Dataset`.
+        num_classes: The run's number of classes, if it is known.
+
+    Raises:
+        ValueError: Two numberings conflict.
+    """
     if names := _list_stored_classes(data):
         return [Numbering(_SETS[0], number_names(names), is_strict=True)]
     found = list[Numbering]()
@@ -91,7 +107,7 @@ def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[N
 def _can_explain_labels(
     stated: Sequence[Numbering], y: Tensor | None, num_classes: int | None
 ) -> bool:
-    """Return False if the labels or the class count contradict the stated class numberings."""
+    """Return whether the class numberings cover the labels `y` and fit within `num_classes`."""
     numbers = {number for one in stated for number in one.numbers.values()}
     labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
     # A model with one logit has two classes.
@@ -100,7 +116,7 @@ def _can_explain_labels(
 
 
 def find_columns(made: Any, data: Dataset) -> tuple[list[str], list[str]]:
-    """Return the names of the input and target columns in a function's result, if it has any.
+    """Return the input and the target column names in a data function's result; [] if unnamed.
 
     Raises:
         ValueError: The test set has the columns of the training set in another order.
@@ -116,7 +132,10 @@ def find_columns(made: Any, data: Dataset) -> tuple[list[str], list[str]]:
 
 
 def _list_columns(given: Any, data: Dataset) -> list[list[str]]:
-    """Return the column names of one array, or of the inputs and targets of whole sets."""
+    """Return a list of column names for each array in one element of a data function's result.
+
+    A dataset or an (x, y) pair gives two lists, for the inputs and for the targets.
+    """
     if is_hugging_face(given):
         is_by_name = isinstance(data.x_train, CollatedInputs) or given.format["type"] == "custom"
         return [[] if is_by_name else _select_names(columns_of(given, data.name).inputs), []]
@@ -139,9 +158,11 @@ def _select_names(columns: Sequence[Any]) -> list[str]:
 
 
 def _compare_columns(train: Sequence[str], test: Sequence[str]) -> None:
-    digests = digest_columns(train), digest_columns(test)
+    """Raise ValueError if the test columns are in another order; warn of other differences."""
+    train_digest = digest_columns(train)
+    test_digest = digest_columns(test)
     found = f"{_SETS[0]} has the columns {listed(train)}, and {_SETS[1]} has {listed(test)}"
-    if are_permuted(*digests):
+    if are_permuted(train_digest, test_digest):
         raise ValueError(f"{found}; give both the same order, as in test[train.columns]")
-    if train and test and digests[0] != digests[1]:
+    if train and test and train_digest != test_digest:
         log.warning("%s; the columns are matched by position", found)

@@ -43,7 +43,10 @@ _DESCRIBE = (
 def read_shared_preprocessing(
     data: str | Path | None, columns: str | Path | Preparation | Public | None = None
 ) -> Preparation | Public | None:
-    """Read the preprocessing that all machines share, by default from next to the data."""
+    """Read the table preprocessing that all machines share; None if there is none.
+
+    `columns` is the preprocessing or its file. None looks for columns.json next to `data`.
+    """
     if isinstance(columns, Preparation | Public):
         return columns
     if columns is None:
@@ -60,7 +63,16 @@ def apply_table_settings(
     indicators: bool,
     reading: int,
 ) -> Preparation | Public:
-    """Return the shared preprocessing of the tables, extended by the run's settings."""
+    """Return the shared table preprocessing, extended by the run's dataset settings.
+
+    Args:
+        common: The preprocessing that all machines share; None raises ValueError.
+        group: Column whose equal values keep rows in the same split, such as a patient id.
+        notation: Missing-value codes and unit conversions.
+        positive: The positive class in binary classification.
+        indicators: Whether to add missing-value indicators for numeric columns.
+        reading: Loader version; see `on_nodes`.
+    """
     if common is None:
         raise ValueError(
             "dataset.group, missing, units, positive and indicators are for tables with"
@@ -90,9 +102,10 @@ def apply_table_settings(
 def _check_statistics(
     described: Preparation, notation: Notation, group: str | None, reading: int
 ) -> None:
-    """Refuse settings with which `describe` could have computed other statistics.
+    """Reject settings that may invalidate the statistics from `fedlocal-deploy describe`.
 
-    Checking whether they change a cell would let the server query the site's rows.
+    Loader version 1 (`reading`) only warns. The data are not consulted: checking whether a setting
+    changes a cell would let the server query the site's rows.
     """
     inputs = {column.name.casefold() for column in described.columns}
     is_new = {
@@ -111,7 +124,11 @@ def _check_statistics(
 
 
 def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Preparation | None:
-    """Return the stored record that tables are read without preprocessing; None for other data."""
+    """Return the preprocessing to store for a run whose tables are read without a shared one.
+
+    The result is `test`, the preprocessing of the server's test table, with unnamed classes named
+    by index. It is None if the test data are not a table.
+    """
     if test is None or not test.columns:
         return None
     if num_classes is None or test.target.classes:
@@ -165,12 +182,17 @@ def prepared(path: Path, given: Preparation | Public) -> Dataset:
 
 
 def _read_groups(column: Column) -> NamedTies:
+    """Encode a group column, such as patient ids, as split constraints with the groups' names."""
     names = [name.upper() if isinstance(name, str) else "" for name in texts_of(column)]
     return NamedTies(encode_group_column(column), names=names)
 
 
 def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
-    """Return a table's inputs and targets without preprocessing, and its column names."""
+    """Read a numeric table for which the machines share no preprocessing.
+
+    Returns:
+        The unscaled inputs, the raw targets, and a `Preparation` with the column names.
+    """
     sheet = read_with_header_hint(path, _TARGETS)
     frame = sheet.frame
     warn_of_non_numeric(path, sheet.odd)
@@ -193,7 +215,8 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
         x = torch.from_numpy(made.encoded(frame))
     for line in suggest_missing_codes(frame, names):
         log.warning("%s: %s", path, line)
-    return x, y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object), made
+    raw_targets = y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object)
+    return x, raw_targets, made
 
 
 def _target(path: Path, names: list[str]) -> str:
@@ -218,7 +241,7 @@ def _target(path: Path, names: list[str]) -> str:
 
 
 def _check_numbers(path: Path, column: Column) -> None:
-    """Reject what needs shared preprocessing: categories, missing values and large numbers."""
+    """Reject a column that needs preprocessing: categories, missing values or huge integers."""
     from pandas.api.types import is_integer_dtype, is_numeric_dtype
 
     missing = column.isna()

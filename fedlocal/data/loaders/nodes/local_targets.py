@@ -12,9 +12,7 @@ from torch import Tensor
 
 from fedlocal.data.arrays import as_targets
 from fedlocal.data.loaders.names import unify_names
-from fedlocal.data.loaders.vision.imagefolder import (
-    check_case_collisions,
-)
+from fedlocal.data.loaders.vision.imagefolder import check_case_collisions
 from fedlocal.utils.reading import read_text
 from fedlocal.utils.run_warnings import get_logger
 
@@ -26,7 +24,10 @@ _CLASSES = "classes.txt"
 
 
 def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> list[str] | None:
-    """Return the listed classes, by default those of the folder's `classes.txt`, if any."""
+    """Return the class names in `classes`, a list or a file with one name per line.
+
+    The default is `classes.txt` in the folder of the data `path`; None if that file is missing.
+    """
     if classes is None:
         beside = (path if path.is_dir() else path.parent) / _CLASSES
         if not beside.is_file():
@@ -46,7 +47,18 @@ def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> 
 def encode_targets(
     path: Path, y: NDArray[Any], names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
-    """Return class indices, class count and names (or ()); for regression targets, None, None."""
+    """Encode a node's raw targets as class indices, or as regression targets if they are floats.
+
+    Args:
+        path: The data, for messages.
+        y: The raw targets.
+        names: All class names in index order; None infers the classes from `y`.
+        num_classes: The number of classes over all machines, if it is known.
+
+    Returns:
+        The targets, the number of classes, and the class names, which are () if unknown. The last
+        two are None for regression.
+    """
     if y.dtype.kind == "f":
         return _encode_numbers(path, y, names), None, None
     found = [normalize("NFC", str(name)) for name in np.unique(y)]
@@ -56,7 +68,8 @@ def encode_targets(
         count = len(names) if names else max(2, int(y.max(initial=0)) + 1)
         return indices, count, tuple(names or ())
     # Spellings stay apart only where the list or the number of classes says so.
-    if len({*found}) != num_classes if names is None else not {*found} <= {*names}:
+    are_expected = len({*found}) == num_classes if names is None else {*found} <= {*names}
+    if not are_expected:
         one = unify_names([*(names or ()), *found], f"{path}: classes")
         stated = {one[name]: name for name in names or ()}
         found = [stated.get(one[name], one[name]) for name in found]
@@ -72,6 +85,7 @@ def encode_targets(
 
 
 def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Tensor:
+    """Return float targets as float32 [n, d]; raise ValueError if class names are given too."""
     if names is not None:
         raise ValueError(f"{path}: targets are fractions, but there are classes {names}")
     if (y == np.round(y)).all():
@@ -87,6 +101,7 @@ def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Ten
 def _check_class_names(
     path: Path, y: NDArray[Any], found: list[str], num_classes: int | None
 ) -> None:
+    """Reject inferred class names that mean "missing", differ only in case, or are miscounted."""
     missing = [name for name in found if name.strip().lower() in _MISSING]
     if missing:
         row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
@@ -103,7 +118,11 @@ def _check_class_names(
 def encode_folder_labels(
     folder: Path, labels: NDArray[np.str_], names: list[str] | None, num_classes: int | None
 ) -> tuple[Tensor, int | None, tuple[str, ...] | None]:
-    """Encode the labels, with the list next to the folder if its subfolders do not suffice."""
+    """Return the class indices, the number of classes and the class names of an image folder.
+
+    If the subfolders do not determine the classes, `classes.txt` next to the folder is used. The
+    arguments are those of `encode_targets`.
+    """
     try:
         return encode_targets(folder, labels, names, num_classes)
     except ValueError:

@@ -20,11 +20,11 @@ from fedlocal.utils.arrays import IntArray
 
 @dataclass(frozen=True, eq=False, repr=False)
 class NodeDataset(ScaledImages, OpenedDataset):
-    """A machine's examples.
+    """The dataset as one machine of a deployment sees it; remote examples are placeholders.
 
     Attributes:
-        stated_shape: The model's `input_shape` for examples of any form, which only a trial of the
-            model can check; None for plain pairs.
+        stated_shape: The model's `input_shape` for examples of any structure, which only a trial
+            run of the model can validate; None for plain (x, y) tensors.
         schema: The meaning of the inputs and labels; None if the machine has no examples.
     """
 
@@ -50,10 +50,10 @@ class NodeDataset(ScaledImages, OpenedDataset):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class FunctionDataset(NodeDataset):
-    """The examples of a site's function.
+    """The dataset that a site's data function (`FILE.py:NAME`) has returned.
 
     Attributes:
-        sets: The `Dataset`s that they come from, if any.
+        sets: The user's training and test `Dataset`s that the examples come from, if any.
         columns: The names of the input columns and of the target columns, which stay at the site.
     """
 
@@ -63,25 +63,33 @@ class FunctionDataset(NodeDataset):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class FolderDataset(ScaledImages):
-    """The images of a site's folder, with the files of the training set and then the test set."""
+    """The dataset in a site's image folder.
+
+    Attributes:
+        files: The path of each training image, followed by the path of each test image.
+    """
 
     files: Sequence[str] = ()
 
 
 @dataclass(frozen=True, eq=False)
 class NamedTies(Ties):
-    """The groups of a site's table, with the name of each row's group, or "" for none."""
+    """The groups of a site's rows that must stay in one split, with the groups' names.
+
+    Attributes:
+        names: The name of each row's group, or "" for a row without a group.
+    """
 
     names: Sequence[str] = ()
 
 
 def get_schema(data: Dataset) -> Schema | None:
-    """Return the schema of a machine's own examples; None for any other dataset."""
+    """Return the schema of a machine's local examples; None for any other dataset."""
     return data.schema if isinstance(data, NodeDataset) else None
 
 
 def is_plain(data: Dataset) -> bool:
-    """Return whether an example is one tensor of floats, with one class or one number."""
+    """Return whether each example is one float tensor with a scalar target."""
     x = data.x_train
     y = data.y_train
     return x.is_floating_point() and y.numel() == len(y) and not isinstance(x, CollatedInputs)
@@ -97,7 +105,7 @@ def create_placeholders(
 
 
 def add_placeholders(mine: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
-    """Return `count` inputs and targets, with a machine's training examples in these rows."""
+    """Return `count` inputs and targets: local training examples at `rows`, else placeholders."""
     x = mine.x_train
     y = mine.y_train
     if isinstance(x, CollatedInputs) and not x.stream.targets.is_floating_point():

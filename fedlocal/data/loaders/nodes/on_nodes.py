@@ -47,7 +47,11 @@ _own_examples = ContextVar[list[Dataset]]("own_examples")
 
 @contextmanager
 def cache_local_examples() -> Iterator[list[Dataset]]:
-    """Yield a list in which `on_nodes` stores a site's examples, and later calls find them."""
+    """Make `on_nodes` load the site's dataset only once within the block.
+
+    Yields:
+        The cache: a list that is empty at first, and then holds the dataset.
+    """
     token = _own_examples.set([])
     try:
         yield _own_examples.get()
@@ -150,19 +154,19 @@ def on_nodes(
         input_shape = input_shape or ()
     if input_shape is None:
         if shared is None:
-            raise SetupError(
-                "give dataset.columns, or dataset.input_shape and dataset.num_classes; for"
-                " examples of another form, give dataset.structured=true"
-                if own is None
-                else (
-                    f"there is no {COLUMNS} next to {own}, and this run needs that file to"
-                    " preprocess tables; the coordinator of the run has a copy"
+            if own is None:
+                raise SetupError(
+                    "give dataset.columns, or dataset.input_shape and dataset.num_classes; for"
+                    " examples of another form, give dataset.structured=true"
                 )
+            raise SetupError(
+                f"there is no {COLUMNS} next to {own}, and this run needs that file to"
+                " preprocess tables; the coordinator of the run has a copy"
             )
         input_shape = [len(shared.feature_names)]
         num_classes = None if shared.target.classes is None else len(shared.target.classes)
     shape = tuple(input_shape)
-    options = num_classes, common, num_classes is None, stream, workers, size
+    is_regression = num_classes is None
     kept = [] if own is None else _own_examples.get([])
     try:
         if kept:
@@ -172,14 +176,28 @@ def on_nodes(
                 own, num_classes, stream=stream, workers=workers, **own_options or {}
             )
             check_class_count(own, mine, num_classes)
+        elif own is not None:
+            mine = read_local(
+                own,
+                own_classes,
+                num_classes,
+                common,
+                is_regression,
+                stream,
+                workers,
+                size,
+                may_split=True,
+            )
         else:
-            mine = None if own is None else read_local(own, own_classes, *options, may_split=True)
+            mine = None
     except Exception as error:
         error.add_note(LOADING_NOTE)
         if isinstance(error, ValueError) and str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
         raise
-    held_out = None if test is None else read_local(test, None, *options)
+    held_out = None
+    if test is not None:
+        held_out = read_local(test, None, num_classes, common, is_regression, stream, workers, size)
     counts = list(sizes) if sizes is not None else [1] * num_clients
     if own is not None and mine is not None:
         check_examples(own, mine, None if structured else shape, num_classes)
@@ -188,9 +206,10 @@ def on_nodes(
         kept[:] = [mine]
     owners = np.repeat(np.arange(num_clients), counts)
     x_train, y_train = create_placeholders(len(owners), shape, num_classes)
-    x_test, y_test = (None, None) if held_out is None else (held_out.x_train, held_out.y_train)
-    # Once the sites are known, the server's model converts images only if theirs do.
+    x_test = None if held_out is None else held_out.x_train
+    y_test = None if held_out is None else held_out.y_train
     test_owners = None
+    # Once the sites are known, the server's model converts images only if the sites' models do.
     read = mine or (held_out if sizes is None else None)
     if mine is not None:
         if mine.x_test is not None:
@@ -232,7 +251,17 @@ def on_nodes(
 def _build_ties(
     counts: Sequence[int], own: int, mine: Dataset | None, tested: Sequence[int] | None
 ) -> Ties | None:
-    """Return a machine's groups among placeholders; on the server, two groups per machine."""
+    """Return the groups of rows that a train/test split must keep together; None if there are none.
+
+    A machine keeps its local groups, and each placeholder row is a separate group. The server gets
+    a training group and a test group for each machine.
+
+    Args:
+        counts: The number of examples of each machine.
+        own: This machine's client index.
+        mine: This machine's data; None on the server.
+        tested: On the server, the number of test examples of each machine, if it is known.
+    """
     if mine is not None and mine.ties is not None:
         before = sum(counts[:own])
         after = sum(counts[own + 1 :])

@@ -1,4 +1,4 @@
-"""Rearrange a site's examples into the training set and the test set of given sides."""
+"""Rebuild a site's training and test sets from a train/test assignment of each row."""
 
 from copy import copy
 from dataclasses import replace
@@ -25,7 +25,10 @@ from fedlocal.utils.arrays import IntArray
 
 
 def apply_sides(data: Dataset, sides: IntArray) -> Dataset:
-    """Return the examples with the held-out rows as their test set; see `assign_sides`.
+    """Return the dataset with each row moved to its assigned training or test set.
+
+    `sides` holds `TRAIN`, `TEST` or `UNUSED` for each current training row, and then for each
+    current test row; see `assign_sides`.
 
     Raises:
         UnknownSides: A row would have to move between sets that are read in different ways.
@@ -47,6 +50,7 @@ def apply_sides(data: Dataset, sides: IntArray) -> Dataset:
 
 
 def _select_side(data: Dataset, sides: IntArray, side: int) -> tuple[Tensor, Tensor]:
+    """Return the inputs and targets of the rows whose entry in `sides` equals `side`."""
     parts = np.split(sides == side, [len(data.x_train)])
     sets = [(data.x_train, data.y_train)]
     if data.x_test is not None and data.y_test is not None:
@@ -64,17 +68,22 @@ def _select_side(data: Dataset, sides: IntArray, side: int) -> tuple[Tensor, Ten
 
 
 def _check_same_transforms(data: Dataset) -> None:
-    """Refuse to move files between two `Dataset`s; other rows are recognized after transforms."""
+    """Raise `UnknownSides` if files would move between datasets whose transforms may differ.
+
+    Rows without files need no check, since they are identified after their transforms.
+    """
     if isinstance(data, FunctionDataset) and list_files(data):
         if _unwrap_subsets(data.sets[0]) is not _unwrap_subsets(data.sets[1]):
             raise UnknownSides(IMMOVABLE)
 
 
 def _unwrap_subsets(given: Any) -> Any:
+    """Return the underlying dataset of possibly nested `Subset`s."""
     return _unwrap_subsets(given.dataset) if isinstance(given, Subset) else given
 
 
 def _append_inputs(x: Tensor, other: Tensor) -> Tensor:
+    """Concatenate loaded or streamed inputs; raise `UnknownSides` if they are incompatible."""
     if type(x) is not type(other) or x.shape[1:] != other.shape[1:]:
         raise UnknownSides(IMMOVABLE)
     if not (isinstance(x, StreamedInputs) and isinstance(other, StreamedInputs)):
@@ -84,7 +93,7 @@ def _append_inputs(x: Tensor, other: Tensor) -> Tensor:
 
 
 def _append_stream(stream: Stream, other: Stream) -> Stream:
-    """Return the examples of both streams, with the collation and the loader of the first."""
+    """Concatenate two example streams, keeping the first one's collation and loader settings."""
     sets = [*stream.examples.sets, *other.examples.sets]
     has_weights = sets[0].options is not None and sets[0].options.weights is not None
     if has_weights or any(is_hugging_face(one.items) for one in sets):

@@ -1,4 +1,4 @@
-"""Compute the digests by which a site recognizes its rows at any position."""
+"""Hash a site's rows, so that they can be recognized after the data are reordered or edited."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import file_digest
@@ -25,7 +25,10 @@ KEYS = [("inputs", "<i8"), ("target", "<i8"), ("group", "<i8"), ("file", "<i8"),
 
 
 def identify_rows(data: Dataset) -> NDArray[Any]:
-    """Return the `KEYS` of a site's training examples, followed by those of its test set."""
+    """Return the digests that identify each of a site's training rows, and then each test row.
+
+    The result is a structured array with the fields `KEYS`.
+    """
     sets = [(data.x_train, data.y_train)]
     if data.x_test is not None and data.y_test is not None:
         sets.append((data.x_test, data.y_test))
@@ -45,7 +48,7 @@ def identify_rows(data: Dataset) -> NDArray[Any]:
 
 
 def list_files(data: Dataset) -> Sequence[str]:
-    """Return the file of each example; () unless each has a file of its own."""
+    """Return the file of each example; () unless every example has a distinct file."""
     if isinstance(data, FolderDataset):
         return data.files
     if not isinstance(data, FunctionDataset):
@@ -55,7 +58,10 @@ def list_files(data: Dataset) -> Sequence[str]:
 
 
 def _find_random_set(data: Dataset, index: int) -> Any:
-    """Return a function's set if its loaded examples depend on their order; otherwise None."""
+    """Return the user's training (`index` 0) or test (1) dataset if loading it is random.
+
+    The loaded examples then depend on the order of reading. Otherwise the result is None.
+    """
     if isinstance(data, FunctionDataset) and data.sets:
         if data.origin.is_random or data.origin.is_redrawn:
             return data.sets[index]
@@ -63,7 +69,10 @@ def _find_random_set(data: Dataset, index: int) -> Any:
 
 
 def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
-    """Return a digest of each input. Random transforms get the same seed for every example."""
+    """Return a digest of each input. Random transforms get the same seed for every example.
+
+    `random_set` is the dataset with random transforms that `x` was loaded from, or None.
+    """
     if isinstance(x, StreamedInputs):
         requests = [*map(_InputDigests, split_into_requests(x.rows))]
         return np.concatenate([*x.stream.prefetcher.iterate(requests)])
@@ -76,23 +85,26 @@ def _digest_inputs(x: Tensor, random_set: Any) -> Iterable[int]:
 
 
 class _InputDigests(Request):
-    """A request for a digest of each row's inputs, in place of a batch."""
+    """A data-loading request that returns a digest of each row's inputs instead of a batch."""
 
     def serve(self, examples: LazyExamples) -> list[int]:
         return [_digest_example(read_single_example(examples, row, seed=0)) for row in self.rows]
 
 
 def _digest_example(example: Any) -> int:
+    """Hash the input of an (x, y) pair, or the whole example if it has another structure."""
     return _digest(example[0] if isinstance(example, Pairs) or is_plain_pair(example) else example)
 
 
 def _digest_rows(values: Tensor) -> Iterator[int]:
+    """Yield a digest of the raw bytes of each row of a tensor."""
     for rows in split_into_requests(np.arange(len(values))):
         raw = values[rows].detach().cpu().reshape(-1).view(torch.uint8).numpy()
         yield from map(_digest, raw.reshape(len(rows), -1))
 
 
 def _digest_file(path: str) -> int:
+    """Hash a file's content, or its path if the file cannot be read."""
     try:
         with open(path, "rb") as file:
             return _digest(file_digest(file, "sha256").digest())
@@ -102,4 +114,5 @@ def _digest_file(path: str) -> int:
 
 
 def _digest(value: Any) -> int:
+    """Hash a value to a 60-bit integer."""
     return int(digest_values(value)[:15], 16)

@@ -1,7 +1,8 @@
-"""Decide which rows of a site train and which are held out, after its data have changed.
+"""Keep the train/test assignment of a site's rows stable when the site's data change.
 
-A record has an entry for every row that a run has known: the present rows in their order, and then
-the removed ones. Applying a record to the data from which it was made changes nothing.
+The side of a row is its assignment: `TRAIN`, `TEST` or `UNUSED`. A split record has an entry for
+every row that a run has seen: the present rows in their order, and then the removed rows. Applying
+a record to the data from which it was made changes nothing.
 """
 
 from collections import defaultdict
@@ -34,11 +35,14 @@ _MATCHES = (
 
 
 class UnknownSides(Exception):
-    """The rows cannot keep their train/test assignment. The constant message quotes no data."""
+    """Raised when a site's changed rows cannot keep their train/test assignment.
+
+    The message is a constant cause, such as `UNRECOGNIZED`, and quotes no data.
+    """
 
 
 def create_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
-    """Return the entries of present rows with these keys and sides."""
+    """Build a structured array with each row's digests (`keys`) and train/test assignment."""
     record = np.ones(len(keys), ENTRY)
     for name, _ in KEYS:
         record[name] = keys[name]
@@ -49,16 +53,19 @@ def create_record(keys: NDArray[Any], sides: IntArray) -> NDArray[Any]:
 def assign_sides(
     record: NDArray[Any], keys: NDArray[Any], ties: Ties | None, is_function: bool
 ) -> tuple[IntArray, NDArray[Any]]:
-    """Assign each row to `TRAIN`, `TEST` or `UNUSED`; return the sides and the updated record.
+    """Assign each row to `TRAIN`, `TEST` or `UNUSED`, consistently with the run's earlier split.
 
     Args:
-        record: The rows that the run has known.
-        keys: The present rows; see `identify_rows`.
-        ties: The groups of the rows outside the site's own test set, if they have any.
-        is_function: Whether a site's function has prepared the rows, and drawn any split.
+        record: The digests and assignments of all rows that the run has seen.
+        keys: The digests of the present rows; see `identify_rows`.
+        ties: The groups of the rows outside the site's explicit test set, if they have any.
+        is_function: Whether a site's data function has preprocessed the rows, and drawn any split.
+
+    Returns:
+        The assignment of each present row, and the updated record.
 
     Raises:
-        UnknownSides: Too few rows are recognized, or a group has rows on both sides.
+        UnknownSides: Too few rows are recognized, or a group has training and held-out rows.
     """
     entries = _match_rows(record, keys)
     is_new = entries < 0
@@ -90,7 +97,10 @@ def assign_sides(
 
 
 def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
-    """Return each row's index in the record, or -1; duplicates match one to one, in order."""
+    """Look up each row's digests (`keys`) in the split record, and return its index there or -1.
+
+    Duplicate rows are matched one to one, in order.
+    """
     entries = np.full(len(keys), -1)
     for names in _MATCHES:
         free = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]
@@ -109,7 +119,14 @@ def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
 def _find_held_out_groups(
     record: NDArray[Any], keys: NDArray[Any], ties: Ties, entries: IntArray
 ) -> IntArray:
-    """Return the rows of all groups that their name or one of their rows shows as held out."""
+    """Return the indices of the rows whose group was held out according to the split record.
+
+    A group is recognized by its name or by any of its rows. `entries` has each row's index in
+    `record`, or -1.
+
+    Raises:
+        UnknownSides: A group has both training and held-out rows.
+    """
     names = keys["group"][: len(ties.groups)]
     entries = entries[: len(ties.groups)]
 

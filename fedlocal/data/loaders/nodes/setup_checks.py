@@ -1,24 +1,25 @@
-"""Check that a node's data fit a run, with errors that say what may leave the node."""
+"""Check that a node's data fit a run. An error's type tells whether it may leave the node."""
 
 import re
 
 from fedlocal.data.dataset import Dataset
 from fedlocal.data.lazy.collated import CollatedInputs
-from fedlocal.data.loaders.nodes.node_dataset import (
-    is_plain,
-)
+from fedlocal.data.loaders.nodes.node_dataset import is_plain
 from fedlocal.data.tables.columns import BadCell
 
-# Note on every error in loading a machine's own data.
+# Note on every error in loading a machine's local data.
 LOADING_NOTE = "while loading this site's data"
 
 
 class SetupError(ValueError):
-    """A machine does not fit a run. The message says nothing about single examples."""
+    """A machine's data or setup conflicts with the run. The message reveals no single example."""
 
 
 class OwnTableError(ValueError):
-    """A machine's table cannot be used. The message may quote its cells, and `where` does not."""
+    """A machine's local table cannot be loaded.
+
+    The message may quote private cell values; `where` locates the error without quoting any.
+    """
 
     @property
     def where(self) -> str:
@@ -31,7 +32,7 @@ class OwnTableError(ValueError):
 
 
 def check_class_count(path: str, data: Dataset, num_classes: int | None) -> None:
-    """Compare the classes that a site's function lists with the run's number of classes."""
+    """Raise `SetupError` if a site's data function lists more or fewer classes than the run has."""
     names = data.preparation and data.preparation.target.classes
     if names and num_classes and len(names) != num_classes:
         raise SetupError(
@@ -43,7 +44,10 @@ def check_class_count(path: str, data: Dataset, num_classes: int | None) -> None
 def check_examples(
     path: str, data: Dataset, shape: tuple[int, ...] | None, num_classes: int | None
 ) -> None:
-    """Compare a machine's examples with the run's settings; a `shape` of None allows any form."""
+    """Raise `SetupError` if a machine's examples do not fit the run's input shape or task.
+
+    A `shape` of None allows examples of any structure. A `num_classes` of None means regression.
+    """
     x = data.x_train
     y = data.y_train
     if shape is not None and not is_plain(data):

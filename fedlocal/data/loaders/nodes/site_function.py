@@ -1,4 +1,4 @@
-"""Load a node's data with the site's own function, which `data = "FILE.py:NAME"` names."""
+"""Load a node's data with the site's custom function, configured as `data = "FILE.py:NAME"`."""
 
 import re
 import sys
@@ -40,7 +40,7 @@ _BLOCK = 32
 
 
 def parse_function_path(data: str) -> tuple[Path, str]:
-    """Return the path in a node's `data`, and the name of the function in it; "" for none."""
+    """Split `FILE.py:NAME` into the path and the function name, which is "" for a plain path."""
     found = re.fullmatch(r"(.+\.py):(\w+)", data)
     path, name = found.groups() if found else (data, "")
     return Path(path).expanduser(), name
@@ -49,9 +49,12 @@ def parse_function_path(data: str) -> tuple[Path, str]:
 def load_from_function(
     data: str, num_classes: int | None = None, **options: Any
 ) -> FunctionDataset:
-    """Call the function without arguments, and return `as_dataset` of its result with `options`.
+    """Call a site's data function without arguments, and convert its result to a dataset.
 
-    `num_classes` is the run's number of classes, if it is known.
+    Args:
+        data: The function, as `FILE.py:NAME`.
+        num_classes: The run's number of classes, if it is known.
+        options: Passed to `as_dataset`.
     """
     file, name = parse_function_path(data)
     # With the run's seed, the coordinator could vary a split that the function draws.
@@ -84,7 +87,10 @@ def load_from_function(
 
 
 def _list_sets(made: Any, dataset: Dataset) -> list[Any]:
-    """Return the `Dataset`s of a function's result, with only the examples that loaders select."""
+    """Return the indexable datasets in a data function's result; [] if it has other parts.
+
+    A `DataLoader` is represented by the examples that it selects.
+    """
     lazy = get_origin(dataset).lazy
     given = made if isinstance(made, tuple) else (made,)
     roles = zip(("clients", "test"), given, strict=False)
@@ -93,7 +99,10 @@ def _list_sets(made: Any, dataset: Dataset) -> list[Any]:
 
 
 def _import_function(file: Path, name: str) -> Callable[[], Any]:
-    """Import a file anew, in a package of its folder, whose modules no app's modules can shadow."""
+    """Import a Python file afresh, and return its function `name`.
+
+    The file's folder becomes a uniquely named package, so that an app cannot shadow its modules.
+    """
     folder = str(require_regular_file(file).absolute().parent)
     package = ModuleType(f"_fedlocal_site_{sha256(ascii(folder).encode()).hexdigest()[:12]}")
     package.__path__ = [folder]
@@ -108,7 +117,10 @@ def _import_function(file: Path, name: str) -> Callable[[], Any]:
 
 
 def _list_classes(numberings: list[Numbering], dataset: Dataset) -> tuple[str, ...] | None:
-    """Return the names of the longest strict numbering, if any; None for regression."""
+    """Return the class names of the longest numbering that has `is_strict` set.
+
+    Without such a numbering the result is () for classification, and None for regression.
+    """
     names = max(((*one.numbers,) for one in numberings if one.is_strict), key=len, default=())
     return names if names or dataset.num_classes else None
 
@@ -121,12 +133,12 @@ def _digest_all_examples(stream: Stream) -> None:
 
 
 def split_into_requests(rows: IntArray) -> list[IntArray]:
-    """Cut rows into the blocks of a pass that computes their digests."""
+    """Split row indices into small blocks, so that the rows can be hashed a block at a time."""
     return np.split(rows, range(_BLOCK, len(rows), _BLOCK))
 
 
 class _Digests(Request):
-    """A request for a digest of each row after its collation, in place of a batch."""
+    """A data-loading request that returns a digest of each collated row instead of a batch."""
 
     def serve(self, examples: LazyExamples) -> list[int]:
         batches = [read_single_example(examples, row) for row in self.rows]
@@ -137,14 +149,17 @@ class _Digests(Request):
 
 
 def read_single_example(examples: LazyExamples, row: int, seed: int | None = None) -> Any:
-    """Return a batch of one example; without a seed, under its fixed transforms."""
+    """Read one example as a batch, or as two copies if the collate function needs two.
 
-    def read(copies: int) -> Any:
+    `seed` seeds the random transforms; None uses the example's fixed transforms.
+    """
+
+    def read_copies(copies: int) -> Any:
         seeds = None if seed is None else np.full(copies, seed)
         return Request(np.full(copies, row), seeds).serve(examples)
 
     try:
-        return read(1)
+        return read_copies(1)
     except Exception:
         # Some `collate_fn`s mix examples, and need two. Any other error occurs again.
-        return read(2)
+        return read_copies(2)

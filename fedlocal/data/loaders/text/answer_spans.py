@@ -13,7 +13,7 @@ from os.path import commonprefix
 from fedlocal.data.loaders.text.chat_forms import REASONING
 
 Messages = list[dict[str, str]]
-# The first character of an answer, and the one after it.
+# The start and the exclusive end of an answer, as character offsets.
 Span = tuple[int, int]
 
 # Around the number of a placeholder; Unicode keeps these characters out of texts.
@@ -27,13 +27,15 @@ _END_THINK = "</think>"
 def answer_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
-    """Return the span of each answer with its reasoning; None if one is not written in one piece.
+    """Return the (start, end) character offsets of each answer, with its reasoning, in `text`.
+
+    The result is None if the template does not render every answer contiguously.
 
     Args:
         render: Applies the template.
         messages: The conversation.
         answers: Indices of the messages to find.
-        text: What `render` makes of `messages`.
+        text: The result of `render(messages)`.
     """
     spans = None if _OPEN in text else _find_all_spans(render, messages, answers, text)
     if spans is not None:
@@ -61,11 +63,15 @@ def _parts(content: str) -> tuple[str, str, str, str]:
 def _find_all_spans(
     render: Callable[[Messages], str], messages: Messages, answers: Sequence[int], text: str
 ) -> list[Span] | None:
-    """Locate all answers together; None unless the template copies them, except for trimming."""
+    """Return the character spans of all answers, by replacing them with placeholders at once.
+
+    The result is None unless the template copies the answers verbatim, apart from trimming. The
+    arguments are those of `answer_spans`.
+    """
     hidden = list[str]()
     owners = list[int]()
 
-    def hide(part: str, at: int) -> str:
+    def to_placeholder(part: str, at: int) -> str:
         start = len(part) - len(part.lstrip())
         end = len(part.rstrip())
         hidden.append(part.strip())
@@ -77,11 +83,11 @@ def _find_all_spans(
     bare = [*messages]
     for at in answers:
         opening, thought, closing, final = _parts(messages[at]["content"])
-        content = opening + (hide(thought, at) if thought.strip() else thought) + closing
-        shaped[at] = {"role": "assistant", "content": content + hide(final, at)}
+        content = opening + (to_placeholder(thought, at) if thought.strip() else thought) + closing
+        shaped[at] = {"role": "assistant", "content": content + to_placeholder(final, at)}
         bare[at] = {"role": "assistant", "content": f"{_OPEN}{len(hidden) - 1}{_CLOSE}"}
         if reasoning := messages[at].get(REASONING[0]):
-            shaped[at] |= dict.fromkeys(REASONING, hide(reasoning, at))
+            shaped[at] |= dict.fromkeys(REASONING, to_placeholder(reasoning, at))
     pieces = _PLACEHOLDER.split(render(shaped))
     plain = pieces if shaped == bare else _PLACEHOLDER.split(render(bare))
     numbers = [*map(int, pieces[1::2])]
@@ -97,15 +103,19 @@ def _find_all_spans(
         if at in spans:
             start = spans[at][0]
         else:
-            start = ends[2 * place] - _measure_answer_prefix(
-                pieces[2 * place], plain[2 * len(spans)]
-            )
+            prefix_length = _measure_answer_prefix(pieces[2 * place], plain[2 * len(spans)])
+            start = ends[2 * place] - prefix_length
         spans[at] = start, ends[2 * place + 1]
     return [*spans.values()]
 
 
 def _measure_answer_prefix(before: str, before_bare: str) -> int:
-    """Return how many characters before an answer's first placeholder belong to the answer."""
+    """Return how many characters before an answer's first placeholder belong to the answer.
+
+    Args:
+        before: The rendered text before the placeholder, which may end in a <think> tag.
+        before_bare: The same text when the answer has neither reasoning nor outer whitespace.
+    """
     before = before.lstrip()
     shared = commonprefix([before, before_bare.lstrip()])  # noqa: RUF071 (texts, not paths)
     # A template that gives a bare answer an empty block has the opening tag in both texts.

@@ -1,4 +1,4 @@
-"""Map .bin and .npy files of tokens, and check the dtype that is assumed for a raw .bin."""
+"""Memory-map .bin and .npy token files, and check the dtype that is assumed for a raw .bin."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -50,7 +50,9 @@ def check_token_dtype(token_dtype: str | None) -> None:
 
 
 def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
-    """Map the first `most` tokens of a .bin or .npy; a header takes precedence over `form`.
+    """Memory-map the first `most` tokens of a .bin or .npy file; None maps all tokens.
+
+    A file header takes precedence over the dtype in `form`.
 
     Raises:
         ValueError: The file does not hold tokens of its dtype.
@@ -74,7 +76,7 @@ def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
 
 
 def report_dtypes(paths: Sequence[Path], form: BinaryFormat) -> None:
-    """Log the dtype that is assumed for files without a header, and warn about doubtful files."""
+    """Log that headerless .bin files are read as uint16, and warn if their content disagrees."""
     raw = list[str]()
     doubtful = defaultdict[str, list[str]](list)
     for path in paths:
@@ -107,10 +109,12 @@ def _is_npy(path: Path, start: bytes, form: BinaryFormat) -> bool:
 
 
 def _detect_llmc_dtype(start: bytes) -> str | None:
+    """Return the token dtype that an llm.c file header declares; None without such a header."""
     return _LLMC.get(start[:4]) if len(start) >= _LLMC_HEADER_BYTES else None
 
 
 def _refuse_wide_tokens(path: Path, start: bytes) -> None:
+    """Raise FileRefused if a file that is read as uint16 seems to have 32-bit or 64-bit tokens."""
     values = np.frombuffer(start, "<u2", min(len(start) // 2, 4096))
     # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
     if len(values) >= 64 and values[1::2].max() < 4 and values[::2].max() >= 16:
@@ -155,7 +159,7 @@ def _map_npy(path: Path) -> np.memmap[Any, Any]:
 
 
 def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
-    """Warn if a file of llm.c has another number of tokens than its header announces."""
+    """Warn if an llm.c file's token count differs from the count in its header."""
     count = (path.stat().st_size - _LLMC_HEADER_BYTES) // dtype.itemsize
     if announced and count != announced:
         log.warning(
@@ -170,7 +174,7 @@ def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
 def _map_raw(
     path: Path, dtype: np.dtype[Any], offset: int, most: int | None
 ) -> np.memmap[Any, Any]:
-    """Map no more than the first `most` tokens, since `ulimit -v` counts all that is mapped."""
+    """Memory-map only the first `most` tokens, since `ulimit -v` counts all mapped bytes."""
     count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
     if rest:
         raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")

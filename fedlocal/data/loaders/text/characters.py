@@ -179,6 +179,7 @@ def _load(
     vocabulary: str | None,
     reading: int = 2,
 ) -> Dataset:
+    """Validate the arguments of `text`, and load the dataset with advice on memory errors."""
     path = require_file(path, name, "a text file, plain or .gz,")
     warn_of_unused_splits(path, "dataset=tokens reads validation and test files")
     check_test_fraction(test_fraction)
@@ -187,9 +188,8 @@ def _load(
             f"dataset {name}: sequence_length and stride must be at least 1, got"
             f" {sequence_length} and {stride}"
         )
-    with explain_memory_errors(
-        path, "a larger dataset.stride needs less memory" if speakers else ""
-    ):
+    advice = "a larger dataset.stride needs less memory" if speakers else ""
+    with explain_memory_errors(path, advice):
         return _read(
             name, path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
         )
@@ -205,6 +205,7 @@ def _read(
     vocabulary: str | None,
     reading: int,
 ) -> Dataset:
+    """Read a text file, and cut it into training and test windows; see `text` for the arguments."""
     content = read_text(path, zeros_are_text=True)
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
@@ -243,7 +244,7 @@ def _read(
 
 
 def _codes(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
-    """Yield the index of every character of each stream."""
+    """Yield each text as a tensor of its characters' indices in `alphabet`."""
     if len(set(alphabet)) < len(alphabet):
         raise ValueError(f"vocabulary must list every character once, got {alphabet!r}")
     unknown = sorted(set().union(*streams) - set(alphabet))
@@ -252,7 +253,7 @@ def _codes(streams: list[str], alphabet: str, path: Path) -> Iterator[Tensor]:
             f"{path}: has {len(unknown)} characters that the vocabulary of {len(alphabet)} does"
             f" not have, the first is {unknown[0]!r}"
         )
-    # One row a Unicode code point.
+    # One entry per Unicode code point.
     index = np.zeros(0x110000, dtype=np.int64)
     index[[ord(character) for character in alphabet]] = np.arange(len(alphabet))
     for stream in streams:

@@ -32,22 +32,32 @@ _FIELDS = "dataset.fields maps other names, as in dataset.fields.{}=KEY"
 
 
 class Turn(NamedTuple):
-    """A message in the form that a chat template takes, and whether it is trained on."""
+    """One turn of a conversation.
+
+    Attributes:
+        message: The role and the content, in the form that a chat template takes.
+        is_target: Whether the model is trained on this message.
+    """
 
     message: dict[str, str]
     is_target: bool
 
 
 class FormReader:
-    """Reads the examples of one file.
+    """Converts the JSON records of one chat or instruction file to conversation turns.
 
     Attributes:
-        unread: Keys of the examples so far that had no effect.
-        unread_in_messages: The same for keys inside messages.
+        unread: Top-level keys that were ignored in the records so far.
+        unread_in_messages: Keys inside messages that were ignored so far.
     """
 
     def __init__(self, fields: Mapping[str, str | None], client: str | None, reading: int) -> None:
-        """See `fedlocal.data.instructions`.
+        """Choose the JSON keys under which each field is looked up.
+
+        Args:
+            fields: Custom keys by field, such as {"instruction": "question"}.
+            client: The key that names a record's client, if any.
+            reading: Loader version; see `fedlocal.data.instructions`.
 
         Raises:
             ValueError: `fields` has an unknown field.
@@ -72,7 +82,7 @@ class FormReader:
         self.unread_in_messages = set[str]()
 
     def turns(self, place: str, record: Any) -> list[Turn]:
-        """Return the messages of an example, which `place` names in errors.
+        """Convert a JSON record to turns; `place` is its file and line, for error messages.
 
         Raises:
             ValueError: The example is malformed.
@@ -91,7 +101,8 @@ class FormReader:
         is_text = isinstance(rest.get(self._key(rest, "system")), str | None)
         if not has_system and (listed is None or (self._reading > 1 and is_text)):
             system = self._text(place, rest, "system")
-            turns = [_make_text_turn("system", system)] * bool(system) + turns
+            if system:
+                turns = [_make_text_turn("system", system), *turns]
         self.unread |= rest.keys()
         return turns
 
@@ -130,13 +141,14 @@ class FormReader:
             is_wanted = rest.pop("weight", None) not in ("0", "0.0", False)
         else:
             is_wanted = _pop_training_flags(rest, role)
-            message |= _pop_reasoning(rest) if role == "assistant" else {}
+            if role == "assistant":
+                message |= _pop_reasoning(rest)
         self.unread_in_messages |= {key for key, value in rest.items() if value is not None}
         has_text = any(message.get(key, "").strip() for key in ("content", *REASONING))
         return Turn(message, role == "assistant" and is_wanted and has_text)
 
     def _key(self, rest: Mapping[str, Any], field: str) -> str:
-        """Return the key of a field, preferably one with a value; "" for none."""
+        """Return the JSON key that holds `field`, preferring a non-null value; "" for none."""
         keys = self._keys[field]
         present = [
             k for k in keys if k in rest and (k == keys[0] or _can_hold_field(field, k, rest))
@@ -171,17 +183,20 @@ def _can_hold_field(field: str, key: str, record: Mapping[str, Any]) -> bool:
 
 
 def _make_text_turn(role: str, text: str) -> Turn:
+    """Build a turn, which is a training target if it is a non-blank assistant message."""
     return Turn({"role": role, "content": text}, role == "assistant" and bool(text.strip()))
 
 
 def _are_messages(value: Any) -> bool:
+    """Return whether a value is a list of chat messages, rather than text or content parts."""
     listed: Sequence[Any] = value if isinstance(value, list) else ()
     return any(isinstance(one, dict) and "text" not in one and "type" not in one for one in listed)
 
 
 def _role(place: str, given: Any) -> str:
     """Map a role or its alias to one of `ROLES`; raise FileRefused for an unknown role."""
-    role = _OTHER_ROLES.get(name := str(given).lower(), name)
+    name = str(given).lower()
+    role = _OTHER_ROLES.get(name, name)
     if role not in ROLES:
         raise FileRefused(
             f"{place}: unknown role {given!r:.40}; rename it to one of {', '.join(ROLES)}"
@@ -190,9 +205,9 @@ def _role(place: str, given: Any) -> str:
 
 
 def _pop_training_flags(rest: dict[str, Any], role: str) -> bool:
-    """Remove the supported training flags, and return whether all of them allow training.
+    """Remove a message's flags such as `weight`, and return whether all of them allow training.
 
-    Flags stay if their value is not Boolean, or if they ask to train on another role.
+    A flag stays if its value is not Boolean, or if it asks to train on a non-assistant message.
     """
     wishes = {
         key: truth == _MARKS[key]
@@ -212,6 +227,7 @@ def _parse_bool(value: Any) -> bool | None:
 
 
 def _pop_reasoning(rest: dict[str, Any]) -> dict[str, str]:
+    """Remove a message's reasoning, and return it under every key that templates read; or {}."""
     for key in REASONING:
         if isinstance(rest.get(key), str) and (text := rest.pop(key)).strip():
             return dict.fromkeys(REASONING, text)
@@ -219,14 +235,14 @@ def _pop_reasoning(rest: dict[str, Any]) -> dict[str, str]:
 
 
 def as_text(place: str, key: str, value: Any) -> str:
-    """Return the value of a key, "" for null, and raise FileRefused if it is no text."""
+    """Return a JSON string, or "" for null; otherwise raise FileRefused, naming `key`."""
     if value is not None and not isinstance(value, str):
         raise FileRefused(f"{place}: {key} must be a text in quotes, got {value!r:.60}")
     return value or ""
 
 
 def described(value: Any) -> str:
-    """Return the keys of an object, or the start of another value, for a message."""
+    """Return "has the keys ..." for a JSON object, or else "is ...", for an error message."""
     if isinstance(value, dict) and value:
         return f"has the keys {', '.join(map(repr, value)):.200}"
     return f"is {value!r:.60}"

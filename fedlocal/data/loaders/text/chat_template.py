@@ -21,6 +21,7 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
+# The fallback chat template, which dataset.template=plain also selects.
 PLAIN = (
     "{% for message in messages %}"
     "{{ '### ' + message.role | capitalize + ':\n' + message.content }}"
@@ -33,11 +34,11 @@ _SPACES = re.compile(r"\s*")
 
 @dataclass(frozen=True, eq=False)
 class Chat:
-    """A tokenizer of transformers with a template.
+    """A Hugging Face tokenizer together with the chat template that formats its conversations.
 
     Attributes:
         tokenizer: A fast tokenizer, which gives the character offsets of each token.
-        template: Jinja; None for the tokenizer's.
+        template: The Jinja source; None uses the tokenizer's template.
         name: Name of the template in messages.
         ends: Tokens that may end an answer.
     """
@@ -84,18 +85,30 @@ class Chat:
         return ids[: max(places, default=-1) + 1], np.array(places, np.int64), dropped
 
     def _check_prompts(self, example: Conversation, text: str) -> None:
-        """Refuse a text that lacks a message; each search starts where the last one ended."""
+        """Raise FileRefused if the rendered text omits a user or system message.
+
+        Each search starts at the previous match.
+        """
         position = 0
         for one in example.messages:
             if one["role"] != "assistant":
-                position = max(position, found := text.find(one["content"].strip(), position))
+                found = text.find(one["content"].strip(), position)
+                position = max(position, found)
                 if found < 0 and one["content"].strip() not in text:
                     raise self._refusal(example, f"leaves out the message of the {one['role']}")
 
     def _places(
         self, example: Conversation, text: str, ids: IntArray, ends: IntArray, span: tuple[int, int]
     ) -> range:
-        """Return the positions of an answer and of its end token, which may follow a space."""
+        """Return the token positions of an answer and its end token, which may follow a space.
+
+        Args:
+            example: The conversation, for error messages.
+            text: The rendered conversation.
+            ids: The token ids of `text`.
+            ends: The character offset at which each token ends.
+            span: The (start, end) character offsets of the answer.
+        """
         start, end = span
         follows = next(_SPACES.finditer(text, end)).end()
         first, last = np.searchsorted(ends, [start, follows], "right")
@@ -126,6 +139,7 @@ def load_chat_tokenizer(name: str, template: str | None) -> Chat:
 
 
 def _load_tokenizer(name: str) -> Any:
+    """Load a fast `transformers` tokenizer from a local folder or the Hub."""
     try:
         from transformers import AutoTokenizer  # pyright: ignore[reportMissingImports]
     except ImportError as error:
@@ -172,17 +186,19 @@ def _build_plain_template(name: str, tokenizer: Any) -> str:
 
 
 def _check_roles(chat: Chat) -> None:
-    def said(*roles: str) -> str:
+    """Raise ValueError if the template renders user and assistant messages identically."""
+
+    def render_with_roles(*roles: str) -> str:
         """Render a question and an answer under these roles."""
         pairs = zip(roles, ("Question", "Answer"), strict=True)
         return chat.text([{"role": role, "content": text} for role, text in pairs])
 
     with explain_parse_errors(Path(chat.name), "a template", _OTHER):
-        usual = said("user", "assistant")
+        usual = render_with_roles("user", "assistant")
         swapped = None
     # A template that refuses this order knows roles.
     with suppress(Exception):
-        swapped = said("assistant", "user")
+        swapped = render_with_roles("assistant", "user")
     if usual == swapped:
         raise ValueError(
             f"{chat.name} has no roles: it renders user and assistant messages in the same way,"

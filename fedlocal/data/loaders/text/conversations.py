@@ -20,8 +20,11 @@ _DECODER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=lambd
 class Conversation(NamedTuple):
     """One example of a chat file.
 
-    place: File and line, for messages. messages: Each has a role, a content and perhaps reasoning.
-    answers: Indices of the messages to train on. client: Name of its client; "" for none.
+    Attributes:
+        place: The file and line, for error messages.
+        messages: The messages, each with a role, a content and perhaps reasoning.
+        answers: Indices of the messages to train on.
+        client: Name of the example's client; "" for none.
     """
 
     place: str
@@ -45,7 +48,7 @@ def read_conversations(
         client: Key that names the client of an example; None for none.
         required: Whether every example must have this key.
         fields: See `fedlocal.data.instructions`.
-        reading: See `fedlocal.data.instructions`.
+        reading: Loader version; see `fedlocal.data.instructions`.
         label: Key that `read_labels` reads.
 
     Raises:
@@ -81,6 +84,10 @@ def read_labels(path: Path, key: str) -> list[str]:
 def _read_name(
     place: str, record: dict[str, Any], key: str, required: bool, setting: str = "client"
 ) -> str:
+    """Return the client or label name under a record's `key`; "" if an optional name is missing.
+
+    `setting` is the dataset option that has selected the key, for the error message.
+    """
     name = as_text(place, key, record.get(key)).strip()
     if required and not name:
         raise FileRefused(

@@ -1,4 +1,4 @@
-"""Take the texts out of a JSON corpus, and warn about other files that are not running text."""
+"""Extract the texts of a JSON corpus, and warn when a structured file is read as plain text."""
 
 import re
 from pathlib import Path
@@ -51,7 +51,7 @@ def read_json_texts(path: Path) -> str | None:
 
 
 def warn_of_markup(path: Path, content: str | bytes) -> None:
-    """Warn if a file that is trained on as running text is JSON, a table or a binary format."""
+    """Warn if a file that is read as plain text is JSON, a table or a binary format."""
     start = content[:_SAMPLE].encode() if isinstance(content, str) else content[:_SAMPLE]
     if _JSON_START.match(start) or path.name.lower().endswith(JSON_ENDINGS):
         log.warning(

@@ -1,4 +1,4 @@
-"""Warn when tokenization loses a large share of the texts."""
+"""Warn when a large fraction of the tokens is out of vocabulary."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -16,7 +16,7 @@ _LARGE_SHARE = 0.2
 def warn_of_unknown_tokens(
     source: object, parts: Mapping[str, NDArray[Any]], unknown: int, advice: str
 ) -> None:
-    """State the share of unknown tokens in the parts of a dataset where it is large.
+    """Warn about the splits or files in which a large fraction of the tokens is unknown.
 
     Args:
         source: The dataset or the tokenizer, for the message.

@@ -23,7 +23,7 @@ log = get_logger(__name__)
 _CLASS = ("label", "labels", "class", "category", "target", "sentiment", "y")
 # Names of columns that give a row's client or split.
 _ABOUT_ROWS = re.compile(r"split|subset|fold|(client|site|user)([ _]?id)?", re.IGNORECASE)
-# Rows that decide which columns are text, and most rows above a table.
+# Rows that decide which columns are text.
 _SAMPLE = 100
 _TITLES = 10
 # Files of other programs by their first bytes.
@@ -34,11 +34,14 @@ _OTHER = {
 
 
 class _Columns(NamedTuple):
-    """The layout with which rows are read.
+    """The detected layout of a text classification file.
 
-    separator: Column separator. titles: Rows above the table. target: Column of the class.
-    left_out: Columns without text, and the class column. name: Name of the class column; empty if
-    it has none.
+    Attributes:
+        separator: The column separator.
+        titles: The number of rows above the table.
+        target: The index of the class column.
+        left_out: The indices of the columns that are not read as text, including the class column.
+        name: The name of the class column; empty if it has none.
     """
 
     separator: str
@@ -51,7 +54,9 @@ class _Columns(NamedTuple):
 def read_rows(
     path: Path, target: str | None, first_class: int, reading: int, encoding: str | None
 ) -> tuple[list[Row], str]:
-    """Return the rows of a file, and the name or number of its class's column; see `text_csv`.
+    """Return a file's rows, and the name or number of its class column.
+
+    The arguments are those of `text_csv`.
 
     Raises:
         ValueError: Another kind of file, an unknown encoding, or a malformed row.
@@ -67,14 +72,16 @@ def read_rows(
 
 
 def _content(path: Path, encoding: str | None) -> str:
-    """Return the text of a file, or a sheet of Excel as CSV."""
+    """Return the decoded text of a CSV file, or an Excel sheet converted to CSV."""
     data = read_bytes(path)
     if data.startswith(b"PK\3\4"):
-        (data, _, _, note), encoding = convert_sheet_to_csv(path, None), "utf-8"
+        data, _, _, note = convert_sheet_to_csv(path, None)
+        encoding = "utf-8"
         if note:
             log.warning("%s: %s", path, note)
-    for kind in [kind for begins, kind in _OTHER.items() if data.startswith(begins)]:
-        raise ValueError(f"{path}: not a table of texts but {kind}")
+    for magic, kind in _OTHER.items():
+        if data.startswith(magic):
+            raise ValueError(f"{path}: not a table of texts but {kind}")
     with explain_parse_errors(
         path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"
     ):
@@ -91,7 +98,7 @@ def _content(path: Path, encoding: str | None) -> str:
 def _cells(
     content: str, separator: str, reading: int, strict: bool = False
 ) -> Iterator[tuple[int, list[str]]]:
-    """Yield the first line and the cells of each row that is not blank.
+    """Yield the starting line number and the cells of each row that is not blank.
 
     Raises:
         csv.Error: With `strict`, a quote without its partner; the message begins with the line.
@@ -114,7 +121,10 @@ def _count_filled_cells(row: list[str]) -> int:
 
 
 def _columns(path: Path, content: str, target: str | None, reading: int) -> _Columns:
-    """Find the column of the class by its name, or else take the first one."""
+    """Detect the separator, the title rows and the class column of a CSV text.
+
+    The class column is found by its name, or else is the first. `reading` is the loader version.
+    """
     for separator in ",;\t|":
         with suppress(csv.Error):
             rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
@@ -144,13 +154,14 @@ def _count_title_rows(rows: list[list[str]], reading: int) -> int:
 
 
 def _is_class_column(name: str, target: str | None) -> bool:
+    """Return whether a column is named `target`, or by default has a name such as "label"."""
     return name.strip().lower() in _CLASS if target is None else name.strip() == target
 
 
 def _numbers(
     path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
 ) -> set[int]:
-    """Return the numeric columns, which are not read as text, and log the columns that are."""
+    """Return the indices of the numeric columns, and log which columns are read as text."""
     numbers = set[int]()
     for place in range(len(names)):
         cells = [row[place] for row in sample if place < len(row)]
@@ -215,14 +226,16 @@ def _rows(
 
 
 def _parse_class_number(cell: str, reading: int) -> str:
-    """Return the class number in a cell, or nothing."""
-    return whole(cell) if reading > 2 else cell.strip() * is_digits(cell)
+    """Return the digits of the class number in a cell; "" if the cell has no such number."""
+    if reading > 2:
+        return whole(cell)
+    return cell.strip() if is_digits(cell) else ""
 
 
 def _class(
     where: str, row: list[str], first: list[str], columns: _Columns, first_class: int, reading: int
 ) -> str:
-    """Return the class of a row; empty where a class number is missing."""
+    """Validate a row against the table's first row, and return its class; "" if it is missing."""
     if len(row) != len(first) or len(first) < 2:
         raise ValueError(
             f"{where}: {len(row)} columns, and {len(first)} in the first row; a class and at least"

@@ -31,7 +31,7 @@ _CONTENT = "JSON lines with messages, or with instruction and output,"
 
 @dataclass(frozen=True, eq=False, repr=False)
 class _InstructionDataset(DatasetWithVocabulary, CategorizedDataset):
-    """Conversations with their vocabulary and their categories."""
+    """Tokenized conversations, with their vocabulary and optional categories for partitioning."""
 
 
 def instructions(
@@ -110,7 +110,8 @@ def instructions(
         warn_of_unknown_tokens(tokenizer, answers, unknown, "choose another dataset.tokenizer")
     owners = _build_client_ids([*train, *tests], names)
     answered = np.flatnonzero((y != NO_TOKEN).any(1))
-    rows, tested = answered[answered < len(train)], answered[answered >= len(train)]
+    rows = answered[answered < len(train)]
+    tested = answered[answered >= len(train)]
     _check_examples_remain(path, owners[rows], names, context)
     if test is not None:
         _check_examples_remain(test, np.zeros_like(tested), [""], context)
@@ -147,7 +148,8 @@ def _read(
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
         return read_conversations(file, client, True, fields, reading, label), []
-    if file.samefile(tested := require_file(test, "instructions", _CONTENT)):
+    tested = require_file(test, "instructions", _CONTENT)
+    if file.samefile(tested):
         raise ValueError(
             f"{test} is both the test file and the training file; give another dataset.test"
         )
@@ -156,18 +158,19 @@ def _read(
 
 
 def _read_categories(path: str | Path, label: str) -> IntArray:
-    """Return the number of each example's category, [n]."""
+    """Return the index of each example's category, which is stored under the key `label`, [n]."""
     labels = read_labels(require_file(path, "instructions", _CONTENT), label)
     return factorize_names(np.array(labels), f"{path}: {label}")[1]
 
 
 def _unify_client_names(where: str, *sets: Sequence[Conversation]) -> list[list[Conversation]]:
-    """Return the sets with one spelling for client names that are the same text."""
+    """Return the lists of conversations with spelling variants of client names merged."""
     names = unify_names((one.client for examples in sets for one in examples), where)
     return [[one._replace(client=names[one.client]) for one in examples] for examples in sets]
 
 
 def _make_sort_key(name: str) -> tuple[int, str]:
+    """Return a key that sorts textual client names first, and then numeric names by value."""
     return len(name) if name.isdecimal() else 0, name
 
 
@@ -182,7 +185,9 @@ def _rows(
 ) -> tuple[Tensor, Tensor]:
     """Return inputs and targets [n, context], and log how many are truncated or dropped."""
     # Two tensors of int64, and their copies when they are split.
-    if (needed := 32 * len(examples) * context) > (free := free_memory()):
+    needed = 32 * len(examples) * context
+    free = free_memory()
+    if needed > free:
         raise ValueError(
             f"{path}: {len(examples):,} examples take {needed / 1e9:.3g} GB with dataset.context="
             f"{context}, and {free / 1e9:.3g} GB are free; give a smaller context or file"
@@ -196,7 +201,8 @@ def _rows(
         ids, places, dropped[row] = chat.encode(example)
         inputs = ids[:-1]
         places = places[(places > 0) & (places <= context)]
-        x[row, : len(inputs)], lengths[row] = inputs[:context], len(inputs)
+        x[row, : len(inputs)] = inputs[:context]
+        lengths[row] = len(inputs)
         y[row, places - 1] = ids[places]
     if dropped.any():
         log.warning(
@@ -213,23 +219,29 @@ def _rows(
 def _warn_of_truncation(
     path: str | Path, lengths: IntArray, answered: np.ndarray, context: int
 ) -> None:
+    """Log how many conversations are truncated to `context` tokens, or dropped.
+
+    `lengths` has each conversation's full input length, and `answered` whether a target remains.
+    """
     long = lengths > context
     empty = int((lengths == 0).sum())
     if not long.any() and not empty:
         return
+    empty_note = f"; {empty:,} with only empty or masked answers are left out" if empty else ""
     log.warning(
         f"{path}: of {len(lengths):,} examples dataset.context={context} truncates"
         f" {(long & answered).sum():,}, and leaves out {(long & ~answered).sum():,} that lose"
-        f" their answer; the longest needs {lengths.max():,}"
-        + f"; {empty:,} with only empty or masked answers are left out"
-        * bool(empty)
+        f" their answer; the longest needs {lengths.max():,}{empty_note}"
     )
 
 
 def _check_examples_remain(
     path: str | Path, owners: IntArray, names: Sequence[str], context: int
 ) -> None:
-    """Reject a file, or a client in it, that has no example left."""
+    """Raise ValueError if truncation leaves a file, or one of its clients, without examples.
+
+    `owners` has the index into `names` of each remaining example.
+    """
     for lost in np.setdiff1d(np.arange(len(names)), owners):
         whose = f" of client {names[lost]}" if len(owners) else ""
         raise ValueError(

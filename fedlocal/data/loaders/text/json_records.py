@@ -15,7 +15,7 @@ _PLAIN = json.JSONDecoder()
 
 
 def read_records(path: Path, decoder: json.JSONDecoder = _PLAIN) -> Iterator[tuple[str, Any]]:
-    """Yield each value of a JSON Lines file or a JSON array, with the line where it begins.
+    """Yield ("FILE, line N", value) for each record of a JSON Lines file or a JSON array.
 
     Raises:
         ValueError: As `read_text`, or invalid JSON, named by its line.

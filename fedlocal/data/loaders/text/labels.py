@@ -15,14 +15,20 @@ from fedlocal.utils.run_warnings import get_logger
 
 log = get_logger(__name__)
 
-# Texts of programs and people for a missing number; the errors of spreadsheets begin with #.
+# Common spellings of a missing number; the errors of spreadsheets begin with #.
 _MISSING = re.compile(r"|-+|\?|na|n/a|<na>|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE)
 # Single-example classes get one warning each if there are at most this many.
 _NAMED = 3
 
 
 class Row(NamedTuple):
-    """A row of a file: its first line, its class as it is written, and its text."""
+    """One row of a text classification file.
+
+    Attributes:
+        line: The number of the line on which the row starts.
+        cell: The class, as written in the file.
+        text: The text to classify.
+    """
 
     line: int
     cell: str
@@ -62,7 +68,7 @@ def warn_of_lines(path: Path, lines: Sequence[int], what: str, column: str = "")
 def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
     """Return the rows that have a class, and warn about rows without a class or a text.
 
-    Among class numbers NA and null are missing values; among names they are names.
+    NA and null are missing values if the other labels are numbers, and class names otherwise.
     """
     cells = {row.cell for row in rows}
     missing = {*filter(is_missing, cells)}
@@ -102,12 +108,14 @@ def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
             warn_of_lines(path, lines[name], what, column)
         elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
             single.append(name)
-    for name in single if len(single) <= _NAMED else ():
+    if len(single) > _NAMED:
+        return
+    for name in single:
         warn_of_lines(path, lines[name], f"the class {name[:40]!r} has no other example", column)
 
 
 def check_labels_repeat(path: Path, rows: list[Row]) -> None:
-    """Reject row numbers in the class column; two texts with two classes are allowed."""
+    """Raise ValueError if three or more rows all have distinct labels, as row numbers do."""
     if 2 < len(rows) == len({row.cell for row in rows}):
         raise ValueError(
             f"{path}: each of the {len(rows)} texts has a different class; the first column must"
@@ -119,12 +127,14 @@ def check_labels_repeat(path: Path, rows: list[Row]) -> None:
 def encode_labels(
     path: Path, cells: list[str], first_class: int, reading: int
 ) -> tuple[IntArray, list[str]]:
-    """Return the class of every text, and the names of the classes."""
-    names = (
-        _unify_spellings(cells)
-        if reading > 2
-        else {each: normalize("NFC", each) for each in {*cells}}
-    )
+    """Return the class index of each label cell, and the class names.
+
+    `first_class` is the numeric label that becomes index 0, and `reading` is the loader version.
+    """
+    if reading > 2:
+        names = _unify_spellings(cells)
+    else:
+        names = {cell: normalize("NFC", cell) for cell in {*cells}}
     if all(map(is_digits, names.values())):
         # Only a file that names its columns has got here with a lower class than the first one.
         first = min(first_class, *map(int, names.values()))
@@ -137,7 +147,7 @@ def encode_labels(
 
 
 def _unify_spellings(cells: list[str]) -> dict[str, str]:
-    """Return for each cell one spelling of its class: the plain one, or else the commonest.
+    """Map each label to one spelling: the normalized form if it occurs, else the most frequent.
 
     Spaces and the width of letters do not distinguish classes, and 1.0 is 1 among whole numbers.
     """

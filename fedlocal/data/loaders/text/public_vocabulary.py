@@ -19,7 +19,7 @@ def read_public_words(
         path: The text, plain or gzipped.
         name: Name of the dataset, for messages.
         max_words: Maximum number of words.
-        reading: See `fedlocal.data.loaders.text.vocabulary.split_words`.
+        reading: Loader version; see `fedlocal.data.loaders.text.vocabulary.split_words`.
         splits: Whether a text without spaces between its words is split into characters.
 
     Raises:

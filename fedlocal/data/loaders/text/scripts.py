@@ -1,4 +1,4 @@
-"""Split text into characters in the scripts that have no spaces between words."""
+"""Split text into characters in writing systems without spaces, such as Chinese and Thai."""
 
 import re
 import unicodedata
@@ -25,6 +25,7 @@ def list_combining_marks() -> str:
 
 @cache
 def _compile_character_regex() -> re.Pattern[str]:
+    """Return a regex for one character of a script without spaces, with its combining marks."""
     return re.compile(f"([{_UNSPACED}][\u200c\u200d{list_combining_marks()}]*)")
 
 
@@ -57,7 +58,11 @@ def is_unsegmented(texts: Collection[str]) -> bool:
 
 
 def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
-    """Count the entries in scripts without spaces: single characters, and longer words."""
+    """Count the vocabulary entries in scripts without spaces, such as Chinese.
+
+    Returns:
+        The number of single characters, and the number of longer words.
+    """
     found = [
         word
         for word in vocabulary
@@ -68,10 +73,10 @@ def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
 
 
 def needs_splitting(texts: Collection[str], vocabulary: Collection[str] | None) -> bool:
-    """Return whether texts must be split into characters.
+    """Return whether scripts without spaces, such as Chinese, must be split into characters.
 
-    A given vocabulary decides alone. The texts are then split as its source was, and private texts
-    do not influence how other texts are read.
+    If `vocabulary` is given, `texts` is ignored. The texts are then split like the vocabulary's
+    source, and private texts do not influence how other texts are read.
     """
     if vocabulary is None:
         return is_unsegmented(texts)

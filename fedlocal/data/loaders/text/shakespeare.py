@@ -91,7 +91,10 @@ def shakespeare(
 def _read_ascii_column(
     split: SingleSplit, column: str, length: int, spare: int = 0
 ) -> NDArray[np.uint8]:
-    """Return a column's texts of one length, joined, and some zeros: [n * length + spare]."""
+    """Return the concatenated ASCII codes of a column whose texts have `length` characters.
+
+    `spare` zeros are appended.
+    """
     texts = split.table[column]
     joined = np.zeros(len(texts) * length + spare, np.uint8)
     for first in range(0, len(texts), _BLOCK):
@@ -114,7 +117,10 @@ def _read_ascii_column(
 def _check_order(
     source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], owners: IntArray, order: IntArray
 ) -> None:
-    """Refuse shuffled windows, whose last rows are not the end of a role."""
+    """Raise ValueError if the windows are shuffled, so that a role's end cannot be held out.
+
+    `owners` has the role of each window, and `order` sorts the windows by role, stably.
+    """
     same = owners[order[:-1]] == owners[order[1:]]
     before = order[:-1][same]
     after = order[1:][same]
@@ -132,7 +138,10 @@ def _check_order(
 
 
 def _split(owners: IntArray, order: IntArray, test_fraction: float) -> tuple[IntArray, IntArray]:
-    """Return the training and test rows, by role; `order` sorts the rows by role, stably."""
+    """Return the training rows and the test rows, holding out the end of each speaking role.
+
+    `owners` has the role of each row, and `order` sorts the rows by role, stably.
+    """
     sizes = np.bincount(owners)
     cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
     cuts = np.repeat(np.where(cuts + _LENGTH < sizes, cuts, sizes), sizes)
@@ -142,7 +151,10 @@ def _split(owners: IntArray, order: IntArray, test_fraction: float) -> tuple[Int
 
 
 def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
-    """Replace ASCII codes by tokens in place; return LEAF's alphabet, or else that of the texts."""
+    """Replace ASCII codes by token ids in place, and return the alphabet.
+
+    The alphabet is LEAF's if that covers the texts, or else the characters of the texts.
+    """
     step = _BLOCK * _LENGTH
     blocks = [text[first : first + step] for text in texts for first in range(0, len(text), step)]
     counts = np.sum([np.bincount(block, minlength=128) for block in blocks], axis=0)

@@ -32,7 +32,7 @@ class Vocabulary:
 
     @classmethod
     def of_tokenizer(cls, name: str, indices: Mapping[str, int]) -> "Vocabulary":
-        """Return the vocabulary of a tokenizer, which is too large to store in every run."""
+        """Record a tokenizer by name and digest; its tokens are too many to store in every run."""
         digest = hashlib.sha256(json.dumps(indices, sort_keys=True).encode())
         return cls(tokenizer=name, tokenizer_sha256=digest.hexdigest())
 
@@ -44,7 +44,7 @@ class Vocabulary:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class DatasetWithVocabulary(Dataset):
-    """A dataset that knows what its token or class indices stand for."""
+    """A dataset with the characters, words or class names that its indices stand for."""
 
     vocabulary: Vocabulary = Vocabulary()
 

@@ -175,7 +175,10 @@ def text_csv(
 def _renumber_labels(
     y: IntArray, classes: Sequence[str], stored: Sequence[str]
 ) -> tuple[IntArray, Sequence[str]]:
-    """Return labels and classes in a run's numbering, if that run had all of these classes."""
+    """Return the labels and the class names in the order of an earlier run's `stored`.
+
+    Both are returned unchanged if `y` has a class that the earlier run lacked.
+    """
     index = {name: at for at, name in enumerate(stored)}
     labels = np.array([index.get(name, -1) for name in classes])[y]
     return (y, classes) if (labels < 0).any() else (labels, stored)

@@ -18,7 +18,7 @@ from fedlocal.data.windows.token_stream import Tokens, TokenStream
 from fedlocal.utils.memory import free_memory
 from fedlocal.utils.reading import FileRefused, explain_parse_errors, read_bytes, read_text
 
-# Bytes that a character takes while it is cut into tokens: here, and by the package tokenizers.
+# Memory per character during tokenization: by this module, and by the package `tokenizers`.
 _OWN_BYTES = 16
 _TOKENIZER_BYTES = 250
 
@@ -30,9 +30,9 @@ def read_streams(
     form: BinaryFormat,
     reads_json: bool,
 ) -> tuple[list[TokenStream], int | None, Vocabulary]:
-    """Return the tokens [n] of each file, and the vocabulary's size and content if they are known.
+    """Return each file's token stream, the vocabulary size (None if unknown) and the vocabulary.
 
-    Files of numbers are mapped and not read.
+    .bin and .npy files are memory-mapped instead of being loaded.
 
     Args:
         paths: The files.
@@ -80,12 +80,21 @@ def _bytes(path: Path, reads_json: bool) -> bytes:
 
 
 def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None) -> str:
-    """Return a whole text, if there is enough memory to tokenize its first `most` characters."""
+    """Read a whole text; raise FileRefused if tokenizing it would exceed the free memory.
+
+    Args:
+        path: The file.
+        reads_json: Whether a JSON file stands for the texts of its records.
+        bytes_each: Memory that tokenization needs per character.
+        most: Number of characters that will be tokenized; None for all.
+    """
     if not reads_json or (text := read_json_texts(path)) is None:
         text = read_text(path, zeros_are_text=True)
         warn_of_markup(path, text)
     count = min(len(text), most or len(text))
-    if (needed := bytes_each * count) > (free := free_memory()):
+    needed = bytes_each * count
+    free = free_memory()
+    if needed > free:
         raise FileRefused(
             f"{path}: tokenizing {count:,} characters takes {needed / 1e9:.3g} GB, and"
             f" {free / 1e9:.3g} GB are free; give a .bin or .npy of its tokens"
@@ -96,9 +105,13 @@ def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None
 def _encode_characters(
     paths: Sequence[Path], most: int | None, reads_json: bool, stored: Path | None = None
 ) -> tuple[list[Tokens], int, Vocabulary]:
-    """Encode the first `most` characters of each text.
+    """Encode the first `most` characters of each text file as token ids.
 
-    They are numbered as in a run's `stored` vocabulary, or by code point over the whole texts.
+    The ids come from an earlier run's vocabulary file `stored`, or else follow the code points of
+    all characters in the whole texts.
+
+    Returns:
+        The tokens of each file, the vocabulary size, and the vocabulary.
     """
     texts = [_text(path, reads_json, _OWN_BYTES, most) for path in paths]
     if stored is None:
@@ -120,6 +133,7 @@ def _encode_characters(
 def _encode_with_tokenizer(
     paths: Sequence[Path], name: str, reads_json: bool
 ) -> tuple[list[Tokens], int, Vocabulary]:
+    """Tokenize text files; return each file's tokens, the vocabulary size and the vocabulary."""
     tokenizer = _load_tokenizer(name)
     texts = (_text(path, reads_json, _TOKENIZER_BYTES) for path in paths)
     cut = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
@@ -132,12 +146,16 @@ def _encode_with_tokenizer(
 
 
 def _find_unknown_token(tokenizer: Any, indices: Mapping[str, int]) -> int | None:
-    """Return the index of the token for unknown text; a Unigram model does not expose its own."""
+    """Return the id of the unknown token, or None.
+
+    Common names are tried too, since a Unigram model does not expose its unknown token.
+    """
     stated = getattr(getattr(tokenizer, "model", None), "unk_token", None) or "<unk>"
     return next((indices[name] for name in (stated, "<unk>", "[UNK]") if name in indices), None)
 
 
 def _load_tokenizer(name: str) -> Any:
+    """Load a `tokenizers.Tokenizer` from a tokenizer.json, its folder, or the Hub."""
     try:
         from tokenizers import Tokenizer  # pyright: ignore[reportMissingImports]
     except ImportError as error:

@@ -37,7 +37,13 @@ class SplitFiles(NamedTuple):
 
 
 class _Name(NamedTuple):
-    """The last word of a file's name that marks a split ("" for none), and the words around it."""
+    """A file name, divided at the word that marks its split, such as "valid" in ptb.valid.txt.
+
+    Attributes:
+        word: The last word that marks a split; "" for none.
+        before: The words and numbers before that word.
+        after: The words and numbers after that word, without the extension.
+    """
 
     word: str
     before: tuple[str, ...]
@@ -52,16 +58,17 @@ class _Name(NamedTuple):
 
     @property
     def split(self) -> str:
+        """The file's split: "validation", "test" or, by default, "train"."""
         return _SPLITS.get(self.word, "train")
 
     @property
     def source(self) -> tuple[str, ...]:
-        """Common part of the file names of one client or corpus."""
+        """The words except the split word, which the files of one client or corpus share."""
         return (*self.before, *self.after)
 
     @property
     def corpus(self) -> tuple[str, ...]:
-        """The source without the number of a shard."""
+        """The words except the split word and any shard number after it."""
         return (*self.before, *(word for word in self.after if not word.isdecimal()))
 
 
@@ -72,11 +79,10 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
         FileNotFoundError: No file to train on, or none at `test`.
         ValueError: `test` is the only file to train on.
     """
-    found = (
-        _find_folder_splits(path, reading)
-        if path.is_dir()
-        else _find_file_splits(path, reading, test is None)
-    )
+    if path.is_dir():
+        found = _find_folder_splits(path, reading)
+    else:
+        found = _find_file_splits(path, reading, test is None)
     train, validation, tests = ([*map(_require_token_file, files)] for files in found)
     if test is None:
         if reading > 1 and not (validation or tests):
@@ -94,7 +100,7 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
 
 
 def match_test_files(files: SplitFiles) -> list[int] | None:
-    """Return the index of each test file's training file, if they form pairs by their names."""
+    """Return the index of each test file's training file; None unless all names pair up."""
     train, test = ([_Name.of(file).source for file in each] for each in (files.train, files.test))
     index = {source: at for at, source in enumerate(train)}
     paired = len(index) == len(train) and index.keys() == {*test}
@@ -102,7 +108,7 @@ def match_test_files(files: SplitFiles) -> list[int] | None:
 
 
 def warn_of_unused_splits(path: Path, advice: str, used: Sequence[Path] = ()) -> None:
-    """Warn about the validation and test files of a training file, except the `used` ones."""
+    """Warn that validation and test files next to a training file are ignored, except `used`."""
     _, validation, test = _match_sibling_splits(path)
     _warn_of_unused_files(
         path.parent, [file for file in (*validation, *test) if file not in used], advice
@@ -126,15 +132,17 @@ def _require_token_file(path: str | Path) -> Path:
 
 
 def _get_extension(path: Path) -> str:
+    """Return a file's extension, with the inner one for a gzipped file, as in ".txt.gz"."""
     return "".join(path.suffixes[-2 if path.suffix == ".gz" else -1 :])
 
 
 def _get_file_type(path: Path) -> str:
-    """Return the ending of a file, unless that marks its split, as in news.train."""
+    """Return a file's extension; "" if the extension names a split, as in news.train."""
     return "" if path.suffix[1:] in _SPLITS else _get_extension(path)
 
 
 def _list_same_type_files(path: Path) -> list[Path]:
+    """List the files in the folder of `path` that have its extension, including `path`."""
     return [
         one
         for one in _list_files(path.parent, (_get_file_type(path),))
@@ -143,11 +151,13 @@ def _list_same_type_files(path: Path) -> list[Path]:
 
 
 def _list_files(folder: Path, endings: tuple[str, ...]) -> list[Path]:
+    """List the non-hidden files directly in a folder that have one of the suffixes, sorted."""
     named = (one for one in sorted(folder.glob("[!.]*")) if one.name.endswith(endings))
     return [one for one in named if not one.is_dir()]
 
 
 def _group_by_split(files: Sequence[Path]) -> SplitFiles:
+    """Assign files to splits by the words in their names; unmarked files are for training."""
     names = {file: _Name.of(file) for file in files}
     has_train = any(name.word and name.split == "train" for name in names.values())
     found = SplitFiles([], [], [])
@@ -179,6 +189,10 @@ def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
 
 
 def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
+    """Return a folder's files by split, preferring token files, then texts, then JSON Lines.
+
+    `reading` is the loader version. A folder without training files raises FileNotFoundError.
+    """
     for endings in (NUMBERS, _TEXTS, _JSON_LINES):
         if reading > 1 and (found := _collect_split_files(folder, endings)).train:
             _warn_of_other_files(folder, found)
@@ -200,7 +214,7 @@ def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
 
 
 def _list_unread_folders(folder: Path) -> list[Path]:
-    """Return the subfolders with tokens or texts that are no splits, or lie within one."""
+    """List the ignored subfolders with data: those not named as a split, or nested in a split."""
     splits = _list_split_folders(folder, *SplitFiles._fields)
     below = (one for parent in (folder, *splits) for one in _list_subfolders(parent))
     return [one for one in below if one not in splits and _list_files(one, _ENDINGS)]
@@ -253,6 +267,7 @@ def _find_file_splits(path: Path, reading: int, needs_test: bool) -> SplitFiles:
 
 
 def _find_val_file(path: Path) -> list[Path]:
+    """Return a list with the sibling file `val` of the same extension, as in nanoGPT; or []."""
     val = path.with_name(f"val{_get_extension(path)}")
     return [val] if val.exists() and val != path else []
 
@@ -263,10 +278,10 @@ def _match_sibling_splits(path: Path) -> SplitFiles:
     files = _list_same_type_files(path) if own.split == "train" else []
     names = {file: _Name.of(file) for file in files}
 
-    def of_split(split: str) -> list[Path]:
+    def find_siblings(split: str) -> list[Path]:
         shards = [
             f for f, name in names.items() if (name.split, name.corpus) == (split, own.corpus)
         ]
         return [file for file in shards if names[file].source == own.source] or shards
 
-    return SplitFiles([path], of_split("validation"), of_split("test"))
+    return SplitFiles([path], find_siblings("validation"), find_siblings("test"))

@@ -142,20 +142,26 @@ def tokens(
     several = len(files.train) > 1
     is_learnt = tokenizer in (None, "characters") or is_vocabulary_file(tokenizer)
     is_known = not is_learnt or (vocabulary and size is None)
+    x_train, y_train = lazy_examples(train)
+    x_test, y_test = _build_eval_set(tests, test_windows)
+    if several:
+        client_ids = np.repeat(owners, train.counts)
+        test_client_ids = _find_test_client_ids(files, owners, tests, test_windows)
+    else:
+        client_ids = _parts(len(train), num_clients, path)
+        test_client_ids = None
     return DatasetWithVocabulary(
         "tokens",
-        *lazy_examples(train),
-        *_build_eval_set(tests, test_windows),
+        x_train,
+        y_train,
+        x_test,
+        y_test,
         x_val=x_val,
         y_val=y_val,
         num_classes=count,
         num_tokens=count,
-        client_ids=np.repeat(owners, train.counts)
-        if several
-        else _parts(len(train), num_clients, path),
-        test_client_ids=_find_test_client_ids(files, owners, tests, test_windows)
-        if several
-        else None,
+        client_ids=client_ids,
+        test_client_ids=test_client_ids,
         client_names=names if several else None,
         learnt=() if is_known else ("the vocabulary of the texts",),
         set_aside=() if files.test else ("test",),
@@ -181,13 +187,17 @@ def _drop_unreadable_files(
 def _used(
     files: SplitFiles, spans: Mapping[Path, Span], context: int, is_test_given: bool
 ) -> SplitFiles:
-    """Return the files that serve as each set, and log those that were found by their names."""
+    """Drop auto-detected validation and test files that are too short, and log the rest.
+
+    If no test file remains, the validation files become the test set.
+    """
     found = [*files.validation, *([] if is_test_given else files.test)]
     if short := [file for file in found if len(spans[file].tokens) <= context]:
         log.warning("not used, as they are shorter than a window: %s", format_file_names(short))
     validation, test = ([file for file in split if file not in short] for split in files[1:])
     if not test:
-        validation, test = [], validation
+        test = validation
+        validation = []
     # nanoGPT's layout needs no explanation.
     if len(short) < len(found) and [file.stem for file in found] != ["val"]:
         also = f"; validation set: {format_file_names(validation)}" * bool(validation)
@@ -196,7 +206,7 @@ def _used(
 
 
 def _clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
-    """Return the names of the clients, and the client of each file."""
+    """Return the client names, which are the file names, and the client index of each file."""
     names = [file.name for file in files]
     if reading > 1:
         names = [*unify_names(names, str(files[0].parent)).values()]
@@ -215,7 +225,7 @@ def _find_test_client_ids(
 
 
 def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
-    """Refuse more windows than the free memory can keep track of."""
+    """Raise ValueError if the index arrays of the training windows exceed the free memory."""
     count = sum(len(span.tokens) // context for span in spans)
     if count * _WINDOW_BYTES > (free := free_memory()):
         fitting = free // 2 // _WINDOW_BYTES * context // len(spans)
@@ -239,18 +249,22 @@ def _split_off_test_spans(spans: Sequence[Span], fraction: float) -> tuple[list[
 
 
 def _windows(spans: Sequence[Span], context: int, size: int | None) -> WindowSource:
-    """Validate the spans, and return their windows."""
+    """Validate ranges of token streams, and return their windows of `context` tokens."""
     for span in spans:
         _check(span, context, size)
     return WindowSource(tuple(spans), context)
 
 
 def _select_eval_rows(source: WindowSource, most: int | None) -> IntArray:
+    """Return the indices of up to `most` evenly spaced windows; None selects all."""
     return np.arange(len(source))[select_evenly_spaced(len(source), most)]
 
 
 def _build_eval_set(source: WindowSource, most: int | None) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of all windows, lazily, or of `most` as ordinary tensors."""
+    """Return the inputs and targets of up to `most` evenly spaced windows.
+
+    None returns all windows, as lazy tensors.
+    """
     if source and most is None:
         return lazy_examples(source)
     rows = _select_eval_rows(source, most)
@@ -260,9 +274,9 @@ def _build_eval_set(source: WindowSource, most: int | None) -> tuple[Tensor, Ten
 
 def select_evenly_spaced(count: int, most: int | None) -> slice | list[int]:
     """Return the indices of a limited number of evenly spaced windows, the same in every run."""
-    return (
-        slice(None) if most is None or count <= most else [i * count // most for i in range(most)]
-    )
+    if most is None or count <= most:
+        return slice(None)
+    return [i * count // most for i in range(most)]
 
 
 def _check(span: Span, context: int, size: int | None) -> None:

@@ -40,7 +40,7 @@ _ENDING = re.compile(r"(?:n't|'(?:s|re|ve|ll|d|m)|(?<=^can)not)$")
 
 
 class Texts:
-    """Texts as indices of their words, which take four bytes each."""
+    """A corpus that is split into words, each stored compactly as a four-byte index."""
 
     def __init__(
         self, texts: Collection[str], reading: int, known: Collection[str] = (), split: bool = False
@@ -49,7 +49,7 @@ class Texts:
 
         Args:
             texts: The texts.
-            reading: See `split_words`.
+            reading: Loader version; see `split_words`.
             known: Words that have vectors, and stay whole; see `parts_of`.
             split: Whether scripts without spaces are split into characters.
         """
@@ -61,20 +61,20 @@ class Texts:
         whole = {word.lower() for word in known}
 
         @cache
-        def parts(word: str) -> list[str]:
+        def split_word(word: str) -> list[str]:
             pieces = split_characters(word) if split and word not in whole else [word]
             return [part for piece in pieces for part in parts_of(piece, whole)]
 
         for text in texts:
             words = split_words(text, self._reading)
-            parted = chain.from_iterable(map(parts, words)) if known or split else words
+            parted = chain.from_iterable(map(split_word, words)) if known or split else words
             self._words.extend(map(self._index.__getitem__, parted))
             self._ends.append(len(self._words))
 
     def most_frequent(
         self, rows: IntArray, min_count: int, max_words: int, path: Path
     ) -> list[str]:
-        """Return the vocabulary of some texts by falling frequency; see `text_csv`.
+        """Return the most frequent words of the texts at `rows`, by descending frequency.
 
         Raises:
             ValueError: No word occurs often enough.
@@ -96,7 +96,7 @@ class Texts:
         return [word for _, word in sorted(often)[:max_words]]
 
     def tokens(self, rows: IntArray, vocabulary: Sequence[str], length: int) -> Tensor:
-        """Return the tokens of some texts, int64 [n, length]; see `text_csv`."""
+        """Encode the texts at `rows` as token ids, truncated or left-padded: int64 [n, length]."""
         rank = {word: UNKNOWN + 1 + place for place, word in enumerate(vocabulary)}
         if self._reading > 1:
             # Given vectors may have Paris alone, or before paris: words are in lower case.
@@ -112,7 +112,8 @@ class Texts:
     def warn_of_cut_words(self, path: Path, length: int) -> None:
         """Warn if most words lie beyond the first `length` words of their texts."""
         lengths = np.diff(self._arrays()[1])
-        if 2 * (cut := np.maximum(lengths - length, 0).sum()) > lengths.sum():
+        cut = np.maximum(lengths - length, 0).sum()
+        if 2 * cut > lengths.sum():
             log.warning(
                 "%s: dataset.length=%d cuts off %.0f%% of the words; the median text has %d",
                 path,
@@ -137,8 +138,8 @@ def warn_of_unknown_words(path: Path, train: Tensor, test: Tensor | None, advice
 def _has_escapes(texts: Collection[str]) -> bool:
     r"""Return whether most backslashes before letters begin an escape, and log the decision.
 
-    Yelp's reviews have good\nfood for a break. AG News has a backslash alone, as in dwindling\band,
-    so that its a\new is a and new; so it is in paths and in LaTeX.
+    Yelp's reviews escape a line break, as in "good\nfood". AG News separates words with a lone
+    backslash, as in "dwindling\band", so its "a\new" means "a new". Paths and LaTeX do likewise.
     """
     escapes = lone = 0
     for text in texts:
@@ -163,11 +164,13 @@ def _has_escapes(texts: Collection[str]) -> bool:
 def _unescaped(found: re.Match[str]) -> str:
     """Decode a Unicode or apostrophe escape; any other escape becomes a space."""
     code = found[1]
-    return chr(int(code[1:], 16)) if len(code) > 1 else code if code == "'" else " "
+    if len(code) > 1:
+        return chr(int(code[1:], 16))
+    return code if code == "'" else " "
 
 
 def split_words(text: str, reading: int = 3) -> list[str]:
-    r"""Split a text of any script into words in lower case, equal however the text is encoded.
+    r"""Split a text of any script into lowercase words with normalized Unicode.
 
     With reading=2 a backslash begins no escape. With reading=1 accents in code points of their own
     and typographic apostrophes also end a word.
@@ -265,6 +268,7 @@ def _lines(path: Path, packed: bool) -> Iterator[Iterator[str]]:
 def _read_text_vectors(
     path: Path, limit: int, packed: bool
 ) -> tuple[list[str], NDArray[np.float32]]:
+    """Return the first `limit` words of a GloVe or word2vec text file, and their vectors [n, d]."""
     vectors: dict[str, NDArray[np.float64]] = {}
     with (
         explain_parse_errors(path, "word vectors", "each line must be a word and its numbers"),

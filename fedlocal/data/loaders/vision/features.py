@@ -15,7 +15,7 @@ from fedlocal.data.pixels import Pixels
 def extract_features(
     backbone: nn.Module, data: Dataset, path: str | Path, batch_size: int = 256
 ) -> Path:
-    """Run `backbone` once over `data` and write what `dataset=npz` reads.
+    """Run `backbone` once over `data`, and save the features in a file for `dataset=npz`.
 
     Clients then train a small model (`model=linear`, `mlp` or `logistic`) on the features, which
     costs a fraction of the network's time and bytes. With torchvision:
@@ -62,6 +62,7 @@ def extract_features(
 def _compute_features(
     backbone: nn.Module, x: Tensor, batch_size: int, pixels: Pixels | None
 ) -> NDArray[np.floating]:
+    """Return the backbone's flattened outputs in eval mode; `pixels` normalizes uint8 images."""
     like = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
     scale = None if pixels is None else pixels.scale(like)
     training = backbone.training

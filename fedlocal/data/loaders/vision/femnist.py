@@ -102,6 +102,7 @@ def _decode_images(split: SingleSplit) -> NDArray[np.uint8]:
 
 
 def _decode_image(file: bytes) -> NDArray[Any]:
+    """Decode a PNG or JPEG of 28 x 28 pixels to a grayscale array."""
     from PIL import Image
 
     with Image.open(BytesIO(file), formats=("PNG", "JPEG")) as image:

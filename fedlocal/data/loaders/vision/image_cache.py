@@ -20,6 +20,7 @@ from fedlocal.utils.run_warnings import get_logger
 if TYPE_CHECKING:
     from PIL.Image import Image
 
+    # Resizes an image to a square of the given size: `stretch` or `crop`.
     Fit = Callable[[Image, int], Image]
 
 
@@ -33,7 +34,7 @@ Colour = tuple[int, int, int] | tuple[()]
 
 
 class UnequalSizes(ValueError):
-    """Images that are not resized differ in size."""
+    """Raised when images differ in size, and no size to resize them to is given."""
 
 
 def read_rgb(file: Path, background: Colour | None = None) -> "tuple[Image, str]":
@@ -68,6 +69,7 @@ def has_high_bit_depth(image: "Image") -> bool:
 
 
 def _check_lossless(file: Path, image: "Image") -> None:
+    """Raise FileRefused if conversion to one 8-bit RGB image would lose bit depth or frames."""
     if has_high_bit_depth(image):
         raise FileRefused(
             f"{file} has more than 8 bits per channel (mode {image.mode}), which RGB cannot"
@@ -80,7 +82,7 @@ def _check_lossless(file: Path, image: "Image") -> None:
 
 
 def _remove_transparency(file: Path, image: "Image", background: Colour | None) -> "Image":
-    """Return the image without transparent pixels."""
+    """Composite transparent pixels over `background`; None rejects them, and () ignores them."""
     from PIL import Image
 
     if background == () or not image.has_transparency_data:
@@ -102,7 +104,7 @@ def stretch(image: "Image", size: int) -> "Image":
 
 
 def crop(image: "Image", size: int) -> "Image":
-    """Resize the shorter side to `size` and cut the middle of the image as a square."""
+    """Resize the shorter side to `size`, and center-crop the image to a square."""
     from PIL import Image, ImageOps
 
     return ImageOps.fit(image, (size, size), Image.Resampling.BILINEAR)
@@ -163,7 +165,9 @@ def _decode(
     images: NDArray[np.uint8],
     background: Colour | None = None,
 ) -> None:
-    def one(row: int) -> str:
+    """Decode and resize files in parallel into the preallocated `images`; see `read_images`."""
+
+    def decode_file(row: int) -> str:
         """Decode one file into `images`, and return its Pillow mode."""
         try:
             image, mode = read_rgb(files[row], background)
@@ -183,7 +187,7 @@ def _decode(
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         # A block at a time: a bad image ends the work soon, and a million tasks take memory.
         for first in range(0, len(files), 4096):
-            modes += pool.map(one, range(first, min(first + 4096, len(files))))
+            modes += pool.map(decode_file, range(first, min(first + 4096, len(files))))
     if "CMYK" in modes:
         log.warning(
             "dataset %s: %d images are CMYK, the first is %s; they became RGB without a color"
@@ -195,6 +199,7 @@ def _decode(
 
 
 def _digest(files: Sequence[Path], fit: "Fit") -> str:
+    """Hash the files' paths, sizes and modification times, and the resize function's name."""
     stats = ((file.absolute(), file.stat()) for file in files)
     seen = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)
     return sha256(f"{fit.__name__}\n{seen}".encode()).hexdigest()[:16]

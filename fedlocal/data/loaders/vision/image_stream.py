@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, eq=False)
 class ImageFiles:
-    """Images with their classes, which give the same numbers as `read_images`.
+    """A map-style dataset of labeled image files, decoded on access exactly as by `read_images`.
 
     Attributes:
         files: Paths of the images, as strings, which take a quarter of the memory of `Path`s.
         labels: Their classes, [n].
         size: Height and width in pixels; None keeps the size of the files.
-        fit: `stretch` or `crop`.
+        fit: The resize function, `stretch` or `crop`.
         background: See `read_rgb`.
         scaling: Converts the images to floats; None keeps their bytes.
     """
@@ -63,6 +63,7 @@ class ImageFiles:
         return StreamedInputs.of(ExampleStream(source, workers, labels, digest_files(self.files)))
 
     def _collate(self, examples: list[Pairs]) -> Pairs:
+        """Stack examples into a batch, and standardize the images if `scaling` is set."""
         batch = stack_pairs(examples)
         scaling = self.scaling
         if scaling is None:

@@ -98,7 +98,7 @@ def imagefolder(
         whole = _list_images(path, clients, reading)
         train, test = map(whole.rows, stratified_split(whole.y, test_fraction, seed))
 
-    def assemble(x_train: Tensor, x_test: Tensor) -> Dataset:
+    def build_dataset(x_train: Tensor, x_test: Tensor) -> Dataset:
         return DatasetWithVocabulary(
             "imagefolder",
             x_train,
@@ -118,7 +118,7 @@ def imagefolder(
         each = (
             ImageFiles(one.files, one.y, size, stretch, colour, scaling) for one in (train, test)
         )
-        return assemble(*(files.stream("imagefolder", workers) for files in each))
+        return build_dataset(*(files.stream("imagefolder", workers) for files in each))
 
     normalize = "imagenet" if normalize is None else normalize
     if stream:
@@ -130,11 +130,19 @@ def imagefolder(
     scaled = (
         standardize_bytes(part, UNIT.mean, UNIT.std) for part in np.split(images, [len(train.y)])
     )
-    return normalize_images(assemble(*scaled), normalize)
+    return normalize_images(build_dataset(*scaled), normalize)
 
 
 class _Listing(NamedTuple):
-    """Path, class and client of each image, and the names of all classes and clients."""
+    """The image files of a folder, with their classes and clients.
+
+    Attributes:
+        files: The path of each image.
+        y: The class index of each image, [n].
+        client_ids: The client index of each image, [n].
+        classes: The sorted class names.
+        clients: The sorted client names.
+    """
 
     files: list[str]
     y: NDArray[np.int64]
@@ -149,7 +157,7 @@ class _Listing(NamedTuple):
 
 
 def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
-    """Return the training and test folders, if they exist."""
+    """Return the training and test folders; None if neither exists, ValueError if only one does."""
     train, test = find_train_test_folders(path, reading)
     if train and test:
         others = [name for name, part in list_subfolders(path) if part not in (train, test)]
@@ -164,6 +172,7 @@ def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
 
 
 def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
+    """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `clients` is set."""
     places = list_subfolders(folder) if clients else [("", folder)]
     found = {name for _, place in places for name in class_names(place, reading)}
     check_case_collisions(sorted(found), str(folder))
@@ -215,6 +224,7 @@ def _places(names: list[str], among: list[str]) -> NDArray[np.int64]:
 
 
 def _parse_background(background: Sequence[int] | None) -> Colour | None:
+    """Validate the setting `dataset.background`, and return it as an RGB tuple."""
     if background is None:
         return None
     levels = tuple(background)
@@ -227,7 +237,7 @@ def _parse_background(background: Sequence[int] | None) -> Colour | None:
 
 
 def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
-    """List the subfolders that are not hidden, with their names in one Unicode form.
+    """Return (NFC-normalized name, path) for each subfolder that is not hidden, sorted.
 
     With reading=1 names stay as they are, see `fedlocal.data.imagefolder`.
     """
@@ -248,7 +258,7 @@ def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None
 
 
 def class_names(folder: Path, reading: int = 2) -> list[str]:
-    """List the names of the subfolders, which are the classes, in their order.
+    """Return the sorted names of a folder's class subfolders.
 
     Hidden folders (`.ipynb_checkpoints`, `__MACOSX`) are not classes. Macs and other systems write
     accents in different code points, which do not distinguish classes.
@@ -298,9 +308,10 @@ def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
 
 
 def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> list[str]:
-    """Return the subfolders that class folders share, as CLIENT/CLASS/image does.
+    """Return the subfolder names of class folders if they repeat, which suggests CLIENT/CLASS.
 
-    There are none where class folders hold images themselves, or each a single folder `images`.
+    `images` holds (file, class name) pairs. The result is empty if a class folder holds images
+    directly, or if all have the same single subfolder, such as `images`.
     """
     depth = len(folder.parts) + 1
     inside = {(name, file.parts[depth:-1][:1]) for file, name in images}
@@ -333,7 +344,7 @@ def _walk_visible_files(folder: Path) -> Iterator[Path]:
 
 
 def _walk_folders(folder: Path) -> Iterator[tuple[str, list[str]]]:
-    """Yield each folder with its files; links are followed, but not to a folder already seen."""
+    """Yield (folder, file names) recursively, following links; a revisit raises ValueError."""
     seen = set[str]()
     for root, _, names in os.walk(folder, followlinks=True):
         real = os.path.realpath(root)

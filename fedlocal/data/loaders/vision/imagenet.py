@@ -99,18 +99,17 @@ def _load(
     stream: bool,
     workers: int,
 ) -> Dataset:
+    """Load `root/train` and `root/val` as the dataset `name`; see `imagenet` for the arguments."""
     root = Path(root).expanduser()
     if size < 1:
         raise ValueError(f"dataset {name}: size must be >= 1, got {size}")
     pixels = resolve_mean_std(normalize, channels=3) or IMAGENET
     train = _list_class_images(name, root / "train")
     classes = sorted({label for _, label in train})
-    annotated = (root / "val" / _ANNOTATIONS).is_file()
-    val = (
-        _list_annotated_images(name, root / "val")
-        if annotated
-        else _list_class_images(name, root / "val")
-    )
+    if (root / "val" / _ANNOTATIONS).is_file():
+        val = _list_annotated_images(name, root / "val")
+    else:
+        val = _list_class_images(name, root / "val")
     parts: list[Tensor] = []
     for listed in (train, val):
         files = [file for file, _ in listed]
@@ -132,7 +131,7 @@ def _load(
 
 
 def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
-    """List every image below folder/WNID, however deep, with its WNID."""
+    """Return (file, WordNet id) for every image at any depth in a folder's class subfolders."""
     if not folder.is_dir():
         raise FileNotFoundError(
             f"dataset {name}: no folder {folder}; it should hold one subfolder of images per"
@@ -154,11 +153,15 @@ def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
 
 
 def _has_hidden_part(file: Path, folder: Path) -> bool:
+    """Return whether any component of a file's path below `folder` is hidden."""
     return any(hidden(Path(part)) for part in file.relative_to(folder).parts)
 
 
 def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
-    """List the images of val/images with their WNIDs: a line has the file, WNID and a box."""
+    """Return (file, WordNet id) for each line of Tiny ImageNet's val_annotations.txt.
+
+    A line has the name of a file in val/images, its WordNet id and a bounding box.
+    """
     lines = read_text(folder / _ANNOTATIONS).splitlines()
     fields = [line.split("\t") for line in lines if line.strip()]
     short = next((line for line in fields if len(line) < 2), None)

@@ -1,4 +1,4 @@
-"""Scale the images of a dataset as `dataset.normalize` asks, and remember how."""
+"""Normalize a dataset's images according to `dataset.normalize`, and record the mean and std."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -34,7 +34,11 @@ LEARNT = "means and deviations of the images' channels"
 
 @dataclass(frozen=True, eq=False, repr=False)
 class ScaledImages(DatasetWithVocabulary):
-    """A dataset of floating-point images, (value on the 0..1 scale - mean) / std."""
+    """A dataset of normalized floating-point images: (value on the 0..1 scale - mean) / std.
+
+    Attributes:
+        scaling: The mean and std that were applied; None if they are unknown.
+    """
 
     scaling: Pixels | None = None
 
@@ -90,6 +94,7 @@ def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Norm
 
 
 def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
+    """Return the dataset as `ScaledImages`, with the mean and std that were applied to it."""
     return ScaledImages(**vars(data), scaling=pixels)
 
 
@@ -109,7 +114,7 @@ def _standardize_images(data: Dataset, parts: Sequence[Tensor]) -> Dataset:
 
 
 def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
-    """Return a mean and a std for each channel; None where the dataset decides.
+    """Return the per-channel mean and std of a `normalize` setting; None for None or "standard".
 
     Args:
         normalize: None, a name, or `{"mean": ..., "std": ...}` on the 0..1 scale, each with one
@@ -135,6 +140,7 @@ def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
 
 
 def _parse_normalize(normalize: object) -> Pixels | None:
+    """Parse `dataset.normalize`, a preset name or a mean and std; None for "standard"."""
     if isinstance(normalize, str) and normalize in _NAMED:
         return _NAMED[normalize]
     if not isinstance(normalize, Mapping) or {*normalize} != {"mean", "std"}:
@@ -167,7 +173,7 @@ def _numbers(key: str, given: object) -> tuple[float, ...]:
 
 
 def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
-    """Return what keeps the inputs from being images on a known scale; "" if they are."""
+    """Return the reason why the inputs are not images on a known scale; "" if they are."""
     if data.x_train.dim() not in (3, 4) or not data.x_train.numel():
         return (
             f"{data.name} are {list(data.x_train.shape)}; images are [n, C, H, W] or [n, H, W]."

@@ -170,6 +170,7 @@ def emnist(
 def _build_dataset(
     name: str, parts: _Parts, num_classes: int, normalize: Normalize, merge_test: bool
 ) -> Dataset:
+    """Build a normalized dataset from the (uint8 images, labels) of the training and test sets."""
     standard = _STANDARD[name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
     train, test = (
@@ -189,6 +190,18 @@ def _load(
     transposed: bool = False,
     options: dict[str, str] | None = None,
 ) -> _Parts:
+    """Return (images, labels) of the training set and the test set from MNIST-style IDX files.
+
+    Args:
+        name: The dataset's name, for messages.
+        class_name: Name of torchvision's class, and of its folder in `root`.
+        root: torchvision's data folder.
+        download: Whether to download missing files.
+        prefixes: File name prefixes of the training set and the test set.
+        first_label: The stored label that becomes class 0.
+        transposed: Whether the files hold the images transposed.
+        options: Further arguments of torchvision's class.
+    """
     root = Path(root).expanduser()
     folder = root / class_name / "raw"
     names = [f"{p}-{kind}-ubyte" for p in prefixes for kind in ("images-idx3", "labels-idx1")]
@@ -208,6 +221,7 @@ def _load(
 
 
 def _find_idx_file(folder: Path, file: str) -> Path | None:
+    """Return the path of an IDX file, plain or gzipped; None if it is missing."""
     candidates = (folder / file, folder / f"{file}.gz")
     return next((path for path in candidates if path.is_file()), None)
 
@@ -291,6 +305,7 @@ def svhn(
 def _load_cifar(
     name: str, class_name: str, folder: str, root: str | Path, download: bool
 ) -> _Parts:
+    """Return (images [n, 3, 32, 32], labels) of CIFAR's training set and test set."""
     content = f"the folder {folder}"
     sets = (_open(name, class_name, root, content, download, train=t) for t in (True, False))
     return [(each.data.transpose(0, 3, 1, 2), np.asarray(each.targets, np.int64)) for each in sets]
@@ -299,6 +314,10 @@ def _load_cifar(
 def _open(
     name: str, class_name: str, root: str | Path, content: str, download: bool, **part: str | bool
 ) -> Any:
+    """Instantiate `torchvision.datasets.<class_name>` for the split that `part` selects.
+
+    `content` describes the files that `root` should hold, for the error message.
+    """
     from torchvision import datasets
 
     root = Path(root).expanduser()
