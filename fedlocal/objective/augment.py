@@ -273,9 +273,8 @@ class ResizedCrop(Augment, MovesTargets):
         fits = ((sides >= 1) & (sides <= size)).all(-1, keepdims=True)
         first = np.argmax(fits, axis=-2)[..., None]
         crop_size = np.take_along_axis(np.where(fits, sides, size), first, -2).squeeze(-2)
-        choices = np.concatenate(
-            [size - crop_size + 1, np.full((steps, batch, 1), 1 + self.flip)], -1
-        )
+        flips = np.full((steps, batch, 1), 1 + self.flip)
+        choices = np.concatenate([size - crop_size + 1, flips], -1)
         drawn = np.floor(uniforms[..., -3:] * choices)
         return np.concatenate([drawn[..., :2], crop_size, drawn[..., 2:]], -1).astype(np.int64)
 

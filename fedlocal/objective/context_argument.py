@@ -78,11 +78,9 @@ def _find_context_argument(loss: Callable[..., Tensor]) -> Parameter | None:
     required = [each.default is Parameter.empty for each in arguments if each.kind in BY_PLACE]
     if third.name == "context":
         is_context = required[2] or third.annotation in (Any, "Any")
-        return (
-            third
-            if is_context or getattr(loss, BY_NAME, False) or _inherits_context(loss)
-            else None
-        )
+        if is_context or getattr(loss, BY_NAME, False) or _inherits_context(loss):
+            return third
+        return None
     if sum(required) == 3 and not isinstance(loss, nn.Module):
         raise ValueError(
             f"the loss {name_of(loss)} needs a third argument {third.name}; name it context to"

@@ -91,13 +91,11 @@ def _parts_agree(objective: Objective, x: Tensor, local_parts: LocalParts, rows:
     """Return whether two micro-batches give the whole batch's gradient, up to rounding."""
     model = copy_modules(objective.evaluated) if objective.random.in_train else objective.model
     exact = replace(objective, model=model, precision="full", l2=0.0)
-    perturbed = x + PERTURBATION * torch.randn(
-        x.shape, generator=torch.Generator().manual_seed(KEY)
-    ).to(x)
+    generator = torch.Generator().manual_seed(KEY)
+    perturbed = x + PERTURBATION * torch.randn(x.shape, generator=generator).to(x)
+    batch = Batch(rows)
     whole, accumulated = (
-        leaves(
-            tuple(replace(exact, accumulate=parts).gradient(perturbed, local_parts, Batch(rows)))
-        )
+        leaves(tuple(replace(exact, accumulate=parts).gradient(perturbed, local_parts, batch)))
         for parts in (1, 2)
     )
     if all(map(are_close, accumulated, whole)):
@@ -110,7 +108,7 @@ def _parts_agree(objective: Objective, x: Tensor, local_parts: LocalParts, rows:
 
     recording = replace(exact, loss=record_call, accumulate=1)
     is_near = differ_by_rounding(
-        accumulated, whole, lambda: recording.gradient(perturbed, local_parts, Batch(rows))
+        accumulated, whole, lambda: recording.gradient(perturbed, local_parts, batch)
     )
     # The tolerance of a low-precision model may hide a loss term that is not a mean.
     return is_near and all(_is_mean(objective.loss, *call) for call in calls)

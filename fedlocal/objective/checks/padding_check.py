@@ -139,8 +139,7 @@ def _keeps_gradient(
     noise = PERTURBATION * torch.randn(x.shape, generator=torch.Generator().manual_seed(KEY)).to(x)
     full = replace(objective, precision="full")
     padded = full.gradient(x + noise, local_parts, batch)
-    plain = full.gradient(
-        x + noise, local_parts, batch._replace(indices=batch.indices[:num_real], mask=())
-    )
+    unpadded = batch._replace(indices=batch.indices[:num_real], mask=())
+    plain = full.gradient(x + noise, local_parts, unpadded)
     finite = all(bool(part.isfinite().all()) for part in leaves(tuple(plain)))
     return finite and all(map(are_close, leaves(tuple(padded)), leaves(tuple(plain))))

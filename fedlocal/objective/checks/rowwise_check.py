@@ -64,9 +64,9 @@ def is_rowwise(
     expected = [split_outputs[: len(outputs)] for outputs in batch_outputs]
     if all(map(are_close, expected, batch_outputs)):
         return True
-    if len(small_batch) < 2 or not differ_by_rounding(
-        expected, batch_outputs, lambda: call(small_batch.clone())
-    ):
+    if len(small_batch) < 2:
+        return False
+    if not differ_by_rounding(expected, batch_outputs, lambda: call(small_batch.clone())):
         return False
     # A coarse dtype's tolerance may hide a weak dependence, which batches of one size still show.
     with suppress_failure():

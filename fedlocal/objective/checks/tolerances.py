@@ -29,9 +29,9 @@ class PrecisionLog(OperationMode):
     """Dispatch mode that records the lowest numeric precision that torch operations use.
 
     Attributes:
-        epsilon: Machine epsilon of the coarsest dtype in which they compute.
-        is_quantized: Whether one of them belongs to a quantized layer.
-        shapes: The shapes of all their results.
+        epsilon: Machine epsilon of the coarsest dtype in which the operations compute.
+        is_quantized: Whether any operation belongs to a quantized layer.
+        shapes: The shapes of the results of all operations.
     """
 
     def __init__(self) -> None:

@@ -33,7 +33,7 @@ def varies_by_rounding(
         initial: The outcome of the first call.
         call: Computes tensors from a fixed batch.
         call_other: Makes the same call on another batch.
-        dtypes: Those of the model's parameters. The coarsest of these and of the dtypes in which
+        dtypes: Dtypes of the model's parameters. The coarsest of these and of the dtypes in which
             the call computes sets the tolerance.
     """
 

@@ -241,9 +241,9 @@ def split_parameters(model: nn.Module, personal: Sequence[str]) -> tuple[ParamSp
             f"personal={list(personal)} matches all trained parameters, and clients would have"
             " nothing to exchange; leave some of them out"
         )
-    return ParamSpec.of(model, lambda n: n not in personal_names), ParamSpec.of(
-        model, lambda n: n in personal_names
-    )
+    shared_spec = ParamSpec.of(model, lambda name: name not in personal_names)
+    personal_spec = ParamSpec.of(model, lambda name: name in personal_names)
+    return shared_spec, personal_spec
 
 
 def set_train_mode(model: nn.Module, eval_modules: Sequence[str]) -> nn.Module:

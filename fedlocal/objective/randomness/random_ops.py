@@ -163,9 +163,8 @@ def _randint(
     names = ("high", "size") if len(args) + len(kwargs.keys() & {"high", "size"}) < 3 else ()
     kwargs |= dict(zip(names or ("low", "high", "size"), args, strict=False))
     low = kwargs.get("low", low)
-    return (stream.bits(tuple(kwargs["size"])) % (kwargs["high"] - low) + low).to(
-        dtype or torch.int64
-    )
+    shape = tuple(kwargs["size"])
+    return (stream.bits(shape) % (kwargs["high"] - low) + low).to(dtype or torch.int64)
 
 
 def _bernoulli(stream: Stream, input: Tensor, p: float | None = None) -> Tensor:

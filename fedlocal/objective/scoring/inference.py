@@ -56,9 +56,8 @@ def infer_scoring(settings: Scoring, evidence: Evidence) -> Decision:
     axes = find_class_axes(output, targets)
     if is_elementwise(output, targets):
         if settings.task != "multiclass" or axes:
-            return _add_range_conflict(
-                _infer_elementwise(settings, evidence, axes), settings, evidence
-            )
+            decision = _infer_elementwise(settings, evidence, axes)
+            return _add_range_conflict(decision, settings, evidence)
     elif axes := [axis for axis in axes if _admits_classes(settings, output[axis])]:
         return _add_range_conflict(infer_from_labels(settings, evidence, axes), settings, evidence)
     if settings.task == "regression" and evidence.targets.is_floating_point():
@@ -68,8 +67,8 @@ def infer_scoring(settings: Scoring, evidence: Evidence) -> Decision:
         return _decline_shapes(settings, evidence)
     needed = "for each class" if settings.task == "multiclass" else "for each target"
     raise ValueError(
-        f"scoring.task={settings.task} needs one output {needed}, but a batch has outputs {[*output]}"
-        f" and targets {[*targets]}; give another task, or leave it out"
+        f"scoring.task={settings.task} needs one output {needed}, but a batch has outputs"
+        f" {[*output]} and targets {[*targets]}; give another task, or leave it out"
     )
 
 

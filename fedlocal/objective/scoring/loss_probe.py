@@ -111,7 +111,7 @@ class LossProbe:
             value: The target value.
             other: The value of all other targets.
             output: The outputs at those other targets.
-            tried: Several outputs at the value.
+            tried: Alternative outputs for the positions whose target is `value`.
             axis: The class axis; None for one output per target.
         """
         targets = torch.full(self.target_shape, other, dtype=torch.float64, device="cpu")
