@@ -55,7 +55,7 @@ _HERE = {"device": "cpu", **UNRECORDED}
 @keep_modules()
 @seed_globals(0)
 def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str, Any]:
-    """Write the models and the preprocessing of an unfinished run, as a finished one has them.
+    """Write an unfinished run's models and preprocessing in the file layout of a finished run.
 
     Args:
         folder: The run folder.
@@ -116,7 +116,7 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
 
 
 def _read_run_config(folder: Path) -> DictConfig:
-    """Return the configuration of a run, with the defaults of keys that later versions brought."""
+    """Return the configuration of a run, with defaults for the keys added in later versions."""
     with explain_parse_errors(folder / ORIGIN, "the origin of a run"):
         origin = read_json(folder / ORIGIN)
         check_format(folder / ORIGIN, number := origin.get("format", 1))
@@ -132,7 +132,7 @@ def _read_defaults() -> dict[str, Any]:
 
 
 def _checkpoint(folder: Path) -> Checkpoint:
-    """Load the checkpoint; the run is built before, which imports the classes of its states."""
+    """Load the last checkpoint. Build the run first, which imports the classes of its states."""
     saved = load_checkpoint(folder / CHECKPOINT, torch.device("cpu"))
     assert saved is not None
     return saved
@@ -147,7 +147,9 @@ def _is_missing_site_models(sim: AnySimulation, clients: Any) -> bool:
 
 
 def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpoint]:
-    """Build the run; a relative path that is not found here is taken from where the run began.
+    """Rebuild a run on its training data, and return (job, last checkpoint).
+
+    A relative data path that does not exist is resolved from the run's original working directory.
 
     Raises:
         ConfigError: The data are missing, or are not those of the checkpoint.
@@ -156,12 +158,8 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
     is_table = cfg.dataset.get("_target_") == TABLE and stored.exists()
     # A run of format 3 reads its table anew.
     reading = stored if is_table and read_preparation(stored).layouts else None
-    began = (
-        (read_hydra_record(folder, "hydra") or {})
-        .get("hydra", {})
-        .get("runtime", {})
-        .get("cwd", ".")
-    )
+    hydra_record = read_hydra_record(folder, "hydra") or {}
+    began = hydra_record.get("hydra", {}).get("runtime", {}).get("cwd", ".")
     path = str(cfg.dataset.get("path"))
     is_there = not Path(path).expanduser().exists() and Path(began, path).exists()
     kept = deepcopy(cfg)
@@ -177,7 +175,7 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
 
 
 def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
-    """Build the run without its examples; None if its models may depend on them."""
+    """Rebuild a run on dummy data; None if its models may depend on the real examples."""
     if not (folder / PREPARATION).exists() or cfg.get("attack"):
         return None
     preparation = read_preparation(folder / PREPARATION)
@@ -212,7 +210,13 @@ def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
 
 
 def placeholder_rows(count: int, inputs: int, classes: int | None) -> Dataset:
-    """Return arbitrary examples in the shape of a table's; `classes` is None for numbers."""
+    """Return a dummy tabular dataset, on which a run can be rebuilt without its training data.
+
+    Args:
+        count: Number of rows.
+        inputs: Number of features.
+        classes: Number of classes; None for regression.
+    """
     x = torch.arange(count * inputs).sin().reshape(count, inputs)
     y = x[:, :1] if classes is None else torch.arange(count) % classes
     return Dataset("placeholders", x, y, None, None, classes)

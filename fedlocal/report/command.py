@@ -68,7 +68,7 @@ _NAME = re.compile(r"[\w.]+")
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Write the report; exits with 2 if there is no run or an option does not fit."""
+    """Write the report; exit with status 2 if there is no run or an option is invalid."""
     options = _build_parser().parse_args(arguments)
     # These take a second to import, which --help need not wait for.
     from fedlocal.report.analysis.final_metrics import (
@@ -151,7 +151,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
-    """Give the settings in the options the spelling that the runs have stored."""
+    """Respell the config keys in `options` (American or British) as the runs stored them."""
     if not ALIAS.search(str(options)):
         return
     configs = (flatten(run.summary.get("config", {})) for run in runs)
@@ -160,9 +160,8 @@ def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> No
     resolve = partial(_NAME.sub, lambda found: match_spelling(found[0], names))
     for flag in ("only", "compare", "best", "panel", "across", "heat", "against"):
         if given := getattr(options, flag):
-            setattr(
-                options, flag, resolve(given) if isinstance(given, str) else [*map(resolve, given)]
-            )
+            resolved = resolve(given) if isinstance(given, str) else [*map(resolve, given)]
+            setattr(options, flag, resolved)
     labels = (label.partition("=") for label in options.label)
     options.label = [resolve(name) + equals + text for name, equals, text in labels]
 
@@ -331,7 +330,7 @@ def _build_parser() -> argparse.ArgumentParser:
 def _choose_output_folder(
     out: Path | None, folders: list[Path], runs: list[FinishedRun], clock: bool
 ) -> Path:
-    """Return the output folder; with a different clock this is never a run's folder."""
+    """Return the output folder, which is never a run's folder if the runs are retimed."""
     here = folders[0].resolve()
     if out is None and len(folders) > 1:
         # A comparison of several folders belongs in none of them.
@@ -348,7 +347,7 @@ def _choose_output_folder(
 
 
 def _inside(out: Path | None, file: Path) -> Path:
-    """Return the place of a file: in --out if it is given and the file names no folder."""
+    """Return the path for an output file: a bare file name goes into `out`, if that is given."""
     return out / file if out is not None and file.name == str(file) else file
 
 

@@ -36,7 +36,17 @@ LEAST = 20
 
 
 class Listed(NamedTuple):
-    """One run's entry in the list."""
+    """One run's row in the output of `fedlocal-runs`.
+
+    Attributes:
+        began: Start time, in seconds since the epoch.
+        name: The run's `name` setting, or "".
+        result: Last value of the run's main metric, formatted.
+        state: "finished", "diverged", "running", "failed", "interrupted" or "damaged".
+        rounds: Number of completed rounds, formatted.
+        folder: Path of the run's folder.
+        settings: Command-line overrides.
+    """
 
     began: float
     name: str
@@ -89,21 +99,24 @@ def listed(folder: Path) -> Listed:
             row = about = json.loads(file.read_bytes())
             state = "diverged" if about.get("diverged") else "finished"
         else:
-            row, state = _read_last_row(folder), _read_unfinished_status(folder)
+            row = _read_last_row(folder)
+            state = _read_unfinished_status(folder)
             about = _begun(folder)
         given = apply_used_settings(about.get("overrides") or [], read_used_settings(about))
         plain = [one.lstrip("+") for one in given]
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
         name = str((about.get("config") or {}).get("name") or name)
         settings = " ".join(one for one in plain if not one.startswith(("name=", "tracking")))
-        result, rounds = _format_result(row), format_count(row.get("round", 0), "round", ".0f")
+        result = _format_result(row)
+        rounds = format_count(row.get("round", 0), "round", ".0f")
     except (OSError, ValueError, KeyError, TypeError, AttributeError, yaml.YAMLError):
-        name, result, state, rounds, settings = "", "", "damaged", "", ""
+        name = result = rounds = settings = ""
+        state = "damaged"
     return Listed(_began(folder), name, result, state, rounds, str(folder), settings)
 
 
 def lines(runs: list[Listed]) -> list[str]:
-    """Return the table; on a terminal, long settings are cut at the end of the line."""
+    """Return the lines of the table of runs; long settings are cut at the end of the line."""
     room = get_terminal_size().columns if sys.stdout.isatty() else WIDE
     dates = [f"{datetime.fromtimestamp(run.began):%Y-%m-%d %H:%M}" for run in runs]
     cells = [[date, *map(visible, run[1:])] for date, run in zip(dates, runs, strict=True)]
@@ -117,7 +130,7 @@ def lines(runs: list[Listed]) -> list[str]:
 
 
 def _begun(folder: Path) -> dict[str, Any]:
-    """Read a run's origin, or only Hydra's overrides if the run has no origin yet."""
+    """Read the settings that a run recorded at its start, or else only Hydra's overrides."""
     origin = folder / ORIGIN
     if origin.exists():
         return json.loads(origin.read_bytes())
@@ -150,5 +163,6 @@ def _read_unfinished_status(folder: Path) -> str:
 
 
 def _format_result(row: dict[str, Any]) -> str:
+    """Format the first metric of `RESULTS` that the row has; "" if it has none."""
     known = (text.format(row[key]) for key, text in RESULTS.items() if row.get(key) is not None)
     return next(known, "")

@@ -1,4 +1,4 @@
-"""Name the user's own methods in a report after their classes and functions."""
+"""Derive display names for custom strategies from their classes and functions."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ OWN = "own"
 
 
 class OwnMethods(NamedTuple):
-    """The user's methods in a report; each has a dotted path such as `mine.Mine`.
+    """The custom strategies in a report; each has an import path such as `mine.Mine`.
 
     Attributes:
         names: The display name of each path.
@@ -24,12 +24,15 @@ class OwnMethods(NamedTuple):
     targets: Mapping[str, set[str]]
 
     def find_path(self, choice: str) -> str:
-        """Return the path of `own` if all its runs have the same one, or else the given choice."""
+        """Resolve `strategy=own` to its import path if that is unique; else return `choice`."""
         targets = self.targets.get(choice, set())
         return min(targets) if choice == OWN and len(targets) == 1 else choice
 
     def absorb_keys(self, row: Mapping[str, str]) -> dict[str, str]:
-        """Return settings whose `strategy` identifies the method, with the implied keys empty."""
+        """Return settings in which `strategy` alone identifies a custom strategy.
+
+        `strategy._target_` and `name` become "" where `strategy` implies them.
+        """
         if not self.names or STRATEGY not in row:
             return {**row}
         choice = row[STRATEGY]
@@ -41,7 +44,7 @@ class OwnMethods(NamedTuple):
 
 
 def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str]) -> OwnMethods:
-    """Return the user's methods, named by the last part of their paths.
+    """Return the runs' custom strategies, named by the last part of their import paths.
 
     A method keeps its whole path if another method of the report has the same name. If only some
     runs have a `name`, a name that all runs of a method and no other runs have takes precedence.
@@ -79,6 +82,11 @@ def _shorten_path(path: str) -> str:
 
 
 def _find_given_name(path: str, given: Mapping[str, set[str]]) -> str:
+    """Return the run name that identifies the strategy at `path`, or "".
+
+    All runs of the strategy and no other runs must have that name, and some other run must be
+    unnamed. `given` maps the path of each strategy to the names of its runs.
+    """
     others = {name for other, names in given.items() if other != path for name in names}
     is_unique = len(given[path]) == 1 and not given[path] & others
     return min(given[path]) if is_unique and "" in others else ""

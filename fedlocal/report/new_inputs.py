@@ -31,7 +31,15 @@ _IMAGES = 32
 
 
 class NewInputs(NamedTuple):
-    """Batches for a model, and what is needed to build it and to name its outputs."""
+    """Preprocessed inputs for `fedlocal.predict`.
+
+    Attributes:
+        batches: Input batches for the model.
+        shape: Shape of one example.
+        classes: Class names; None for regression.
+        tabulate: Function from the model's outputs to the DataFrame of predictions.
+        scaling: Pixel normalization of images; None for a table.
+    """
 
     batches: Iterable[Tensor]
     shape: tuple[int, ...]
@@ -41,7 +49,7 @@ class NewInputs(NamedTuple):
 
 
 def read_preprocessing(folder: Path) -> Preparation | ImageReading:
-    """Return how a run read its table or images; raise FileNotFoundError if it does not say."""
+    """Load a run's table or image preprocessing; raise FileNotFoundError if it stored none."""
     if (folder / IMAGE_FORMAT).exists():
         check_unchanged(folder / IMAGE_FORMAT)
         if reading := read_image_format(folder / IMAGE_FORMAT).reading:
@@ -62,7 +70,7 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
 
 
 def read_inputs(given: Any, how: Preparation | ImageReading, dataset: DictConfig) -> NewInputs:
-    """Return the inputs for the argument `rows` of `predict`."""
+    """Read the rows or images passed to `predict`, and preprocess them as in training."""
     if isinstance(how, Preparation):
         return _read_rows(given, how, dataset)
     files = _list_images(given)
@@ -75,6 +83,7 @@ def read_inputs(given: Any, how: Preparation | ImageReading, dataset: DictConfig
 
 
 def _list_images(given: Any) -> list[Path]:
+    """Expand a file, a folder or a list of them into image files, skipping hidden ones."""
     from torchvision.datasets.folder import IMG_EXTENSIONS
 
     is_listed = isinstance(given, Iterable) and not isinstance(given, str | Mapping)
@@ -96,6 +105,7 @@ def _list_images(given: Any) -> list[Path]:
 
 
 def _read_image(file: Path, how: ImageReading) -> Tensor:
+    """Load an image file, resized and normalized like the training images."""
     image, _ = read_rgb(file, how.background)  # type: ignore[arg-type]
     height, width = how.shape[-2:]
     if how.fit is not None:
@@ -114,13 +124,13 @@ def _read_image(file: Path, how: ImageReading) -> Tensor:
 
 
 def _read_rows(rows: Any, preparation: Preparation, dataset: DictConfig) -> NewInputs:
+    """Encode a table file, a DataFrame or dicts of rows like the training table."""
     if isinstance(rows, str | Path):
         reading = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
         sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
     else:
-        frame = _normalize_frame(
-            rows if hasattr(rows, "columns") else _build_frame(rows), preparation
-        )
+        frame = rows if hasattr(rows, "columns") else _build_frame(rows)
+        frame = _normalize_frame(frame, preparation)
         sheet = preparation.sheet_of(frame)
     sheet = preparation.adopted(sheet)
     with locate_cell_errors([sheet]) if isinstance(rows, str | Path) else nullcontext():

@@ -64,6 +64,7 @@ def compute_outputs(
 
 
 def _read_stored_scoring(folder: Path) -> Scoring:
+    """Return the task and output kind that a run recorded; an empty `Scoring` without a record."""
     if (record := read_scoring(folder)) is None:
         return Scoring()
     check_unchanged(folder / SCORING)
@@ -71,7 +72,7 @@ def _read_stored_scoring(folder: Path) -> Scoring:
 
 
 def _infer_output_kind(folder: Path, model: nn.Module, batch: Tensor, outputs: Tensor) -> str:
-    """Return "logits" or "probabilities" for a folder that does not say."""
+    """Infer whether the model outputs "logits" or "probabilities", if the run did not record it."""
     is_normalized = outputs.shape[1] == 1 or sums_to_one(outputs, 1)
     if not (len(batch) and is_normalized and is_in_unit_range(outputs)):
         return "logits"

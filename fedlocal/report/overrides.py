@@ -38,7 +38,7 @@ def overrides(run: FinishedRun) -> dict[str, str]:
 
 
 def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Give all runs the setting `per_strategy`, which lists the keys that a method sets itself."""
+    """Add the setting `per_strategy` to all runs; it lists the keys overridden per strategy."""
     stored = (run.summary.get("overrides", []) for run in runs)
     found = (_parse_applied_setting(one, given) for given in stored for one in given)
     keys = ",".join(dict.fromkeys(setting.key for setting in found if setting))
@@ -72,7 +72,7 @@ def list_override_keys(runs: list[FinishedRun]) -> list[str]:
 
 
 def get_resolved_value(run: FinishedRun, key: str) -> str:
-    """Return a key's choice or value after all defaults, in one spelling."""
+    """Return a run's effective option or value for a config key as canonical text; "" if unset."""
     choice = run.summary.get("choices", {}).get(key)
     if choice is not None:
         return str(choice)
@@ -99,7 +99,7 @@ def flatten_to_text(config: dict[str, Any]) -> dict[str, str]:
 
 
 def format_setting_value(value: Any) -> str:
-    """Return a value as it would be given, in one spelling.
+    """Format a config value canonically, as it would be typed in an override.
 
     >>> format_setting_value(1.0)
     '1'
@@ -122,7 +122,7 @@ def format_setting_value(value: Any) -> str:
 
 
 def shorten_keys(keys: list[str]) -> dict[str, str]:
-    """Return the last part of each key if these are distinct, else the keys.
+    """Map each dotted key to its last part, or to itself if the last parts are not distinct.
 
     >>> shorten_keys(["partition.alpha", "K"])
     {'partition.alpha': 'alpha', 'K': 'K'}
@@ -155,7 +155,7 @@ def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
 
 
 def find_usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
-    """Return the varying values that nearly all of many rows share, and labels leave out."""
+    """Return {key: value} for varying settings that most rows share, which labels omit."""
     usual = dict[str, str]()
     for key in list_varied_keys(rows):
         (value, count), *others = Counter(row[key] for row in rows).most_common()
@@ -173,7 +173,7 @@ def find_usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
 
 
 def describe_usual_values(rows: list[dict[str, str]]) -> str:
-    """Return a line on the values that labels leave out; "" if there are none."""
+    """Return a legend line with the majority settings that labels omit; "" if there are none."""
     usual = {key: value for key, value in find_usual_values(rows).items() if value}
     short = shorten_keys([*usual])
     values = "  ".join(f"{short[key]}={value}" for key, value in usual.items())
@@ -183,8 +183,8 @@ def describe_usual_values(rows: list[dict[str, str]]) -> str:
 def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -> list[str]:
     """Return a label for each row: its name, and its nonempty values of the keys that differ.
 
-    Left out are the values of `find_usual_values`, and an object's path where its group says as
-    much. `heads` has the prefix for the values of each key, in place of "key=".
+    Labels omit the values of `find_usual_values`, and a `_target_` that its group's option
+    implies. `heads` has the prefix for the values of each key, in place of "key=".
 
     >>> labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
@@ -227,11 +227,12 @@ def _values(rows: list[dict[str, str]], key: str) -> set[str]:
 
 
 def is_determined(rows: list[dict[str, str]], key: str, by: str) -> bool:
-    """Return whether rows that agree in one key agree in the other."""
+    """Return whether rows with the same value of `by` always have the same value of `key`."""
     return len({(row[by], row[key]) for row in rows}) == len(_values(rows, by))
 
 
 def _is_implied_by_option(rows: list[dict[str, str]], key: str) -> bool:
+    """Return whether `key` is a `GROUP._target_` that follows from the group's chosen option."""
     group, _, last = key.rpartition(".")
     return last == "_target_" and group in rows[0] and is_determined(rows, key, group)
 

@@ -54,13 +54,15 @@ NOISE = 1e-9
 
 @dataclass(frozen=True)
 class Names:
-    """Display names and units: those of `--label`, or else the methods' spelling in their papers.
+    """The display names and units of settings, strategies and metrics in tables and figures.
+
+    Texts from `--label` take precedence. Otherwise, strategies are spelled as in their papers.
 
     Attributes:
-        chosen: Text for a value of any setting, for a key, or for a metric.
-        own: The user's methods.
+        chosen: The `--label` text for a value of any setting, for a key, or for a metric.
+        own: The custom strategies and their names.
         percent: Whether accuracies and similar fractions are shown in percent.
-        time_kind: The adjective for `sim_seconds`, which a real order of arrivals measures.
+        time_kind: How `sim_seconds` is described: "simulated", or "measured" for real arrivals.
     """
 
     chosen: Mapping[str, str] = field(default_factory=dict)
@@ -106,16 +108,16 @@ class Names:
         }
 
     def metric(self, key: str) -> str:
-        """Return the name of a metric or a cost."""
+        """Return the display name of a metric or a cost."""
         name = self.label_time(WORDS[key]) if key in WORDS else name_of(key)
         return self.chosen.get(key) or name
 
     def label_time(self, label: str) -> str:
-        """Return a built-in label with the runs' kind of time in place of "simulated"."""
+        """Replace a leading "simulated" in a label with `time_kind`, such as "measured"."""
         return re.sub("^simulated", self.time_kind, label)
 
     def factor(self, metric: str) -> int:
-        """Return the factor from the stored values of a metric to the displayed ones."""
+        """Return 100 if a metric is displayed in percent, and 1 otherwise."""
         return 100 if self.percent and FRACTIONS.fullmatch(metric) else 1
 
     def add_unit(self, metric: str, label: str) -> str:
@@ -127,7 +129,7 @@ class Names:
         return f"{level:g}" if self.factor(metric) == 1 else f"{100 * level:g}%"
 
     def title(self, row: Mapping[str, str], keys: Sequence[str], empty: str = "none") -> str:
-        """Return some settings with their names; `empty` stands for no value, and "" skips it.
+        """Format `keys` as "name = value, ..."; `empty` replaces a missing value ("" omits it).
 
         >>> Names().title({"strategy": "vrl_sgd", "partition.alpha": "1"}, ["partition.alpha"])
         'alpha = 1'
@@ -140,7 +142,7 @@ class Names:
         )
 
     def labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
-        """Return a label for each row; see `fedlocal.report.overrides.labels`."""
+        """Return a display label for each row, made of the settings that distinguish the rows."""
         rows = self.merge_method_keys(rows)
         keys = sorted(rows[0], key=lambda key: key != "strategy")
         spelled = [{key: self.value(key, row[key]) for key in keys} for row in rows]
@@ -148,21 +150,24 @@ class Names:
         return [one.replace("  ", ", ") for one in labels(spelled, self._heads(varied))]
 
     def merge_method_keys(self, rows: Sequence[Mapping[str, str]]) -> list[dict[str, str]]:
-        """Return settings whose `strategy` names a variant or a user's method by itself.
+        """Merge the keys that identify a variant or a custom strategy into the key `strategy`.
 
-        The keys that it then implies are emptied, and dropped if that leaves them without a value.
+        For example, `fedopt` with the optimizer `adam` becomes `fedadam`. The merged keys are
+        emptied, and dropped if no row has a value left.
         """
         merged = [self.own.absorb_keys(self._name_variant(row)) for row in rows]
-        before, after = ({k for row in some for k in row if row[k]} for some in (rows, merged))
+        before = {key for row in rows for key in row if row[key]}
+        after = {key for row in merged for key in row if row[key]}
         return [{key: row[key] for key in row if key not in before - after} for row in merged]
 
     def merge_groups(self, groups: Sequence[Group]) -> list[Group]:
-        """Return groups with the settings of `merge_method_keys`; several get display labels."""
+        """Apply `merge_method_keys` to the groups, and relabel them if there are several."""
         rows = self.merge_method_keys([group.settings for group in groups])
         texts = self.labels(rows) if len(groups) > 1 else [group.label for group in groups]
         return [*map(Group, texts, rows, (group.runs for group in groups))]
 
     def _name_variant(self, row: Mapping[str, str]) -> Mapping[str, str]:
+        """Replace `fedopt` and its optimizer with the variant's name, unless either has a label."""
         given = row.get("strategy", ""), row.get(VARIANT, "")
         if given not in VARIANTS or self.chosen.keys() & {*given}:
             return row
@@ -184,12 +189,12 @@ def read_strategy_spellings() -> dict[str, str]:
 
 
 def name_of(metric: str) -> str:
-    """Return the name of a metric or cost for readers."""
+    """Return the default display name of a metric or cost."""
     return WORDS.get(metric, metric.replace("_", " "))
 
 
 def column(values: Sequence[tuple[float, float]]) -> list[str]:
-    """Return means with their deviations, all with one number of decimals; "-" for nan.
+    """Format (mean, deviation) pairs with a common number of decimals; "-" for a nan mean.
 
     A deviation of nan means a single run. The smallest deviation gets one significant digit, and
     the smallest mean at most four.
@@ -206,17 +211,25 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
     sizes = [abs(mean) for mean, _ in finite if mean] or [1.0]
     decimals = _choose_decimal_places(finite, min(sizes))
     plain = decimals <= LONGEST and (max(sizes) < WIDEST * min(sizes) or not decimals)
-    forms = (f".{decimals}f",) * 2 if plain and max(sizes) < 1e15 else (".2e", ".0e")
-    varies = any(one > 0 for _, one in finite)
-    return [
-        "-"
-        if isnan(mean)
-        else f"{mean:{forms[0]}}" + f" ± {one:{forms[1]}}" * bool(varies and one >= 0)
-        for mean, one in clean
-    ]
+    if plain and max(sizes) < 1e15:
+        mean_format = deviation_format = f".{decimals}f"
+    else:
+        mean_format = ".2e"
+        deviation_format = ".0e"
+    varies = any(deviation > 0 for _, deviation in finite)
+    texts = list[str]()
+    for mean, deviation in clean:
+        if isnan(mean):
+            texts.append("-")
+        elif varies and deviation >= 0:
+            texts.append(f"{mean:{mean_format}} ± {deviation:{deviation_format}}")
+        else:
+            texts.append(f"{mean:{mean_format}}")
+    return texts
 
 
 def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: float) -> int:
+    """Return the decimals for (mean, deviation) pairs, given the smallest nonzero |mean|."""
     most = max(0, DIGITS - 1 - floor(log10(smallest)))
     if deviations := [one for _, one in values if 0 < one < float("inf")]:
         return min(most, max(0, -floor(log10(min(deviations)))))
@@ -225,7 +238,9 @@ def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: floa
 
 
 def format_interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str], list[str]]:
-    """Format estimates and intervals, to two significant digits of a quarter of the least width.
+    """Format rows of (mean, low, high) as (texts of the means, texts of the intervals).
+
+    The precision is two significant digits of a quarter of the narrowest interval's width.
 
     >>> format_interval_columns([(0.0213, 0.0191, 0.0235), (-0.2, -0.5, 0.1)])
     (['0.0213', '-0.2000'], ['[0.0191, 0.0235]', '[-0.5000, 0.1000]'])

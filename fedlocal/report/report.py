@@ -72,9 +72,9 @@ class ReportOptions(NamedTuple):
         metric: Column of the summary that the heat map shows.
         target: Accuracy to which time is measured.
         clock: Settings of another clock to time the runs under.
-        best: Settings of which each method takes its best values.
-        by: Metric that chooses them; None for that of the validation set.
-        labels: Names for print, each "NAME=TEXT".
+        best: Hyperparameters whose best values are selected for each method.
+        by: Metric for that selection; None for a validation metric.
+        labels: Display names, each "NAME=TEXT".
         compared: Settings that identify the compared methods; see `split_comparison_keys`.
     """
 
@@ -103,8 +103,8 @@ class Report:
         heat: Keys of the heat map; None where fewer than two vary.
         metric: Metric of the heat map.
         notes: Caveats for comparing the runs.
-        design: Names for print, and the compared settings.
-        tuned: The choice of `ReportOptions.best`, whose groups are those of the report; or None.
+        design: Display names, and the compared settings.
+        tuned: The hyperparameter selection of `--best`, which determined `groups`; or None.
     """
 
     runs: list[FinishedRun]
@@ -122,22 +122,22 @@ class Report:
 
     @cached_property
     def shown(self) -> list[Group]:
-        """The groups of tables and figures for a paper; see `repeat_shared_groups`."""
+        """The groups to display, repeated for each value of a key that does not affect them."""
         return repeat_shared_groups(self.groups)
 
     @cached_property
     def heat_groups(self) -> list[Group]:
-        """The groups of the heat maps, in which `strategy` alone names a method if it can."""
+        """The groups for heat maps, with the keys that identify a method merged where possible."""
         return _select_heat_groups(self.groups, self.design.names, self.heat)
 
     @cached_property
     def published(self) -> list[Comparison]:
-        """The groups with the published results that their recipes state."""
+        """Comparisons of the groups with the published results that their recipes state."""
         return compare_with_published(self.groups)
 
     @cached_property
     def unequal(self) -> list[str]:
-        """Notes under every table, on idle keys, and unequal code, conditions and protocols."""
+        """Notes under every table, on ineffective keys and on unequal code, data or protocols."""
         rows = [group.settings for group in self.shown]
         names = self.design.names
         contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
@@ -193,9 +193,8 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         groups if options.heat else names.merge_groups(groups), options.heat
     )
     mapped = _select_heat_groups(groups, names, heat)
-    if heat is not None and (
-        reason := explain_skipped_heat_maps(mapped, heat, options.heat is None)
-    ):
+    is_automatic = options.heat is None
+    if heat is not None and (reason := explain_skipped_heat_maps(mapped, heat, is_automatic)):
         if options.heat is not None:
             raise ValueError(reason)
         heat = None
@@ -204,7 +203,9 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     priced = options.clock is not None and "seconds_per_example" in options.clock
     remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes
     remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
-    remarks += _note_untimed_copies(runs) + ([] if priced else _note_untimed_batch_sizes(runs))
+    remarks += _note_untimed_copies(runs)
+    if not priced:
+        remarks += _note_untimed_batch_sizes(runs)
     return Report(
         runs,
         groups,
@@ -224,7 +225,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
 def _select_heat_groups(
     groups: list[Group], names: Names, keys: tuple[str, str] | None
 ) -> list[Group]:
-    """Return the groups of `Names.merge_groups`, unless they lose a key of the heat maps."""
+    """Merge the keys that identify each group's method, unless that alters a heat map axis."""
     merged = names.merge_groups(groups)
     pairs = [*zip(merged, groups, strict=True)]
     changed = (key for key in keys or () if key != "strategy")
@@ -234,9 +235,9 @@ def _select_heat_groups(
 
 
 def _read_labels(arguments: Sequence[str], groups: list[Group]) -> Names:
-    own = find_user_methods(
-        [run for group in groups for run in group.runs], read_strategy_spellings()
-    )
+    """Build the display names from the `--label` arguments and the runs' custom strategies."""
+    runs = [run for group in groups for run in group.runs]
+    own = find_user_methods(runs, read_strategy_spellings())
     allowed = {*_list_labelable_names(groups), *own.names, *own.names.values()} if arguments else ()
     return replace(Names.of(arguments, allowed), own=own)
 
@@ -276,6 +277,7 @@ def _note_untimed_batch_sizes(runs: list[FinishedRun]) -> list[str]:
 
 
 def _has_copies(run: FinishedRun) -> bool:
+    """Return whether a run trained in mini-batches on duplicated examples, and has a ledger."""
     # A full batch is one step, whatever it holds.
     batches = run.summary.get("config", {}).get("batch_size") != 0
     copies = batches and run.summary.get("redundant_examples")
@@ -285,7 +287,7 @@ def _has_copies(run: FinishedRun) -> bool:
 def _timed(
     runs: list[FinishedRun], clock: dict[str, Any] | None
 ) -> tuple[list[FinishedRun], list[str]]:
-    """Recompute the runs' simulated time under another clock if requested; also return notes."""
+    """Return (runs, notes), with the simulated time recomputed if `clock` has any settings."""
     if not clock:
         return runs, []
     # A clock imports torch.
@@ -307,7 +309,11 @@ def _timed(
 
 
 def _target(groups: list[Group], given: float | None) -> tuple[float | None, str]:
-    """Return the target, and where it comes from."""
+    """Return (target for time to accuracy, description of how it was chosen).
+
+    The target is `given`, else the runs' `goal.target`, else an accuracy that half of the
+    groups reach.
+    """
     found = choose_target_accuracy(groups)
     if given is None:
         # A run that ended at its goal might have reached more.

@@ -36,7 +36,12 @@ NO_RESULT = (*PLACES, "period", "lr", "sim_seconds", "wall_seconds")
 
 
 class Repeat(NamedTuple):
-    """Seed and fold of a run within its group; the fold is -1 without cross-validation."""
+    """The seed and fold that identify one repetition of a configuration.
+
+    Attributes:
+        seed: Random seed of the run.
+        fold: Cross-validation fold; -1 without cross-validation.
+    """
 
     seed: int
     fold: int
@@ -75,7 +80,7 @@ class FinishedRun(NamedTuple):
 
 
 class Group(NamedTuple):
-    """Runs of one configuration.
+    """The runs of one configuration, which differ only in seed and fold.
 
     Attributes:
         label: Settings that differ from those of the other groups.
@@ -119,13 +124,13 @@ def find_folders(folders: list[Path], *names: str) -> list[Path]:
 
 
 def labels_of(folders: list[Path]) -> list[str]:
-    """Return the path of each run below the folder that all have in common."""
+    """Return a label for each run folder: its path relative to the common parent folder."""
     common = commonpath([folder.parent for folder in folders])
     return [escape_surrogates(str(folder.relative_to(common))) for folder in folders]
 
 
 def unfinished_notes(folders: list[Path]) -> list[str]:
-    """Name the runs in or below the folders that have begun, and have no result."""
+    """Return a note on the unfinished runs in or below the folders; [] if there are none."""
     begun = {path.parent for folder in folders for path in folder.rglob(ORIGIN)}
     left = sorted(
         (one for one in begun if not (one / SUMMARY).exists()), key=_build_natural_sort_key
@@ -204,15 +209,17 @@ def upgrade_summary_settings(summary: dict[str, Any]) -> dict[str, Any]:
 
 def _upgrade_target_paths(config: dict[str, Any]) -> dict[str, Any]:
     """Return a configuration with current `_target_` paths, so that moved ones compare equal."""
-    return {
-        key: _upgrade_target_paths(value)
-        if isinstance(value, dict)
-        else (key == "_target_" and present_name(str(value))) or value
-        for key, value in config.items()
-    }
+    upgraded = dict(config)
+    for key, value in config.items():
+        if isinstance(value, dict):
+            upgraded[key] = _upgrade_target_paths(value)
+        elif key == "_target_":
+            upgraded[key] = present_name(str(value)) or value
+    return upgraded
 
 
 def _check_summary(summary: Any, rows: list[dict[str, Any]]) -> None:
+    """Raise ValueError if the contents of a summary.json have the wrong types."""
     if not isinstance(summary, dict):
         raise ValueError(f"it is a {type(summary).__name__}, not an object")
     metrics = dict.fromkeys(rows[-1] if rows else (), int | float | None)

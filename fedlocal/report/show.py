@@ -54,14 +54,14 @@ IN_PLACE_OF = {
     # Runs of earlier versions have the percentile alone.
     "client_accuracy_p10": "client_accuracy_worst10",
 }
-# Columns of a run that are no settings.
+# Columns that give a run's folder and length, and are not settings.
 PLACE = ("run", "round", "local_steps")
 # Settings of up to this many characters are never wrapped.
 WHOLE = 20
 
 
 def show(report: "Report", folder: Path) -> None:
-    """Print what the runs share, then what differs with their results, and remarks.
+    """Print a report: the shared settings, a table of results, and notes.
 
     Runs that differ in seed and fold alone have one row.
     """
@@ -74,9 +74,8 @@ def show(report: "Report", folder: Path) -> None:
     same = [key for key in settings if len({row[key] for row in texts}) == 1 and texts[0][key]]
     shared = _describe_shared_settings({key: table[0][key] for key in same}, len(table))
     means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
-    if head := "; ".join(
-        filter(None, (shared, "" if means else describe_usual_values(_drop_run_columns(texts))))
-    ):
+    majority_note = "" if means else describe_usual_values(_drop_run_columns(texts))
+    if head := "; ".join(filter(None, (shared, majority_note))):
         print(visible(head))
     if means:
         from fedlocal.report.tabular.for_paper import build_paper_tables
@@ -86,8 +85,9 @@ def show(report: "Report", folder: Path) -> None:
         print_rows(table, list_varied_keys(texts), names)
     show_published(report.published, names)
     print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
-    for remark in () if means else report.below:
-        print(visible(remark))
+    if not means:
+        for remark in report.below:
+            print(visible(remark))
 
 
 def _describe_shared_settings(same: dict[str, Any], runs: int) -> str:
@@ -145,7 +145,7 @@ def show_rounds(history: list[dict[str, Any]], count: int = 10, names: Names = P
 
 
 def show_exchanged_bytes(summary: dict[str, Any]) -> None:
-    """Print the bytes that a run's processes exchanged beside the ledger's, if it counted them."""
+    """Print the measured network traffic next to the simulated byte counts, if it was measured."""
     if "exchanged_bytes" not in summary:
         return
     first_round = summary.get("exchanged_from_round")
@@ -167,7 +167,7 @@ def format_time_spent(summary: dict[str, Any]) -> str:
 
 
 def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = PLAIN) -> None:
-    """Print some settings of runs or rounds, and their metrics, in the units of `names`."""
+    """Print a table of runs or rounds: the columns in `settings`, then all defined metrics."""
     shown = [key for key in _list_metrics(rows) if any(row.get(key) is not None for row in rows)]
     shown = [key for key in shown if IN_PLACE_OF.get(key) not in shown]
     metrics = {
@@ -188,7 +188,7 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
 
 
 def _list_metrics(rows: list[dict[str, Any]]) -> list[str]:
-    """Return the usual columns, with the runs' further metrics after those of the test set."""
+    """Return the metric columns to print: those of `COLUMNS`, and any further test metrics."""
     usual = [*COLUMNS]
     further = dict.fromkeys(
         key
@@ -201,7 +201,7 @@ def _list_metrics(rows: list[dict[str, Any]]) -> list[str]:
 
 
 def _get_style(key: str) -> tuple[str, Callable[[Any], str]]:
-    """Return the heading and the format of a column."""
+    """Return (heading, function that formats a value) for a metric column."""
     return COLUMNS.get(key, (visible(key.replace("_", " ", 1)), "{:.4g}".format))
 
 
@@ -213,7 +213,11 @@ def _create_console() -> Console:
 def _print_columns(
     texts: dict[str, list[str]], metrics: dict[str, list[str]], repeated: int = 1
 ) -> None:
-    """Print settings and results; leading settings are repeated for columns that did not fit."""
+    """Print columns of settings and of metrics, each {heading: cells}, in tables that fit.
+
+    Metrics that exceed the terminal's width continue in further tables, which repeat the first
+    `repeated` columns of settings.
+    """
     console = _create_console()
     while metrics:
         taken = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())

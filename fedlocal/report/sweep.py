@@ -17,7 +17,7 @@ from fedlocal.utils.secret_files import SUBMITIT, hide_seed, is_private
 class SweepReport(Callback):
     """Hydra callback that writes the report when a multirun ends.
 
-    Hydra writes its settings into multirun.yaml, and so the format of the sweep.
+    Hydra writes the argument `format` into multirun.yaml, which records the sweep's file format.
 
     Attributes:
         folder: Folder of the sweep that began last, which Hydra passes to callbacks alone.
@@ -73,7 +73,10 @@ def _has_private_jobs(config: DictConfig) -> bool:
 
 
 def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
-    """Create and hide the records that Hydra will fill; the first job may start hours later."""
+    """Create Hydra's sweep files with owner-only access, as they will hold private runs' seeds.
+
+    This cannot wait for the first job, which may start hours later.
+    """
     (folder / SUBMITIT if has_submitit else folder).mkdir(parents=True, exist_ok=True)
     if not (folder / SWEEP).exists():
         (folder / SWEEP).touch()
@@ -81,7 +84,7 @@ def _prepare_secret_records(folder: Path, has_submitit: bool) -> None:
 
 
 def show_failed_jobs(file: Path) -> None:
-    """Print the jobs that failed once more: their lines may be far above the table."""
+    """Print the failed jobs listed in `file`, whose errors may be far above the results table."""
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
     jobs = sorted((line.partition(" in ")[2] for line in lines), key=_parse_job_number)
     if jobs:

@@ -124,7 +124,10 @@ def _predict_from_files(
     best: bool | None,
     scoring: Scoring | None,
 ) -> "DataFrame":
-    """See `predict`; `files` is the folder with the models of the run in `folder`."""
+    """Predict with the models stored in `files`; see `predict` for the other arguments.
+
+    `files` is the run's `folder`, or a temporary export of an unfinished run's checkpoint.
+    """
     cfg = OmegaConf.create(with_present_targets(summary["config"]))
     assert isinstance(cfg, DictConfig)
     preprocessing = read_preprocessing(files)
@@ -144,7 +147,10 @@ def _choose_model(
     inputs: NewInputs,
     client: int | None,
 ) -> nn.Module:
-    """Return the global model or a client's; `suffix` chooses the round."""
+    """Load the global model, or the personalized model of `client`, from `files`.
+
+    `suffix` is ".best" for the best round and "" for the last. `folder` names the run in errors.
+    """
     check_whole_model(get_client_file(files, client or 0, suffix).with_suffix(""))
     check_whole_model(files / insert_suffix(MODEL, suffix))
     # Folders of earlier versions do not record which personal state the clients have.
@@ -153,7 +159,8 @@ def _choose_model(
         if client is None:
             raise _build_missing_client_error(folder, cfg.K)
         return _model(get_client_file(files, client, suffix), cfg, inputs, client)
-    path, personal = (files / insert_suffix(name, suffix) for name in (MODEL, PERSONAL))
+    path = files / insert_suffix(MODEL, suffix)
+    personal = files / insert_suffix(PERSONAL, suffix)
     if "own_models" in summary and not (is_global or personal.exists()):
         raise ValueError(
             f"{folder}: the personalized models are on the clients' machines, and not in this"
@@ -193,7 +200,10 @@ def _choose_round(folder: Path, best_round: int | None, best: bool | None) -> st
 
 
 def _model(path: Path, cfg: DictConfig, inputs: NewInputs, client: int) -> nn.Module:
-    """Return the trained model in eval mode, in a client's architecture if these differ."""
+    """Build the model in eval mode with the weights at `path`.
+
+    `client` selects the architecture if the clients have different ones.
+    """
     classes = inputs.classes
     binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
@@ -210,7 +220,7 @@ def _model(path: Path, cfg: DictConfig, inputs: NewInputs, client: int) -> nn.Mo
 
 
 def _resolve_client_index(client: int | str, folder: Path, files: Path, count: int) -> int:
-    """Return the number of a client that is given by number or name.
+    """Return the index of a client that is given by index or name.
 
     Raises:
         ValueError: There is no such client, or the number may be a name.
@@ -239,7 +249,7 @@ def _resolve_client_index(client: int | str, folder: Path, files: Path, count: i
 
 
 def _read_tested_clients(files: Path) -> dict[str, int]:
-    """Return the numbers of the clients in `clients.csv` by their names."""
+    """Return {client name: client index} from the `clients.csv` in a folder; {} without one."""
     table = files / CLIENT_SCORES
     if not table.exists():
         return {}

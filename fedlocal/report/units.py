@@ -40,6 +40,7 @@ def bytes_per_second(text: str) -> Numbers:
 def _parse_quantities(
     text: str, units: dict[str, float], kind: str, example: str, after: str = ""
 ) -> Numbers:
+    """Parse comma-separated quantities into a list, or one into a float; see `_parse_quantity`."""
     numbers = [
         _parse_quantity(part.strip(), units, kind, example, after) for part in text.split(",")
     ]
@@ -49,6 +50,15 @@ def _parse_quantities(
 def _parse_quantity(
     text: str, units: dict[str, float], kind: str, example: str, after: str
 ) -> float:
+    """Parse a number with a unit, and convert it to the base unit.
+
+    Args:
+        text: The quantity, such as "50ms".
+        units: Size of each accepted unit in the base unit.
+        kind: Name of the quantity for the error message, such as "a time".
+        example: A valid text for the error message.
+        after: Regular expression for the text after the unit.
+    """
     if text == "0":
         return 0.0
     found = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){after}", text)

@@ -45,7 +45,10 @@ FILES |= {*(f"{name}.png" for name in OF_CLASSIFIER), *(f"by_client.{kind}" for 
 
 
 def hide_private_report(report: Report, into: Path) -> AbstractContextManager[None]:
-    """Return the context for writing a report, whose files may show the seeds of private runs."""
+    """Return a context in which new files are owner-only if a run uses differential privacy.
+
+    A report's files may show the seeds of such runs. Existing report files are restricted at once.
+    """
     if not any(map(is_private_run, report.runs)):
         return nullcontext()
     into.mkdir(parents=True, exist_ok=True)
@@ -84,9 +87,11 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
         draw_clients(report.groups, into / "clients.png", names)
     if parts := split_by_client(report.shown):
         write_client_table(parts, names, into, report.unequal)
-    for kind in OF_CLASSIFIER if "auc" in list_prediction_metrics(report.groups) else ():
-        plot = build_classifier_plot(report.shown, kind)
-        save_picture(figure_of(plot, add_client_panels(plot, report.design)), into / f"{kind}.png")
+    if "auc" in list_prediction_metrics(report.groups):
+        for kind in OF_CLASSIFIER:
+            plot = build_classifier_plot(report.shown, kind)
+            figure_options = add_client_panels(plot, report.design)
+            save_picture(figure_of(plot, figure_options), into / f"{kind}.png")
     if report.heat is not None:
         maps = heat_maps(report.heat_groups, report.heat, report.metric, names)
         sign = direction(report.metric, report.groups)
@@ -104,7 +109,7 @@ def write_report(report: Report, into: Path, html: bool = False) -> None:
 
 
 def note_outdated_comparison(report: Report, into: Path) -> list[str]:
-    """Warn if the folder has the files of an earlier `--compare` that predate one of the runs."""
+    """Return a note if the folder has files of an earlier `--compare` that predate a run."""
     comparison = into / "comparison.csv"
     summaries = (x.folder / SUMMARY for x in report.runs)
     newest = max((path.stat().st_mtime_ns for path in summaries if path.exists()), default=0)

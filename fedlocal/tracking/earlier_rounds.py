@@ -20,7 +20,7 @@ ENDS = (1, 4)
 
 
 def read_earlier_rows(folder: Path, resumed: int) -> list[dict[str, Any]]:
-    """Return the rows of metrics.csv for the rounds before a run was resumed."""
+    """Return the first `resumed` rows of metrics.csv, which precede the resume."""
     return read_rows(folder)[:resumed] if resumed and (folder / METRICS_CSV).exists() else []
 
 

@@ -76,7 +76,8 @@ class MlflowTracker:
         Raises:
             RuntimeError: MLflow is not installed.
         """
-        self._client, self._folder = _client(self.uri), folder
+        self._client = _client(self.uri)
+        self._folder = folder
         known = load_run_id(folder, "mlflow") if resumed else None
         if known is None:
             self._id = self._open(config, self.name or name, group)
@@ -126,7 +127,7 @@ class MlflowTracker:
         return run_id
 
     def _send(self, summary: dict[str, Any]) -> None:
-        """Send the summary's values that are not metrics as tags, and the files."""
+        """Log the summary's non-metric values as tags, and upload the artifacts."""
         from mlflow.entities import RunTag
 
         metrics = self._client.get_run(self._id).data.metrics
@@ -163,6 +164,7 @@ def _batch_values(values: dict[str, Any], longest: int) -> Iterator[list[tuple[s
 
 
 def _client(uri: str | None) -> Any:
+    """Create an `MlflowClient` for a tracking URI; raise RuntimeError if MLflow is missing."""
     for key, value in QUIET.items():
         os.environ.setdefault(key, value)
     try:

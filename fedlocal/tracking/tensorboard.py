@@ -74,7 +74,7 @@ def _to_hparams(config: dict[str, Any]) -> dict[str, bool | int | float | str]:
 
 
 def read_last_logged_round(folder: Path) -> int:
-    """Return the last round in a run's event files, of which each command adds one."""
+    """Return the highest round in all event files of a run, one per start or resume; else 0."""
     files = [*(folder / TENSORBOARD).glob("events.out.tfevents.*")]
     if not files or find_spec("tensorboard") is None:
         return 0

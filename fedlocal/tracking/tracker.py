@@ -60,21 +60,22 @@ class NoTracker(Service):
 
 
 def save_run_id(folder: Path, service: str, run_id: str) -> None:
-    """Save the id atomically: a crash leaves the old file or the new one."""
+    """Save a run's id at a tracking service; a crash leaves either the old or the new file."""
     run_ids = _load(folder) | {service: run_id}
     write_atomically(folder / TRACKING_IDS, json.dumps(run_ids, indent=2) + "\n")
 
 
 def load_run_id(folder: Path, service: str) -> str | None:
-    """Return the saved id, None if there is none."""
+    """Return the run's saved id at a tracking service; None if there is none."""
     return _load(folder).get(service)
 
 
 def delete_run_ids(folder: Path) -> None:
-    """Delete all ids of a folder, before another run starts in it."""
+    """Delete a folder's saved tracking ids, before another run starts in the folder."""
     (folder / TRACKING_IDS).unlink(missing_ok=True)
 
 
 def _load(folder: Path) -> dict[str, str]:
+    """Return {service: run id} as saved in a run's folder; {} if there is no file."""
     path = folder / TRACKING_IDS
     return json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}

@@ -46,6 +46,7 @@ class TrackerGroup(Tracker):
         )
 
     def _close_shared(self, summary: dict[str, Any] | None) -> None:
+        """Close the W&B runs that `_send_results` left open for the user's code."""
         self._each(lambda one: close_run(one, summary) if _is_shared(one) else None)
 
     def _each(self, action: Callable[[Service], None]) -> None:
@@ -66,7 +67,7 @@ def _is_shared(service: Service) -> TypeGuard[WandbTracker]:
 
 
 def _summarize_error(error: Exception) -> str:
-    """Return the first line of an error; for pydantic, whose first is a count, the next two."""
+    """Return an error's first line; for a pydantic error, the two lines after the error count."""
     first, *others = str(error).strip().split("\n")
     if "validation error" in first and others:
         return ": ".join(line.strip().partition(" [type=")[0] for line in others[:2])
@@ -119,6 +120,7 @@ class Tracking(Callback, SharedResource):
         self._hide_files()
 
     def _hide_files(self) -> None:
+        """In a differentially private run, make the files that contain the seed owner-only."""
         folder, config, *_ = self._about
         if is_private(config):
             hide_seed(folder)

@@ -125,6 +125,7 @@ class WandbTracker:
         close_run(self, summary)
 
     def _send_files(self) -> None:
+        """Upload the partition and the final model, or its adapter, as W&B artifacts."""
         import wandb
 
         for kind, name in FILES.items():
@@ -167,7 +168,10 @@ def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
 
 
 def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:
-    """Return the rounds that the server has, and those that wait in offline logs."""
+    """Return the rounds that the W&B server has, and those that wait in offline logs.
+
+    `has_steps` is False in W&B's modes without a step counter.
+    """
     last = run.summary.get(LOGGED_ROUND)
     if last is None:
         # Up to version 0.7, the step was the round, unless the user's calls had advanced it.

@@ -17,7 +17,9 @@ _current = ContextVar["SharedHistory | None"]("wandb_history", default=None)
 
 
 class SharedHistory:
-    """Writer of one run's rows. The step equals the round until the user's code advances it.
+    """Writer that merges fedlocal's metrics and the user's `wandb.log` calls into one W&B run.
+
+    W&B's step equals the round until the user's code advances the step.
 
     Args:
         run: The W&B run.
@@ -77,7 +79,7 @@ class SharedHistory:
         self._write({**data, LOGGED_ROUND: self._logged_round}, step=step, commit=commit)
 
     def _activate(self) -> None:
-        """Point W&B's global names to this run."""
+        """Point `wandb.run`, `wandb.config`, `wandb.summary` and `wandb.log` to this run."""
         import wandb
 
         wandb.run = self._run
@@ -94,6 +96,7 @@ def has_open_runs() -> bool:
 def _log_to_current(
     data: Mapping[str, Any], step: int | None = None, commit: bool | None = None
 ) -> None:
+    """Replace `wandb.log`: forward the call to the W&B run of the calling job."""
     # A thread that the user's code started does not inherit the context variable.
     history = _current.get() or _open[-1]
     history.log_user_row(data, step, commit)

@@ -1,1 +1,1 @@
-"""The numbers of a report: means over seeds, costs to a target, tuning and differences."""
+"""Statistics for reports: means over seeds, time to accuracy, tuning and significance tests."""

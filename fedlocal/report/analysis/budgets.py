@@ -21,7 +21,7 @@ def has_missed_budget(run: FinishedRun) -> bool:
 
 
 def note_budgets(runs: list[FinishedRun]) -> list[str]:
-    """Return a note for each budget, with the shares that its runs have spent."""
+    """Return a note for each cost budget, with the percentage of it that its runs spent."""
     notes = list[str]()
     for budget in filter(None, dict.fromkeys(map(read_budget, runs))):
         own = [run for run in runs if read_budget(run) == budget]
@@ -40,12 +40,13 @@ def note_budgets(runs: list[FinishedRun]) -> list[str]:
 
 
 def has_budget(group: Group, column: str | None = None) -> bool:
-    """Return whether a group has a budget, on this column if one is given."""
+    """Return whether a group has a cost budget; with `column`, a budget on that cost."""
     budget = read_budget(group.runs[0])
     return budget is not None and column in (None, budget.column)
 
 
 def _compute_spent_fraction(run: FinishedRun) -> float | None:
+    """Return the final cost divided by the budget; None if either is missing or on divergence."""
     budget = read_budget(run)
     if budget is None or run.diverged:
         return None

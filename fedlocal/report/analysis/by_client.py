@@ -42,17 +42,20 @@ def read_run_predictions(run: FinishedRun) -> Predictions | None:
 
 @lru_cache(256)
 def _load_cached_predictions(path: Path, written: int) -> Predictions:
+    """Load a predictions file; `written`, its modification time, only invalidates the cache."""
     return load_predictions(path)
 
 
 def list_prediction_metrics(groups: Sequence[Group]) -> tuple[str, ...]:
     """Return the names of the scores that can be computed from some run's predictions."""
     stored = [one for group in groups if (one := _find_first_predictions(group)) is not None]
-    return SCORES if any(len(one.logit) for one in stored) else ("accuracy",) * bool(stored)
+    if any(len(one.logit) for one in stored):
+        return SCORES
+    return ("accuracy",) if stored else ()
 
 
 def predicted_value(run: FinishedRun, metric: str) -> float:
-    """Return a score of a run; nan if it has none."""
+    """Compute a metric from the stored predictions of a run; nan if it is undefined."""
     return _pool_predictions([run]).score(metric)
 
 
@@ -74,6 +77,7 @@ def split_by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
 
 
 def _split_group(group: Group, alone: bool) -> Iterator[Group]:
+    """Yield a group for each pair of model and tested client; see `split_by_client`."""
     if (stored := _find_first_predictions(group)) is None:
         return
     names = stored.names.tolist()
@@ -92,7 +96,13 @@ def _split_group(group: Group, alone: bool) -> Iterator[Group]:
 
 
 def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) -> FinishedRun:
-    """Return a run with only the results of one model on one client."""
+    """Return a run with only the results of one model on one client.
+
+    Args:
+        run: A run with stored predictions.
+        owner: The client whose local-only model is scored; "" for the run's main model.
+        client: The client whose test examples are scored; None for all clients.
+    """
     costs = COSTS | REGION_COSTS
     kept = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
     kept |= {PART: (owner, client), "divergence": "diverged" * run.diverged}
@@ -100,6 +110,7 @@ def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) ->
 
 
 def _find_first_predictions(group: Group) -> Predictions | None:
+    """Return the stored predictions of the group's first run that has any, or None."""
     return next(filter(None, map(read_run_predictions, group.runs)), None)
 
 

@@ -23,7 +23,13 @@ IN_A_BIN = 25
 
 
 class Tested(NamedTuple):
-    """True and predicted classes, [n], and logits of class 1, [n] (empty unless binary)."""
+    """A classifier's predictions on n test examples, with their true labels.
+
+    Attributes:
+        target: True classes, [n].
+        predicted: Predicted classes, [n].
+        logit: Logits of class 1, [n]; empty unless the task is binary.
+    """
 
     target: IntArray
     predicted: IntArray
@@ -40,7 +46,7 @@ class Tested(NamedTuple):
         return self.is_defined and len(self.logit) > 0 and 0 < self.target.mean() < 1
 
     def score(self, name: str) -> float:
-        """Return one of `SCORES`; nan where it is undefined."""
+        """Compute the metric `name`, one of `SCORES`; nan where it is undefined."""
         if not self.is_defined or (name != "accuracy" and not len(self.logit)):
             return nan
         right = self.predicted == self.target
@@ -48,15 +54,18 @@ class Tested(NamedTuple):
             right = right[self.target == (name == "sensitivity")]
         if name == "brier":
             return float(np.mean((probabilities(self.logit) - self.target) ** 2))
-        if name in ("auc", "calibration_slope"):
-            return self.auc()[0] if name == "auc" else self._slope()
+        if name == "auc":
+            return self.auc()[0]
+        if name == "calibration_slope":
+            return self._slope()
         return float(right.mean()) if len(right) else nan
 
     def auc(self) -> tuple[float, float]:
-        """Return the area under the ROC curve, and its variance by DeLong."""
+        """Return (area under the ROC curve, DeLong's estimate of its variance)."""
         if not self.has_both:
             return nan, nan
-        sick, well = (np.sort(self.logit[self.target == label]) for label in (1, 0))
+        sick = np.sort(self.logit[self.target == 1])
+        well = np.sort(self.logit[self.target == 0])
         above = _compute_fraction_below(well, sick)
         below = 1 - _compute_fraction_below(sick, well)
         if min(len(sick), len(well)) < 2:
@@ -72,7 +81,7 @@ class Tested(NamedTuple):
         return np.interp(RATES, rates, sensitivities)
 
     def calibration(self, bins: int) -> FloatArray:
-        """Return mean probability and share of class 1 in bins of equal size, [2, bins]."""
+        """Return mean probability and observed rate of class 1 in equal-sized bins, [2, bins]."""
         # Tied examples share their outcomes, or their order would decide which bin gets class 1.
         _, ties, counts = np.unique(self.logit, return_inverse=True, return_counts=True)
         outcomes = (np.bincount(ties, self.target) / counts)[ties]
@@ -81,7 +90,7 @@ class Tested(NamedTuple):
         return np.array([[each[part].mean() for part in parts] for each in (shares, outcomes)])
 
     def _slope(self) -> float:
-        """Return the coefficient of the logit in a logistic regression of the classes on it."""
+        """Return the slope of a logistic regression of the true labels on the logits."""
         if not self.has_both or not (scale := float(self.logit.std())) > 1e-12:
             return nan
         x = np.stack([np.ones(len(self.logit)), (self.logit - self.logit.mean()) / scale], axis=1)

@@ -1,4 +1,4 @@
-"""Fit a clock to the measured rounds of distributed or deployed runs."""
+"""Fit a timing model (clock) to the measured round times of distributed or deployed runs."""
 
 import re
 from collections.abc import Iterator
@@ -33,7 +33,16 @@ MAX_BANDWIDTH = 1e12
 
 
 class Measurement(NamedTuple):
-    """A real run, with the loads of its usable rounds and their mean duration in seconds."""
+    """The measured round time of a distributed or deployed run.
+
+    Attributes:
+        label: Label of the run.
+        runtime: "distributed" or "deployed".
+        processes: Number of ranks or sites.
+        workload: The run's model, batch size, clients and message sizes.
+        loads: Computation and communication of each measured round.
+        seconds: Mean wall time of the measured rounds.
+    """
 
     label: str
     runtime: str
@@ -44,7 +53,11 @@ class Measurement(NamedTuple):
 
 
 def measure_run(run: FinishedRun) -> Measurement:
-    """Return the measurement in a run's folder; raise ValueError if a clock cannot use it."""
+    """Measure the mean wall time of a run's training-only rounds, without outliers.
+
+    Raises:
+        ValueError: The run is not suitable for fitting a clock.
+    """
     runtime, processes = _find_runtime(run.summary)
     workload = read_workload(run.summary)
     if run.diverged:
@@ -66,7 +79,11 @@ def measure_run(run: FinishedRun) -> Measurement:
 
 
 def predict_round(clock: FittedClock, run: Measurement) -> float:
-    """Return the predicted mean of the measured rounds; raise ValueError for another setup."""
+    """Return the clock's prediction of a run's mean seconds per round.
+
+    Raises:
+        ValueError: The clock was fitted to another runtime or number of processes.
+    """
     if _describe_processes(clock) != _describe_processes(run):
         raise ValueError(
             f"the clock was fitted to {_describe_processes(clock)}, not"
@@ -76,7 +93,7 @@ def predict_round(clock: FittedClock, run: Measurement) -> float:
 
 
 def fit_clock(runs: list[Measurement]) -> FittedClock:
-    """Return the clock with the least squared relative error of the runs' mean rounds.
+    """Fit a clock by minimizing the squared relative error of the runs' mean round times.
 
     Raises:
         ValueError: The runs have different setups, or cannot determine a term.
@@ -103,6 +120,7 @@ def fit_clock(runs: list[Measurement]) -> FittedClock:
 
 
 def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
+    """Return (runtime name, number of sites or ranks); raise ValueError for a single process."""
     if sites := summary.get("sites"):
         return "deployed", len(sites)
     ranks = re.match(r"(\d+) processes, each", str(summary.get("executor")))
@@ -115,6 +133,7 @@ def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
 
 
 def _is_training_only_round(row: dict[str, Any]) -> bool:
+    """Return whether a metrics row is of a round without evaluation, warm-up or checks."""
     is_evaluated = any(
         row[key] is not None for key in row if key == "train_loss" or is_evaluation(key)
     )
@@ -122,10 +141,13 @@ def _is_training_only_round(row: dict[str, Any]) -> bool:
 
 
 def _describe_processes(setup: Measurement | FittedClock) -> str:
+    """Return the number of sites or ranks as text for messages."""
     return f"{setup.processes} {PROCESS_NAMES[setup.runtime]}"
 
 
 def _check_setups(runs: list[Measurement]) -> None:
+    """Raise ValueError unless all runs have the same processes, model and batch size."""
+
     def describe(run: Measurement) -> tuple[str, ...]:
         return _describe_processes(run), run.workload.model, f"batch_size={run.workload.batch_size}"
 
@@ -139,11 +161,16 @@ def _check_setups(runs: list[Measurement]) -> None:
 
 
 def _average_steps(run: Measurement) -> float:
+    """Return the mean number of local steps per round in a run's busiest process."""
     return fmean(load.steps for load in run.loads)
 
 
 def _average_quantities(run: Measurement, kinds: list[str]) -> list[float]:
-    """Return the factor of each term, in the order of `_create_clock`."""
+    """Return a run's row of the design matrix: mean encodings, exchanges, bytes and steps.
+
+    There is one count of encodings for each compressor in `kinds`. The order is that of the
+    coefficients of `_create_clock`.
+    """
     return [
         *(fmean(load.encodings[kind] for load in run.loads) for kind in kinds),
         fmean(load.exchanges for load in run.loads),
@@ -153,6 +180,11 @@ def _average_quantities(run: Measurement, kinds: list[str]) -> list[float]:
 
 
 def _create_clock(run: Measurement, kinds: list[str], terms: FloatArray) -> FittedClock:
+    """Create a clock for the setup of `run` from fitted coefficients.
+
+    `terms` holds the seconds per encoding for each compressor in `kinds`,
+    followed by the seconds per round, per byte and per step.
+    """
     *per_encoding, per_round, per_byte, per_step = terms.tolist()
     return FittedClock(
         runtime=run.runtime,
@@ -171,7 +203,11 @@ def _create_clock(run: Measurement, kinds: list[str], terms: FloatArray) -> Fitt
 def _list_missing_runs(
     design: FloatArray, kinds: list[str], runs: list[Measurement]
 ) -> Iterator[str]:
-    """Yield a run for each column of `design` [runs, terms] that the earlier columns explain."""
+    """Yield a suggestion of a further run for each coefficient that the runs cannot determine.
+
+    A coefficient is undetermined if its column of `design`, [runs, terms], is nearly a
+    linear combination of the earlier columns.
+    """
     period = max(_average_steps(run) / ceil(run.workload.clients / run.processes) for run in runs)
     # Averaged momentum doubles the bytes in every runtime, and needs no compressor.
     has_doubled = any(run.workload.report_bytes >= run.workload.upload_range[1] / 3 for run in runs)

@@ -20,14 +20,12 @@ LEFT_OUT = "left out"
 
 
 def choose_accuracy_metric(groups: list[Group]) -> str:
-    """Return `test_accuracy` or the mean client accuracy, whichever compares more of the runs."""
+    """Return "test_accuracy" or "client_accuracy_mean", whichever compares more of the runs."""
     runs = [run for group in groups for run in group.runs]
     if has_held_out_clients(runs):
         return "test_accuracy"
-    shared, of_clients = (
-        sum(map(has, runs))
-        for has in (lambda run: not _has_personal_parameters(run), _has_client_accuracy)
-    )
+    shared = sum(not _has_personal_parameters(run) for run in runs)
+    of_clients = sum(map(_has_client_accuracy, runs))
     personal = shared < len(runs) and of_clients
     return OF_CLIENTS if personal and of_clients >= shared else "test_accuracy"
 
@@ -73,11 +71,15 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
 def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
     """Return an unfinished run with the personalization entries of a finished, similar run."""
 
-    def method(one: FinishedRun) -> list[str]:
+    def identify_method(one: FinishedRun) -> list[str]:
         keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"
         return [get_resolved_value(one, key) for key in keys]
 
-    alike = (one.summary for one in runs if not is_unfinished(one) and method(one) == method(run))
+    alike = (
+        one.summary
+        for one in runs
+        if not is_unfinished(one) and identify_method(one) == identify_method(run)
+    )
     summary = next(alike, {})
     known = {key: summary[key] for key in ("own_models", "companion") if key in summary}
     return run._replace(summary=run.summary | known)
@@ -100,6 +102,7 @@ def _has_client_accuracy(run: FinishedRun) -> bool:
 
 
 def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
+    """Return a copy of a personalized run whose test and validation metrics are None."""
     rows: Sequence[dict[str, Any]] = [*run.history, run.summary]
     # With `local_only`, the training loss also belongs to a model that no client uses.
     also = ("train_loss", "train_objective") if run.summary.get("own_models") == "instead" else ()

@@ -46,13 +46,21 @@ OF_SOME_METHODS = ("outer_rate", "period")
 
 
 class ComparisonKeys(NamedTuple):
-    """Varying keys: `contenders` identify the compared methods, `conditions` are the rest."""
+    """The varying settings of a sweep, split by their role in a comparison.
+
+    Attributes:
+        contenders: Keys that identify the compared methods, such as `strategy`.
+        conditions: The other keys. Methods are compared only where these have equal values.
+    """
 
     contenders: list[str]
     conditions: list[str]
 
     def blocks(self, rows: Sequence[Settings]) -> list[list[int]]:
-        """Return the row indices of each condition; the last condition key varies fastest."""
+        """Group the rows by experimental condition, and return each condition's row indices.
+
+        The last condition key varies fastest. The methods have the same order in each condition.
+        """
         places: dict[tuple[str, ...], list[int]] = {}
         first: dict[tuple[str, ...], int] = {}
         for place, row in enumerate(rows):
@@ -94,12 +102,13 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
     if not compared:
         names = [NAME] if NAME in named and all(row[NAME] for row in rows) else []
         free = [key for key in unnamed if _get_root_key(key) not in CONDITIONS]
-        compared = [
+        candidates = [
             *names,
             *_intersect_keys(["strategy"], free),
             *free,
             *_intersect_keys(["H"], unnamed),
-        ][:1]
+        ]
+        compared = candidates[:1]
     if NAME in compared:
         # A run's name replaces every key that it determines, except for fixed conditions.
         keys = [
@@ -108,7 +117,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
     else:
         keys = [*_intersect_keys([NAME], named), *unnamed]
 
-    def contends(key: str) -> bool:
+    def is_method_key(key: str) -> bool:
         if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared):
             return True
         if {"strategy", NAME} & {*compared} and _is_per_strategy(rows, key):
@@ -120,7 +129,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             sources = [one for one in compared if _get_root_key(one) == _get_root_key(key)]
         return any(is_determined([*rows], key, one) for one in sources)
 
-    contenders = sorted(filter(contends, keys), key=lambda key: key not in (NAME, *compared))
+    contenders = sorted(filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared))
     rates = [key for key in keys if key not in contenders and _is_learning_rate(key)]
     others = [key for key in keys if key not in (*contenders, *rates)]
     if rates and not is_crossed(rows, ComparisonKeys(contenders, others), rates):
@@ -129,7 +138,7 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
 
 
 def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
-    """Return the keys that are not dimensions of the sweep, since their values are per method.
+    """Return the keys that are set per method instead of swept, such as a tuned learning rate.
 
     >>> find_per_method_keys([{"strategy": s, "lr": s + h, "H": h} for s in "12" for h in "15"])
     ['lr']
@@ -137,7 +146,9 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
     contenders, conditions = split_comparison_keys(rows)
     keys = [*contenders, *conditions]
     own = list[str]()
-    for key in reversed(contenders[1:]) if contenders[:1] in (["strategy"], [NAME]) else ():
+    if contenders[:1] not in (["strategy"], [NAME]):
+        return own
+    for key in reversed(contenders[1:]):
         others = [one for one in keys if one not in (key, *own)]
         if is_determined_by_keys(rows, key, others):
             own.insert(0, key)
@@ -145,13 +156,17 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
 
 
 def is_determined_by_keys(rows: Sequence[Settings], key: str, others: Sequence[str]) -> bool:
-    """Return whether rows that agree in the other keys agree in this one."""
-    counts = (len({get_row_values(row, keys) for row in rows}) for keys in (others, [*others, key]))
-    return len({*counts}) == 1
+    """Return whether rows with equal values of `others` always have the same value of `key`."""
+    without_key = {get_row_values(row, others) for row in rows}
+    with_key = {get_row_values(row, [*others, key]) for row in rows}
+    return len(with_key) == len(without_key)
 
 
 def is_schedule(rows: Sequence[Settings], key: str) -> bool:
-    """Return whether a key selects different schedules; merely lacking one does not count."""
+    """Return whether a key sets a schedule of the learning rate, outer learning rate or period.
+
+    For the last two, the rows must have different values; merely lacking a schedule does not count.
+    """
     if _get_root_key(key) in OF_SOME_METHODS:
         return not _is_learning_rate(key) and len({row[key] for row in rows} - {""}) > 1
     return _get_root_key(key) == "rate" and not _is_learning_rate(key)
@@ -181,25 +196,24 @@ def _is_learning_rate(key: str) -> bool:
 
 
 def is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequence[str]) -> bool:
-    """Return whether some keys form a grid with the methods, perhaps with gaps.
+    """Return whether the values of `keys` form a grid with the methods, perhaps with gaps.
 
-    They do if in each condition one method ran with all values that any of them has.
+    That holds if, in each condition, one method ran with every value that any method ran with.
     """
     # Unfinished runs count as part of the grid.
     conditions = [key for key in contest.conditions if key != UNFINISHED]
     for block in ComparisonKeys(contest.contenders, conditions).blocks(rows):
         tried: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
         for row in (rows[at] for at in block):
-            tried.setdefault(get_row_values(row, contest.contenders), set()).add(
-                get_row_values(row, keys)
-            )
+            method = get_row_values(row, contest.contenders)
+            tried.setdefault(method, set()).add(get_row_values(row, keys))
         if set[tuple[str, ...]]().union(*tried.values()) not in tried.values():
             return False
     return True
 
 
 def get_row_values(row: Settings, keys: Iterable[str]) -> tuple[str, ...]:
-    """Return the values of some keys."""
+    """Return the values of `keys` in a row of settings."""
     return tuple(row[key] for key in keys)
 
 
@@ -246,6 +260,7 @@ def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
 
 
 def _find_unread_keys(group: Group) -> list[str]:
+    """Return the swept keys that have no effect on the runs of a group."""
     run = group.runs[0]
     unread = _intersect_keys(["H"], run.summary.get("used", ()))
     if get_resolved_value(run, "strategy") in BASELINES:
@@ -265,4 +280,5 @@ def _intersect_keys(keys: Iterable[str], others: Iterable[str]) -> list[str]:
 
 
 def _get_root_key(key: str) -> str:
+    """Return the top-level config group of a key, such as "model" for "model.hidden"."""
     return key.partition(".")[0].partition("@")[0]

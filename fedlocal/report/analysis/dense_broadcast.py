@@ -26,6 +26,7 @@ def note_dense_broadcast(runs: Sequence[FinishedRun], names: Names) -> list[str]
 
 
 def _is_variant(run: FinishedRun) -> bool:
+    """Return whether a run uses a server-based variant of an algorithm published without one."""
     # A result from Python has no target, only the name that was passed to `save`.
     path = get_resolved_value(run, TARGET) or f"strategies.{get_resolved_value(run, STRATEGY)}"
     return path.startswith("strategies.") and path.rpartition(".")[2] in _VARIANTS

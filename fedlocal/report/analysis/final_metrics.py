@@ -24,7 +24,7 @@ OF_CLIENTS = tuple(f"client_accuracy_{kind}" for kind in ("mean", "std", "worst1
 
 
 class Finals(NamedTuple):
-    """Results of all groups.
+    """The final metrics and the costs to a target of all groups, as columns of a table.
 
     Attributes:
         groups: Groups of runs that differ only in seed and fold.
@@ -36,26 +36,19 @@ class Finals(NamedTuple):
 
     @property
     def metrics(self) -> list[str]:
-        """Names of all columns."""
+        """Names of all available metrics and costs."""
         costs = [] if self.target is None else TO_TARGET
-        return [
-            *dict.fromkeys(
-                [
-                    *collect_final_value_names(self.groups),
-                    *list_prediction_metrics(self.groups),
-                    *costs,
-                ]
-            )
-        ]
+        logged = collect_final_value_names(self.groups)
+        from_predictions = list_prediction_metrics(self.groups)
+        return [*dict.fromkeys([*logged, *from_predictions, *costs])]
 
     @property
     def scores(self) -> list[str]:
         """The default columns for model quality: the accuracies, or else a loss."""
         metrics = collect_final_value_names(self.groups)
         away = has_held_out_clients([run for group in self.groups for run in group.runs])
-        accuracies = dict.fromkeys(
-            [choose_accuracy_metric(self.groups), *(() if away else OF_CLIENTS)]
-        )
+        client_metrics = () if away else OF_CLIENTS
+        accuracies = dict.fromkeys([choose_accuracy_metric(self.groups), *client_metrics])
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
         return [key for key in accuracies if key in metrics] or losses[:1]
 
@@ -64,7 +57,7 @@ class Finals(NamedTuple):
         return metric in TO_TARGET and metric not in collect_final_value_names(self.groups)
 
     def of(self, metric: str, option: str = "--columns") -> list[Sample]:
-        """Return the result of each group.
+        """Return each group's statistics of a metric; `option` names the flag for error messages.
 
         Raises:
             ValueError: The runs have no such column.
@@ -77,7 +70,7 @@ class Finals(NamedTuple):
         return [_summarize_final_metric(one, metric, value) for one in self.groups]
 
     def _cost(self, group: Group, key: str) -> Sample:
-        """Return the cost if all runs reach the target, else the number of runs that do."""
+        """Summarize a group's cost to the target; if a run misses it, count those that reach it."""
         assert self.target is not None
         column = get_target_metric(self.target, self.groups)
         rows = [find_first_row_at_target(run, column, self.target) for run in group.runs]
@@ -109,7 +102,7 @@ def direction(metric: str, groups: Sequence[Group] = ()) -> int:
 def declare_directions(
     runs: list[FinishedRun], larger: Sequence[str], smaller: Sequence[str]
 ) -> list[FinishedRun]:
-    """Return the runs with the directions of `--maximize` and `--minimize`.
+    """Return the runs with the metrics of `--maximize` and `--minimize` marked as such.
 
     Raises:
         ValueError: No run has such a metric, or both options name it.
@@ -128,7 +121,7 @@ def declare_directions(
 
 
 def explain_unknown_direction(metric: str) -> str:
-    """Return the request to state the direction of a metric."""
+    """Return a message that asks the user whether a metric is to be maximized or minimized."""
     return (
         f"{metric} is not ranked, since its name does not say whether larger values are better;"
         f" give --maximize {metric} or --minimize {metric}"
@@ -138,6 +131,7 @@ def explain_unknown_direction(metric: str) -> str:
 def _summarize_final_metric(
     group: Group, metric: str, read: Callable[[FinishedRun, str], float]
 ) -> Sample:
+    """Summarize a final metric over a group's runs; `read` returns the value of one run."""
     sample = _sample(group, [read(run, metric) for run in group.runs])
     # The column of a budget shows only how far the last round has passed it.
     if has_budget(group, metric) or any(map(has_missed_budget, group.runs)):
@@ -163,9 +157,9 @@ def _sample(group: Group, values: Sequence[float]) -> Sample:
 
 
 def _compute_test_train_ratio(runs: Sequence[FinishedRun]) -> float:
+    """Return the ratio of test to training examples over cross-validation folds; else 0."""
     if len({run.repeat.fold for run in runs}) < 2 or is_unfinished(runs[0]):
         return 0.0
-    test, train = (
-        sum(run.summary["cross_validation"][n] for run in runs) for n in ("test", "train")
-    )
+    test = sum(run.summary["cross_validation"]["test"] for run in runs)
+    train = sum(run.summary["cross_validation"]["train"] for run in runs)
     return test / train

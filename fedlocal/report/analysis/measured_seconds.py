@@ -1,4 +1,4 @@
-"""Say which runs of a report have measured seconds in place of simulated ones."""
+"""Detect asynchronous runs whose `sim_seconds` were measured instead of simulated."""
 
 from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun
@@ -7,14 +7,14 @@ from fedlocal.utils.run_layout import ORIGIN
 
 
 def describe_time(runs: list[FinishedRun]) -> str:
-    """Return the adjective for the runs' `sim_seconds`; see `Names.time_kind`."""
+    """Return "simulated", "measured" or "measured or simulated" for the runs' `sim_seconds`."""
     timed = [run for run in runs if run.summary.get("sim_seconds") is not None]
     kinds = {"measured" if has_measured_seconds(run) else "simulated" for run in timed}
     return " or ".join(sorted(kinds)) or "simulated"
 
 
 def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
-    """Return a note if some runs follow a real order of arrivals."""
+    """Return a note if the seconds of some runs were measured instead of simulated."""
     measured = [run for run in runs if has_measured_seconds(run)]
     if not measured:
         return []
@@ -28,7 +28,7 @@ def note_measured_seconds(runs: list[FinishedRun]) -> list[str]:
 
 
 def has_measured_seconds(run: FinishedRun) -> bool:
-    """Return whether a run has followed a real order of arrivals."""
+    """Return whether a run's seconds are the real arrival times of asynchronous updates."""
     if get_resolved_value(run, "runtime.arrivals") == "real":
         return True
     if get_resolved_value(run, "clock") == "arrivals":

@@ -48,9 +48,10 @@ _UNIFORM = "feddyn fedsmoo fedspeed fedvarp mifa scaffold vrl_sgd".split()
 
 
 def read_protocol(run: FinishedRun) -> dict[str, str]:
-    """Return a text for each of the `ASPECTS`; "" if it does not apply or was not recorded.
+    """Describe each aspect of a run's training protocol, such as its optimizer, as text.
 
-    Further aspects are the keys of the chosen options, such as `model.hidden of mlp`.
+    The keys are those of `ASPECTS`, and those of the chosen config options, such as
+    `model.hidden of mlp`. A text is "" if the aspect does not apply or was not recorded.
     """
     inferred = _infer_protocol(run)
     known = inferred | run.summary.get("protocol", {})
@@ -58,30 +59,30 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     known |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
     optimizer = known.get("optimizer", UNKNOWN)
     if optimizer == "SGD" and known.get("momentum"):
-        optimizer += (
-            f" with {'Nesterov ' * bool(known.get('nesterov'))}momentum {known['momentum']}"
-        )
+        momentum_kind = "Nesterov momentum" if known.get("nesterov") else "momentum"
+        optimizer += f" with {momentum_kind} {known['momentum']}"
     sizes = run.summary.get("client_weights")
     # Clients of one size get the same weights under both rules; isolated clients get none.
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
     if not has_weights and get_resolved_value(run, "batch_size").startswith("["):
         # Only weights by batch size then differ from uniform ones.
         has_weights = True
-        known |= {"weights": "uniform"} if known.get("weights") == "examples" else {}
+        if known.get("weights") == "examples":
+            known["weights"] = "uniform"
     has_weights &= run.summary.get("own_models") != "instead"
     is_recorded = "protocol" in run.summary or not inferred
     choices = run.summary.get("choices", {})
+    optimizer_state = format_setting_value(known.get("buffers"))
+    client_weights = format_setting_value(known.get("weights", UNKNOWN if is_recorded else ""))
     return {
         "client optimizer": optimizer,
         "Adam's betas": format_setting_value(known.get("betas") or None),
-        "optimizer state": format_setting_value(known.get("buffers"))
-        * (optimizer not in ("SGD", UNKNOWN)),
+        "optimizer state": "" if optimizer in ("SGD", UNKNOWN) else optimizer_state,
         "weight decay": format_setting_value(known.get("weight_decay", UNKNOWN) or "none"),
         "parameter groups": _describe_parameter_groups(known),
         **_describe_rates(run),
         "clipping": format_setting_value(known.get("clip_norm", UNKNOWN) or "none"),
-        "client weights": format_setting_value(known.get("weights", UNKNOWN * is_recorded))
-        * has_weights,
+        "client weights": client_weights if has_weights else "",
         "batch_size": get_resolved_value(run, "batch_size"),
         "batch_order": get_resolved_value(run, "batch_order"),
         EXAMPLES: _read_examples_per_step(run),
@@ -104,12 +105,12 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
 
 
 def list_columns(aspect: str) -> tuple[str, ...]:
-    """Return the keys and groups whose columns show an aspect."""
+    """Return the config keys whose table columns reveal an aspect of the training protocol."""
     return ASPECTS.get(aspect, (aspect.split()[0],))
 
 
 def _describe_parameter_groups(protocol: dict[str, Any]) -> str:
-    """Return the settings that only some of the parameters have."""
+    """Describe the optimizer settings that apply to only some of the model's parameters."""
     groups = protocol.get("parameter_groups", ...)
     if not isinstance(groups, list):
         # Earlier versions did not record groups, and an unknown optimizer is named anyway.
@@ -164,7 +165,7 @@ def _describe_rates(run: FinishedRun) -> dict[str, str]:
 
 
 def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
-    """Return the part of the entry `protocol` that the settings of a built-in method show."""
+    """Infer the summary entry `protocol` from the config; {} unless the strategy is built in."""
     strategy = _get_group(run, "strategy")
     inner = _get_group(run, "inner")
     package, _, name = str(strategy.get("_target_")).partition(".")
@@ -180,7 +181,9 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
         weights = strategy.get("weights", "uniform" * (name in _UNIFORM))
     if weights and get_resolved_value(run, "privacy") in ("", "none"):
         known["weights"] = weights
-    usual = "SGD" if "betas" not in strategy else "Muon" if "exclude" in strategy else "AdamW"
+    usual = "SGD"
+    if "betas" in strategy:
+        usual = "Muon" if "exclude" in strategy else "AdamW"
     choice = get_resolved_value(run, "inner")
     names = {"": usual, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
     known["optimizer"] = names.get(choice, choice)
@@ -191,5 +194,6 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
 
 
 def _get_group(run: FinishedRun, name: str) -> dict[str, Any]:
+    """Return a top-level section of a run's config; {} if it is missing."""
     group = run.summary.get("config", {}).get(name)
     return group if isinstance(group, dict) else {}

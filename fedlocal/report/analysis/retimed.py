@@ -28,11 +28,11 @@ FITTED = f"{clocks.__name__}.read_clock"
 
 
 class RetimedRuns(NamedTuple):
-    """Runs under another clock.
+    """Runs whose simulated seconds were recomputed with other clock settings.
 
     Attributes:
         runs: All runs.
-        left_out: Reasons why some runs have no seconds now, by their labels.
+        left_out: For each run that could not be retimed, by label, the reason.
     """
 
     runs: list[FinishedRun]
@@ -69,7 +69,7 @@ def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns
 
 
 def describe_reasons(left_out: dict[str, str]) -> str:
-    """Return a line with the runs of each reason."""
+    """Format {run label: reason} as one line that lists each reason with its runs."""
     labels: dict[str, list[str]] = {}
     for label, reason in left_out.items():
         labels.setdefault(reason, []).append(label)
@@ -77,7 +77,7 @@ def describe_reasons(left_out: dict[str, str]) -> str:
 
 
 def list_extrapolations(runs: list[FinishedRun]) -> list[str]:
-    """Return the warnings of the fitted clocks that have timed these runs again."""
+    """Return a warning wherever a fitted clock was applied to a workload it was not fitted to."""
     fitted = (run for run in runs if run.summary["config"]["clock"].get("_target_") == FITTED)
     notes = set[str]()
     for run in fitted:
@@ -95,6 +95,7 @@ def read_ledger(run: FinishedRun) -> Ledger:
 
 
 def _check_fitted_changes(changes: dict[str, Any]) -> None:
+    """Raise ValueError if `changes` overrides any setting of a fitted clock but its bandwidth."""
     if others := sorted(changes.keys() - {"path", "bandwidth_bytes"}):
         raise ValueError(
             f"only the bandwidth of a fitted clock can be replaced, not {', '.join(others)}"
@@ -128,7 +129,7 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
 
 
 def _find_fitting_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
-    """Return why a fitted clock cannot replace a run's own, which need not exist any more."""
+    """Return why a fitted clock cannot time a run, or ""; the original clock is not needed."""
     try:
         _replay_ledger(run, _build_clock(run, changes))
     except ValueError as error:
@@ -137,6 +138,7 @@ def _find_fitting_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
 
 
 def _retime_run(run: FinishedRun, changes: dict[str, Any]) -> FinishedRun:
+    """Return a copy of a run with its seconds recomputed under the changed clock settings."""
     times = _replay_ledger(run, _build_clock(run, changes)).tolist()
     rows = [row | {"sim_seconds": s} for row, s in zip(run.history, times, strict=True)]
     config = run.summary["config"]
@@ -151,6 +153,7 @@ def _retime_run(run: FinishedRun, changes: dict[str, Any]) -> FinishedRun:
 
 
 def _clear_seconds(run: FinishedRun) -> FinishedRun:
+    """Return a copy of a run whose `sim_seconds` are all None."""
     rows = [row | {"sim_seconds": None} for row in run.history]
     return run._replace(history=rows, summary=run.summary | {"sim_seconds": None})
 
@@ -168,15 +171,17 @@ def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
 
 
 def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
+    """Return the cumulative seconds after each recorded round of a run, as timed by `clock`."""
     return replay(read_ledger(run), clock, run.summary["seed"])
 
 
 def _change_settings(run: FinishedRun, changes: dict[str, Any]) -> dict[str, Any]:
-    """Return the configuration of the run's new clock."""
+    """Return the run's clock config with `changes` applied; a `path` selects a fitted clock."""
     return ({"_target_": FITTED} if "path" in changes else run.summary["config"]["clock"]) | changes
 
 
 def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
+    """Build the run's clock with `changes` applied; raise ValueError unless it is built in."""
     clock = with_present_targets(_change_settings(run, changes))
     if clock.get("_target_") == FITTED:
         _check_fitted_changes(changes)

@@ -34,6 +34,7 @@ class Axis(NamedTuple):
 
 
 def _sum_region_megabytes(row: Row) -> float | None:
+    """Return the megabytes between regions and the global server; None without regions."""
     up, down = (row.get(key) for key in REGION_COSTS)
     return None if up is None or down is None else (up + down) / 1e6
 
@@ -86,7 +87,7 @@ EVALUATED = re.compile(
 
 
 def is_evaluation(key: str) -> bool:
-    """Return whether tables show this column of an evaluation."""
+    """Return whether a column name is an evaluation metric that result tables show."""
     return EVALUATED.fullmatch(key) is not None
 
 
@@ -139,7 +140,9 @@ def series(group: Group, metric: str, axis: Axis) -> Series:
 
 def scale_series(one: Series, factor: float) -> Series:
     """Return a curve whose means and deviations are multiplied by a factor."""
-    return Series(one.x, *([factor * value for value in values] for values in one[1:]))
+    means = [factor * value for value in one.mean]
+    deviations = [factor * value for value in one.deviation]
+    return Series(one.x, means, deviations)
 
 
 def _average_positions(x: FloatArray, lasts: NDArray[np.bool_]) -> list[float]:
@@ -164,7 +167,10 @@ def has_early_ending_seed(groups: Sequence[Group]) -> bool:
 
 
 def last_value(run: FinishedRun, metric: str) -> float:
-    """Return the last value of a run, nan if it has none; only its summary has the best values."""
+    """Return a run's last logged value of a metric, else that of its summary, else nan.
+
+    The `best_*` metrics exist only in the summary.
+    """
     rows = [run.summary, *run.history][::-1]
     return next((row[metric] for row in rows if row.get(metric) is not None), nan)
 
@@ -177,7 +183,7 @@ def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
 
 
 def describe_repeats(groups: Sequence[Group]) -> str:
-    """Return what the means are taken over, as "3 seeds"; "" for single runs."""
+    """Describe the seeds and folds that are averaged, such as "3 seeds"; "" for single runs."""
     counts = {
         name: sorted({len({run.repeat[place] for run in group.runs}) for group in groups})
         for place, name in enumerate(("seeds", "folds"))
@@ -201,7 +207,7 @@ def describe_bands(groups: Sequence[Group]) -> str:
 
 
 def mean(values: Sequence[float] | FloatArray) -> float:
-    """Return the mean without its last digit, which depends on the order of the sum.
+    """Return the mean rounded to 15 significant digits, to hide the effect of summation order.
 
     Equal means are then equal in tables, too.
 
@@ -212,7 +218,7 @@ def mean(values: Sequence[float] | FloatArray) -> float:
 
 
 def collect_metric_names(groups: list[Group]) -> dict[str, str]:
-    """Return the names of the metrics that any run has a value of, the usual ones first."""
+    """Return {column: display name} for each metric that any run logged, standard ones first."""
     rows = [row for group in groups for run in group.runs for row in run.history]
     found = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
     known = [key for key in METRICS if key in found]
@@ -221,7 +227,7 @@ def collect_metric_names(groups: list[Group]) -> dict[str, str]:
 
 
 def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
-    """Return the names of all final values: metrics, costs, and the best evaluations."""
+    """Return {key: display name} for all final values: metrics, costs and best evaluations."""
     ends = (item for group in groups for run in group.runs for item in run.summary.items())
     best = [k for k, value in ends if (is_evaluation(k) or k == "tokens") and value is not None]
     return (
@@ -232,7 +238,7 @@ def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
 
 
 def collect_cost_names(groups: list[Group]) -> dict[str, str]:
-    """Return the names of the costs, with those of regions if any run has them."""
+    """Return {column: display name} for the costs, including regional ones if any run has them."""
     found = {key for group in groups for run in group.runs for key in run.summary}
     return COSTS | {key: name for key, name in REGION_COSTS.items() if key in found}
 

@@ -1,4 +1,4 @@
-"""Notes under a table on keys that an option did not get, or whose values had no effect."""
+"""Table notes on swept settings that did not apply to some runs, or that had no effect."""
 
 from collections.abc import Iterator, Sequence
 
@@ -19,14 +19,30 @@ from fedlocal.report.selection.hydra_records import read_hydra_record
 
 # Keys and groups that name, time, evaluate or execute a run, and are not meant to change weights.
 _NOT_OF_TRAINING = (
-    *("name", "tracking", "checkpoint", "callbacks", "baselines", "hydra", PER_STRATEGY, *ADDED),
-    *("clock", "evaluate", "goal", "metrics", "scoring", "diagnostics"),
-    *("runtime", "device", "deterministic", "spill", "accumulate"),
+    "name",
+    "tracking",
+    "checkpoint",
+    "callbacks",
+    "baselines",
+    "hydra",
+    PER_STRATEGY,
+    *ADDED,
+    "clock",
+    "evaluate",
+    "goal",
+    "metrics",
+    "scoring",
+    "diagnostics",
+    "runtime",
+    "device",
+    "deterministic",
+    "spill",
+    "accumulate",
 )
 
 
 def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
-    """Return a note on the options that do not have a key which other runs were given."""
+    """Return a note on overrides that some runs ignored, as their config option lacks the key."""
     per_strategy = get_resolved_value(runs[0], PER_STRATEGY).split(",")
     given = list_override_keys(runs)
     parts = [
@@ -51,13 +67,18 @@ def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
 
 
 def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str]) -> list[str]:
-    """Return the options of the first group that decides whether a run has a key."""
+    """Return the config options that lack `key`, each as "group=option".
+
+    They belong to the first overridden config group that decides whether a run has the key.
+    """
     lacking = [run for run in runs if not _has_key(run, key)]
     having = [run for run in runs if _has_key(run, key)]
+    if not having or not lacking:
+        return []
     root = key.partition(".")[0]
     own = [one for one in given if one.partition("@")[0] == root]
     # An option may select that of another group, as a strategy selects its uplink.
-    for group in (own or given) if having and lacking else ():
+    for group in own or given:
         chosen = (run for run in lacking if group in run.summary.get("choices", ()))
         options = [get_resolved_value(run, group) for run in chosen if group in overrides(run)]
         if options and {get_resolved_value(run, group) for run in having}.isdisjoint(options):
@@ -66,6 +87,7 @@ def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str
 
 
 def _has_key(run: FinishedRun, key: str) -> bool:
+    """Return whether a run's config has a dotted key; True if the run stored no config."""
     if "config" not in run.summary or key in run.summary.get("choices", ()):
         return True
     node = run.summary["config"]
@@ -94,7 +116,10 @@ def note_identical_weights(runs: list[FinishedRun]) -> list[str]:
 
 
 def _identify_weights(run: FinishedRun) -> str:
-    """Return the digest of the global model, and the scores, which show personalized models."""
+    """Return a fingerprint of a run's models: the global model's digest and the final metrics.
+
+    The metrics reveal differences between personalized models, which the digest does not cover.
+    """
     scores = {key: value for key, value in run.summary.items() if is_evaluation(key)}
     return f"{run.summary['params_sha256']} {sorted(scores.items())}"
 
@@ -116,7 +141,10 @@ def _describe_ties(runs: list[FinishedRun], key: str, varied: Sequence[str]) -> 
 
 
 def _describe_tied_settings(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:
-    """Return the settings that set the tied rows apart; "" if all rows are tied."""
+    """Describe the settings that only the runs with identical weights (`tied`) have.
+
+    The text is "" if all `rows` are tied.
+    """
     if len(tied) == len(rows):
         return ""
     shared = [key for key in keys if tied[0][key] and len({row[key] for row in tied}) == 1]

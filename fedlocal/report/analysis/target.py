@@ -28,7 +28,7 @@ class MetricTarget(float):
     """A target value for a metric other than accuracy.
 
     Attributes:
-        metric: Its column.
+        metric: Name of the metric's column.
         sign: 1 if larger values are better, and -1 if smaller values are.
     """
 
@@ -37,9 +37,10 @@ class MetricTarget(float):
 
     @classmethod
     def of(cls, value: float, metric: str, sign: int) -> "MetricTarget":
-        """Return the target with these attributes."""
+        """Create a target from its value, its metric's name and the metric's direction."""
         target = cls(value)
-        target.metric, target.sign = metric, sign
+        target.metric = metric
+        target.sign = sign
         return target
 
 
@@ -63,7 +64,7 @@ def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | N
 
 
 def find_shared_target(groups: list[Group]) -> float | None:
-    """Return the target of the runs' own goal; None unless all runs have the same goal."""
+    """Return the `goal.target` that the runs were configured with; None unless all share it."""
     runs = [run for group in groups for run in group.runs]
     keys = ("metric", "target", "mode")
     goals = {tuple(get_resolved_value(run, f"goal.{key}") for key in keys) for run in runs}
@@ -94,7 +95,7 @@ def has_missed_goal(run: FinishedRun) -> bool:
 
 
 def check_target(target: float) -> float:
-    """Return the target if it is an accuracy.
+    """Validate a target accuracy and return it.
 
     Raises:
         ValueError: It is not in (0, 1].
@@ -117,6 +118,7 @@ def tabulate_target(groups: list[Group], target: float) -> pd.DataFrame:
 
 
 def _build_target_row(group: Group, metric: str, target: float) -> Row:
+    """Return one group's row of the time-to-accuracy table; see `tabulate_target`."""
     rows = [
         row
         for run in group.runs

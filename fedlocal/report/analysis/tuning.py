@@ -21,12 +21,12 @@ USUAL = ("validation_accuracy", "validation_loss")
 
 
 class Tuned(NamedTuple):
-    """Groups at their best values.
+    """The result of selecting the best hyperparameter values for each method and condition.
 
     Attributes:
         groups: The selected groups, without the tuned keys in their settings.
         chosen: The values of these keys for each group; several where folds chose differently.
-        by: Metric that chose them.
+        by: Metric by which the values were selected.
         notes: Remarks on the choice.
     """
 
@@ -43,11 +43,12 @@ class Tuned(NamedTuple):
 
 
 def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
-    """Choose the values of some keys for each combination of all others, by the mean over seeds.
+    """Select the best values of the hyperparameters `keys` by the mean of `by` over seeds.
 
-    Each fold selects separately, since its test examples are validation examples of other folds. A
-    value with a diverged run is chosen only if every value has one, and so is a value with a run
-    far from its budget. Unfinished runs are left out.
+    Each combination of the other settings selects separately. So does each fold, since its test
+    examples are validation examples of other folds. A value with a diverged run is chosen only if
+    every value has one, and so is a value with a run far from its budget. Unfinished runs are left
+    out.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.
@@ -81,7 +82,8 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
             if (end := _find_edge_value(some, key, [*values[key]]))
         ]
     if edges:
-        edges[3:] = [f"and {len(edges) - 3} more"] * (len(edges) > 3)
+        if len(edges) > 3:
+            edges[3:] = [f"and {len(edges) - 3} more"]
         tuned.notes.append(
             f"the best value is at the edge of the searched range for {'; '.join(edges)}"
         )
@@ -104,6 +106,11 @@ def is_test_metric(metric: str) -> bool:
 
 
 def _choose_metric(groups: list[Group], by: str | None) -> str:
+    """Return the metric for model selection: `by`, or by default a validation metric.
+
+    Raises:
+        ValueError: A run lacks the metric, or it is unknown whether larger values are better.
+    """
     metrics = collect_final_value_names(groups)
     by = by or next((key for key in USUAL if key in metrics), USUAL[0])
     lacking = [
@@ -131,14 +138,15 @@ def _select_best_group(groups: list[Group], fold: int, by: str) -> Group:
     rivals = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
     common = set.intersection(*({run.seed for run in runs} for _, runs in rivals))
 
-    def score(runs: list[FinishedRun]) -> tuple[bool, bool, float]:
+    def rank_runs(runs: list[FinishedRun]) -> tuple[bool, bool, float]:
+        """Return the sort key (none diverged, all ended near the budget, signed mean metric)."""
         if any(run.diverged for run in runs):
             return False, False, 0.0
         values = [_value(run, by) for run in runs if run.seed in common or not common]
         is_near_budget = not any(map(has_missed_budget, runs))
         return True, is_near_budget, direction(by, groups) * float(np.mean(values))
 
-    return max(rivals, key=lambda rival: score(rival[1]))[0]
+    return max(rivals, key=lambda rival: rank_runs(rival[1]))[0]
 
 
 def _value(run: FinishedRun, by: str) -> float:
@@ -152,7 +160,7 @@ def _select_fold(group: Group, fold: int) -> list[FinishedRun]:
 
 
 def _find_edge_value(groups: list[Group], key: str, chosen: list[str]) -> str:
-    """Return the chosen value if it is the least or the largest of several numbers; else ""."""
+    """Return the chosen value of `key` if it is at an end of the searched range; else ""."""
     tried = {group.settings[key] for group in groups}
     if len(tried) < 2 or len(chosen) > 1 or not all(map(is_number, tried)):
         return ""

@@ -24,7 +24,7 @@ _ROUNDING = 2**-22
 
 
 class Sample(NamedTuple):
-    """Results of the runs of one configuration.
+    """Statistics of one metric over the seeds and folds of one configuration.
 
     Attributes:
         mean: Mean over the runs; nan if a run has no value.
@@ -47,7 +47,14 @@ class Sample(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """Mean of paired differences and its confidence bounds; undefined values are nan."""
+    """The mean of paired differences with its confidence interval; undefined values are nan.
+
+    Attributes:
+        pairs: Number of paired seeds or folds.
+        difference: Mean of the differences.
+        low: Lower bound of the 95 % interval.
+        high: Upper bound of the 95 % interval.
+    """
 
     pairs: int
     difference: float
@@ -98,9 +105,9 @@ def is_indistinguishable(a: Sample, b: Sample) -> bool:
     if min(a.size, b.size) < 2 or not sum(variances):
         return False
     spread = variances[0] ** 2 / (a.size - 1) + variances[1] ** 2 / (b.size - 1)
-    return abs(a.mean - b.mean) <= _compute_t_quantile(sum(variances) ** 2 / spread) * sqrt(
-        sum(variances)
-    )
+    degrees_of_freedom = sum(variances) ** 2 / spread
+    half_width = _compute_t_quantile(degrees_of_freedom) * sqrt(sum(variances))
+    return abs(a.mean - b.mean) <= half_width
 
 
 def compute_sign_flip_p_value(each: FloatArray) -> float:
@@ -142,6 +149,7 @@ def count_required_pairs(comparisons: int) -> int:
 
 
 def _compute_t_quantile(freedom: float) -> float:
+    """Return the critical value of Student's t for a two-sided 95 % interval."""
     from scipy.special import stdtrit
 
     return float(stdtrit(freedom, 1 - LEVEL / 2))

@@ -24,7 +24,7 @@ _LISTED = 4
 
 
 def note_conditions(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
-    """Return a note if conditions keep methods apart, instead of forming a grid with them."""
+    """Return a note if methods ran under different conditions and so are not compared."""
     rows = [group.settings for group in groups]
     methods = [names.title(row, contest.contenders[:1], "") for row in rows]
     keys = [
@@ -40,7 +40,7 @@ def note_conditions(groups: list[Group], contest: ComparisonKeys, names: Names) 
 
 
 def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
-    """Return notes on the differences between compared methods that no column explains."""
+    """Return notes on differences in the methods' training protocols that no column shows."""
     rows = [group.settings for group in groups]
     blocks = [block for block in contest.blocks(rows) if len(block) > 1]
     protocols = {at: _merge_protocols(groups[at]) for block in blocks for at in block}
@@ -59,10 +59,10 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
             alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
             sets = [{values[block[i]] for i in some} for some in alike]
             # The sum is named only where the steps of the busiest clients hide a difference.
-            if aspect == TOTAL_STEPS and _has_differing_values(
-                {protocols[at]["local steps"] for at in block}
-            ):
-                sets.clear()
+            if aspect == TOTAL_STEPS:
+                local_steps = {protocols[at]["local steps"] for at in block}
+                if _has_differing_values(local_steps):
+                    sets.clear()
             differs = any(map(_has_differing_values, sets))
             if any(len(one - {"", UNKNOWN}) > 1 for one in sets):
                 verb = "also differ"
@@ -75,6 +75,7 @@ def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -
 
 
 def _has_differing_values(values: set[str]) -> bool:
+    """Return whether the methods' values of one protocol aspect differ, or may differ."""
     known = values - {"", UNKNOWN}
     # An unknown decay, clipping or grouping of parameters counts only if other methods have any.
     return len(known) > 1 or (UNKNOWN in values and bool(known - {"none", UNGROUPED}))
@@ -95,10 +96,12 @@ def _merge_protocols(group: Group) -> dict[str, str]:
 
 
 def _list_aspects(protocols: Iterable[dict[str, str]]) -> list[str]:
+    """Return the distinct keys of the training protocols, in order of appearance."""
     return [*dict.fromkeys(aspect for protocol in protocols for aspect in protocol)]
 
 
 def _format_range(values: set[str]) -> str:
+    """Format numbers as "MIN to MAX" and other values as "A or B", preferring known values."""
     values = values - {"", UNKNOWN} or values - {""}
     if len(values) > 1 and all(map(is_number, values)):
         return f"{min(values, key=float)} to {max(values, key=float)}"
@@ -106,7 +109,7 @@ def _format_range(values: set[str]) -> str:
 
 
 def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
-    """Return each nonempty value with its methods.
+    """Format each distinct nonempty value, followed by the methods that have it.
 
     >>> _list_values("ABC", ["1", "2", "1"])
     '1 (A, C), 2 (B)'
@@ -125,7 +128,7 @@ def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
 
 
 def abridge_list(texts: list[str]) -> str:
-    """Join a few texts, and count the others."""
+    """Join texts with commas; a long list is cut off and ends in "and N more"."""
     if len(texts) <= _LISTED:
         return ", ".join(texts)
     return f"{', '.join(texts[: _LISTED - 1])} and {len(texts) - _LISTED + 1} more"

@@ -1,11 +1,14 @@
-"""Note under a table on each site's share of the updates in a real order of arrivals."""
+"""Table note on the fraction of the updates that each site sent in an asynchronous run."""
 
 from fedlocal.report.analysis.measured_seconds import has_measured_seconds
 from fedlocal.report.runs import FinishedRun
 
 
 def note_update_shares(runs: list[FinishedRun]) -> list[str]:
-    """Return a note for each run with sites whose speed has decided their weight."""
+    """Return a note for each asynchronous run with the percentage of updates from each site.
+
+    It applies to runs with real arrival times, in which faster sites have more weight.
+    """
     return [
         f"shares of the updates in run {run.label}: {', '.join(shares)}"
         for run in runs

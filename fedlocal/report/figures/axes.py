@@ -34,14 +34,14 @@ def is_out_of_view(line: Any) -> bool:
 
 
 def compute_band_edges(one: Series) -> tuple[list[float], list[float]]:
-    """Return lower and upper edge of the band; the line itself where there is none."""
+    """Return (mean - deviation, mean + deviation) of a curve; the mean twice for a single seed."""
     spread = one.deviation or [0.0] * len(one.mean)
     pairs = list(zip(one.mean, spread, strict=True))
     return [mean - width for mean, width in pairs], [mean + width for mean, width in pairs]
 
 
 def has_wide_range(values: list[float], wide: float) -> bool:
-    """Return whether the largest value is at least `wide` times the smallest, and all are positive.
+    """Return whether all values are positive, and max / min is at least `wide`.
 
     Values that are not finite do not count.
     """
@@ -50,7 +50,7 @@ def has_wide_range(values: list[float], wide: float) -> bool:
 
 
 def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: float) -> None:
-    """Give an axis as many ticks as it has room for, and a logarithmic scale for values far apart.
+    """Choose a linear or logarithmic scale for an axis, and as many ticks as fit.
 
     Args:
         plot: Plot with its lines.
@@ -73,14 +73,18 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     axis.set_major_locator(LogLocator(numticks=max(2, min(room, ceil(decades) + 2))))
     axis.set_major_formatter(format_tick)
     # The labels 1, 2 and 5 are 0.3 decades apart, 1 and 3 nearly 0.5.
-    between = (2, 5) if decades <= min(2, 0.3 * room) else (3,) if decades <= 0.47 * room else ()
-    between = between if decades < 3 else ()
+    if decades <= min(2, 0.3 * room):
+        between = (2, 5)
+    elif decades <= 0.47 * room and decades < 3:
+        between = (3,)
+    else:
+        between = ()
     axis.set_minor_locator(LogLocator(subs=between or "all"))
     axis.set_minor_formatter(format_tick if between else NullFormatter())
 
 
 def set_value_ticks(plot: Any, values: Sequence[float], inches: float) -> None:
-    """Put the ticks of the x axis at the sorted values of a setting, if there is room for them."""
+    """Put the x ticks at the sorted `values`, if their labels fit on an axis `inches` long."""
     places = [log10(value) if plot.get_xscale() == "log" else value for value in values]
     gaps = [after - before for before, after in pairwise(places)]
     if gaps and min(gaps) * inches >= ROOM["x"] * sum(gaps):

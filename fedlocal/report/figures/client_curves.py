@@ -50,9 +50,8 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
             values = names.factor(column) * _values(table, name)
             if len(values):
                 curve = compute_ecdf(values, column == "loss")
-                (lines[label],) = plot.step(
-                    *curve, where="post", **choose_line_style(number + more)
-                )
+                style = choose_line_style(number + more)
+                (lines[label],) = plot.step(*curve, where="post", **style)
     plot.axhline(TENTH, color="grey", linestyle=":", linewidth=1)
     label = names.add_unit(column, f"{column} on a client's own test examples")
     plot.set(xlabel=label, ylabel="share of clients")
@@ -65,7 +64,7 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
 
 
 def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, FloatArray]:
-    """Return the sorted values, the worst first, and the share of clients up to each.
+    """Return (values sorted worst first, cumulative fraction of clients at each value).
 
     >>> compute_ecdf(np.array([0.9, 0.5]))
     (array([0.5, 0.9]), array([0.5, 1. ]))
@@ -75,18 +74,20 @@ def compute_ecdf(values: FloatArray, losses: bool = False) -> tuple[FloatArray, 
 
 
 def _values(table: pd.DataFrame, column: str) -> FloatArray:
-    """Return the defined values of a column; none where there is no such column."""
+    """Return the non-NaN values of a column; an empty array if the column is missing."""
     values = np.array(table[column] if column in table else [], dtype=float)
     return values[~np.isnan(values)]
 
 
 def _read_group_scores(group: Group) -> pd.DataFrame:
+    """Return the per-client metrics of all runs of a group, concatenated."""
     files = [run.folder / CLIENT_SCORES for run in group.runs]
     found = [_read_scores(file) for file in files if file.exists()]
     return pd.concat(found) if found else pd.DataFrame()
 
 
 def _read_scores(file: Path) -> pd.DataFrame:
+    """Read the numeric columns of a file of per-client metrics."""
     text = io.StringIO(read_text(file))
     with explain_parse_errors(file, "a table of numbers"):
         return pd.read_csv(text, usecols=lambda column: column not in ("name", "site"), dtype=float)

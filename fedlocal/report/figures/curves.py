@@ -38,13 +38,15 @@ HIGH = 3.0
 
 
 def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
-    """Draw all groups in one figure; if they need panels, only accuracy against local steps."""
+    """Save a figure of all groups' loss and accuracy against rounds, steps, bytes and time.
+
+    If the groups need several panels, the figure shows only accuracy against local steps.
+    """
     from matplotlib.figure import Figure
 
     known = collect_metric_names(groups)
-    drawn = [key for key in ("train_loss", choose_accuracy_metric(groups)) if key in known] or [
-        "local_loss"
-    ]
+    preferred = ("train_loss", choose_accuracy_metric(groups))
+    drawn = [key for key in preferred if key in known] or ["local_loss"]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
     known = {"local_loss": METRICS["local_loss"]} | known
     design = design._replace(panels=(), width=2.5 * WIDE)
@@ -91,6 +93,7 @@ def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
 
 
 def _draw_series(plot: Any, drawn: list[Series], styles: Styles, key: str) -> None:
+    """Draw each curve of a metric with its deviation band, and choose the axis scales."""
     for style, one in zip(styles.each, drawn, strict=True):
         look = styles.drawn(style, len(one.x))
         plot.plot(one.x, one.mean, **{"marker": "." if len(one.x) < 20 else ""} | look)

@@ -14,7 +14,7 @@ MAX_NODES = 100
 
 
 class GraphPicture(NamedTuple):
-    """Graph with its nodes on a circle.
+    """The layout of a communication graph for drawing, with its nodes on a circle.
 
     Attributes:
         title: Name of the graph, its spectral gap and its degrees.
@@ -37,10 +37,10 @@ class GraphPicture(NamedTuple):
 
 
 class Graphs(NamedTuple):
-    """Graphs of a report.
+    """The communication graphs that a report's decentralized runs used.
 
     Attributes:
-        pictures: Figures of the distinct graphs.
+        pictures: Layouts of the distinct graphs.
         lost: Reasons why a group's graph could not be built, by the group's label.
     """
 
@@ -72,6 +72,7 @@ def rebuild_graphs(groups: list[Group]) -> Graphs:
 
 
 def _check_nodes(graph: Graph, nodes: int) -> None:
+    """Raise ValueError if there are too many nodes to draw, or the graph has another number."""
     if nodes > MAX_NODES:
         raise ValueError(f"it has {nodes} nodes, and at most {MAX_NODES} are drawn")
     # Refuses a graph that does not have this number of nodes: its file may have changed.
@@ -79,6 +80,7 @@ def _check_nodes(graph: Graph, nodes: int) -> None:
 
 
 def _lay_out_graph(graph: Graph, count: int, auxiliary: int, groups: list[str]) -> GraphPicture:
+    """Place the nodes on a circle and collect the links of all rounds; see `GraphPicture`."""
     turns = [graph.links(t, count) for t in range(graph.rounds(count))]
     links = np.any(turns, axis=0)
     directed = bool((links != links.T).any())

@@ -29,7 +29,7 @@ HIGH = 0.18
 
 
 class Cell(NamedTuple):
-    """Final metric of a group.
+    """One cell of a heat map: the final metric of a group of runs.
 
     Attributes:
         value: Mean over the seeds; nan where one diverged.
@@ -41,7 +41,7 @@ class Cell(NamedTuple):
 
 
 class HeatMap(NamedTuple):
-    """Metric over two keys.
+    """The contents of a heat map of one metric over two swept settings.
 
     Attributes:
         title: Settings of the other keys.
@@ -92,13 +92,12 @@ def choose_heat_map_keys(groups: list[Group], given: str | None) -> tuple[str, s
 def heat_maps(
     groups: list[Group], keys: tuple[str, str], metric: str, names: Names = PLAIN
 ) -> list[HeatMap]:
-    """Make a map for each setting of the other keys."""
+    """Build a heat map of `metric` over two `keys` for each combination of the other settings."""
     titles = names.labels(_select_other_settings(groups, keys))
     rows, columns = (_sort_values([group.settings[key] for group in groups]) for key in keys)
     name = names.keys(keys)
-    heads = [
-        [names.value(keys[at], one) for one in some] for at, some in enumerate((rows, columns))
-    ]
+    row_labels = [names.value(keys[0], value) for value in rows]
+    column_labels = [names.value(keys[1], value) for value in columns]
     own = ", ".join(shorten_keys(_find_per_cell_keys(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
@@ -107,7 +106,7 @@ def heat_maps(
         cells = [[found.get((row, column)) for column in columns] for row in rows]
         parts = [title] * (len(set(titles)) > 1) + [f"each with its own {own}"] * bool(own)
         shown = "; ".join(parts)
-        maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], heads[0], heads[1], cells))
+        maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], row_labels, column_labels, cells))
     return maps
 
 
@@ -144,7 +143,7 @@ def _select_other_settings(groups: list[Group], keys: tuple[str, str]) -> list[d
 
 
 def _find_per_cell_keys(groups: list[Group], axes: Sequence[str]) -> list[str]:
-    """Return the keys that differ between the cells of one map; see `find_per_method_keys`."""
+    """Return the per-method keys, such as a tuned learning rate, that are not axes of the map."""
     return [
         key for key in find_per_method_keys([group.settings for group in groups]) if key not in axes
     ]
@@ -159,6 +158,7 @@ def choose_default_metric(groups: list[Group]) -> str:
 
 
 def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
+    """Parse `--heat` into (row key, column key); raise ValueError unless both are in `keys`."""
     full = {short: key for key, short in shorten_keys(keys).items()} | {key: key for key in keys}
     given = [full.get(part.strip(), "") for part in text.split(",")]
     if len(given) != 2 or not all(given) or given[0] == given[1]:
@@ -207,8 +207,8 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     wide = max(3.2, 1.2 + beside + max(0.7, longest + 0.15) * len(maps[0].columns))
     titles = [wrap_label(one.title, int(wide / WIDE)) for one in maps]
     above = _estimate_text_size(titles)[1]
-    high = max(2.4, 0.8 + above + below + max(0.5, row_lines + 0.1) * len(maps[0].rows))
-    figure = Figure(figsize=(wide * columns + 1, high * rows), layout="constrained")
+    height = max(2.4, 0.8 + above + below + max(0.5, row_lines + 0.1) * len(maps[0].rows))
+    figure = Figure(figsize=(wide * columns + 1, height * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False)
     values = [c.value for one in maps for row in one.cells for c in row if c and isfinite(c.value)]
     low, high = (min(values), max(values)) if values else (0.0, 1.0)
@@ -230,6 +230,10 @@ def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
 
 
 def _draw_map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
+    """Draw one annotated heat map with colors from `low` to `high`, and return its image.
+
+    `sign` is -1 if smaller values are better.
+    """
     values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
     image = plot.imshow(values, cmap=choose_color_map(sign), vmin=low, vmax=high, aspect="auto")
     plot.set_xticks(range(len(one.columns)), [wrap_label(name, COLUMN) for name in one.columns])

@@ -21,8 +21,16 @@ from fedlocal.utils import escaping
 # These colors remain distinguishable under the common color vision deficiencies.
 # Petroff. Accessible Color Sequences for Data Visualization. 2021. https://arxiv.org/abs/2107.02681
 PALETTE = (
-    *("#3f90da", "#ffa90e", "#bd1f01", "#832db6", "#94a4a2"),
-    *("#a96b59", "#e76300", "#b9ac70", "#717581", "#92dadd"),
+    "#3f90da",
+    "#ffa90e",
+    "#bd1f01",
+    "#832db6",
+    "#94a4a2",
+    "#a96b59",
+    "#e76300",
+    "#b9ac70",
+    "#717581",
+    "#92dadd",
 )
 COLOURS = len(PALETTE)
 DASHES = ("-", "--", ":", "-.", (0, (5, 1, 1, 1, 1, 1)))
@@ -54,7 +62,7 @@ class Design(NamedTuple):
 
     Attributes:
         panels: Settings with a panel for each value; further ones get panels where needed.
-        width: In inches.
+        width: Width of the figure in inches.
         names: Display names.
         compared: Settings that colors stand for; see `split_comparison_keys`.
     """
@@ -69,7 +77,13 @@ USUAL = Design()
 
 
 class Style(NamedTuple):
-    """Indices of a line's color and dash pattern, and the title of its panel."""
+    """The appearance and panel of one line in a figure.
+
+    Attributes:
+        colour: Index of the color.
+        dashes: Index of the dash pattern.
+        panel: Title of the panel.
+    """
 
     colour: int
     dashes: int = 0
@@ -77,11 +91,11 @@ class Style(NamedTuple):
 
 
 class Styles(NamedTuple):
-    """Styles of all lines.
+    """The styles of all lines of a figure, with the labels for its legend and panels.
 
     Attributes:
         each: Style of each line.
-        colours: What each color stands for; beyond `COLOURS` they repeat with other dashes.
+        colours: Label of each color; beyond `COLOURS`, colors repeat with other dashes.
         dashes: Label of each dash pattern; [""] if dashes encode no setting.
         panels: Titles of the panels.
         columns: Panels per row if two or more settings have panels; else 0.
@@ -96,7 +110,7 @@ class Styles(NamedTuple):
     usual: str = ""
 
     def name(self, style: Style) -> str:
-        """Return the name of a line within its panel."""
+        """Return the label of a line within its panel."""
         return ", ".join(filter(None, [self.colours[style.colour], self.dashes[style.dashes]]))
 
     def drawn(self, style: Style, points: int = 0, for_paper: bool = False) -> dict[str, Any]:
@@ -118,7 +132,7 @@ class Styles(NamedTuple):
 
 
 def choose_line_style(number: int) -> dict[str, Any]:
-    """Return color and dashes: ten colors, then the same ones dashed, and so on."""
+    """Return matplotlib's color and linestyle of the nth line: ten colors per dash pattern."""
     return {
         "color": PALETTE[number % COLOURS],
         "linestyle": DASHES[number // COLOURS % len(DASHES)],
@@ -149,29 +163,28 @@ def assign_line_styles(
     if unknown := [key for key in design.panels if key not in contenders + conditions]:
         varied = ", ".join(contenders + conditions)
         raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
-    panels, names = [*design.panels], design.names
-    first, rest = ([key for key in keys if key not in panels] for keys in (contenders, conditions))
+    panels = [*design.panels]
+    names = design.names
+    first = [key for key in contenders if key not in panels]
+    rest = [key for key in conditions if key not in panels]
     if not first:
-        first, rest = rest[:1], rest[1:]
+        first = rest[:1]
+        rest = rest[1:]
     for key in sorted(reversed(rest), key=lambda key: not is_data_key(key)):
-        crowded = _count_combinations(rows, first + rest) > LINES or _count_combinations(
-            rows, rest
-        ) > len(DASHES)
+        line_count = _count_combinations(rows, first + rest)
+        crowded = line_count > LINES or _count_combinations(rows, rest) > len(DASHES)
         # Runs that do not form a grid would get one panel each.
         if crowded and _count_combinations(rows, [*panels, key]) <= min(most, len(rows) // 2):
-            panels, rest = [*panels, key], [one for one in rest if one != key]
-    grid = 2 * _count_combinations(rows, first + rest) > _count_combinations(
-        rows, first
-    ) * _count_combinations(rows, rest)
-    if (
-        _count_combinations(rows, first) > COLOURS
-        or _count_combinations(rows, rest) > len(DASHES)
-        or not grid
-    ):
-        first, rest = first + rest, []
-    (colours, of_colours), (dashes, of_dashes) = (
-        _index_combinations(rows, keys) for keys in (first, rest)
-    )
+            panels = [*panels, key]
+            rest = [other for other in rest if other != key]
+    color_count = _count_combinations(rows, first)
+    dash_count = _count_combinations(rows, rest)
+    is_grid = 2 * _count_combinations(rows, first + rest) > color_count * dash_count
+    if color_count > COLOURS or dash_count > len(DASHES) or not is_grid:
+        first = first + rest
+        rest = []
+    colours, of_colours = _index_combinations(rows, first)
+    dashes, of_dashes = _index_combinations(rows, rest)
     each = [
         Style(colour, kind, names.title(row, panels))
         for colour, kind, row in zip(colours, dashes, rows, strict=True)
@@ -187,20 +200,25 @@ def assign_line_styles(
 
 
 def _count_combinations(rows: Sequence[Settings], keys: Sequence[str]) -> int:
+    """Count the distinct combinations of values that the rows have for `keys`."""
     return len({get_row_values(row, keys) for row in rows})
 
 
 def _index_combinations(
     rows: Sequence[Settings], keys: Sequence[str]
 ) -> tuple[list[int], list[Settings]]:
-    """Index the distinct values of some keys; return each row's index and the settings of each."""
+    """Number the distinct combinations of values that the rows have for `keys`.
+
+    Returns:
+        The index of each row's combination, and the settings of each combination.
+    """
     numbers: dict[tuple[str, ...], int] = {}
     each = [numbers.setdefault(get_row_values(row, keys), len(numbers)) for row in rows]
     return each, [dict(zip(keys, values, strict=True)) for values in numbers]
 
 
 def list_notes(styles: Styles, seen: Mapping[Style, bool], note: str = "") -> list[str]:
-    """Return the sentences that explain a figure; the arguments are those of `add_style_legend`."""
+    """Return the sentences of a figure's caption; see `add_style_legend` for the arguments."""
     marked = _find_diverged_colors(styles, seen)
     lost = [style for style, is_seen in seen.items() if not is_seen and style.colour not in marked]
     names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
@@ -208,7 +226,7 @@ def list_notes(styles: Styles, seen: Mapping[Style, bool], note: str = "") -> li
 
 
 def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
-    """Name the lines of a panel that coincide, of which a reader would see only the last."""
+    """Return a note that names lines which coincide and so hide each other; "" if none do."""
     names: dict[tuple[str, ...], list[str]] = {}
     for style, curve in zip(styles.each, curves, strict=True):
         if any(map(isfinite, curve.mean)):
@@ -237,24 +255,26 @@ def add_style_legend(
     """Add the legend of the colors and dashes, if there is more than one line or a note.
 
     Args:
-        figure: See `add_legend`.
+        figure: Figure whose height is that of its plots.
         styles: Styles of all lines.
         seen: For each drawn line, whether any part of it is in view.
         note: Caption that explains the lines and bands.
         for_paper: Whether the sentences of `list_notes` are left to the paper's caption.
 
     Returns:
-        See `add_legend`.
+        Height of the legend in inches, by which the figure has grown.
     """
     from matplotlib.lines import Line2D
 
     entries = list[tuple[dict[str, Any], str]]()
     gone = _find_diverged_colors(styles, seen)
-    for colour in sorted({style.colour for style in seen}) if len(styles.colours) > 1 else []:
-        look = styles.drawn(Style(colour), for_paper=for_paper) | {"markevery": None}
-        entries.append((look, styles.colours[colour] + DIVERGED * (colour in gone)))
-    for dashes in sorted({style.dashes for style in seen}) if len(styles.dashes) > 1 else []:
-        entries.append(({"color": "black", "linestyle": DASHES[dashes]}, styles.dashes[dashes]))
+    if len(styles.colours) > 1:
+        for colour in sorted({style.colour for style in seen}):
+            look = styles.drawn(Style(colour), for_paper=for_paper) | {"markevery": None}
+            entries.append((look, styles.colours[colour] + DIVERGED * (colour in gone)))
+    if len(styles.dashes) > 1:
+        for dashes in sorted({style.dashes for style in seen}):
+            entries.append(({"color": "black", "linestyle": DASHES[dashes]}, styles.dashes[dashes]))
     title = "" if for_paper else "\n".join(list_notes(styles, seen, note))
     if not entries and not title:
         return 0.0

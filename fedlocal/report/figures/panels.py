@@ -64,7 +64,12 @@ SMALL = 8
 
 
 class Curve(NamedTuple):
-    """A line of the figure: the settings that made it, and its points."""
+    """One line of a figure.
+
+    Attributes:
+        settings: Settings of the runs that the line shows.
+        series: Points of the line.
+    """
 
     settings: dict[str, str]
     series: Series
@@ -120,7 +125,7 @@ def draw_groups(
 
 
 def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> Plot:
-    """Return the curves of a metric.
+    """Build the curves and axis labels of a figure of `metric` against `x`.
 
     Args:
         groups: Groups of runs that differ only in seed and fold.
@@ -154,10 +159,12 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     varied = list_varied_keys([group.settings for group in groups])
     numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
     if x not in numbers:
-        why = (
-            ", some of whose values are not numbers; select the numeric values with --only"
-            f" {x}=VALUE" * (x in varied)
-        )
+        why = ""
+        if x in varied:
+            why = (
+                ", some of whose values are not numbers; select the numeric values with --only"
+                f" {x}=VALUE"
+            )
         raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
     tuned = _find_tuned_keys([group.settings for group in groups], x)
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
@@ -212,13 +219,13 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
 
 
 def add_client_panels(plot: Plot, design: Design) -> Design:
-    """Return a design in which the clients of a classifier plot have panels."""
+    """Return the figure options with a panel per client, if the plot has several clients."""
     several = len({curve.settings[CLIENT] for curve in plot.curves}) > 1
     return design._replace(panels=[*dict.fromkeys([*design.panels, *[CLIENT] * several])])
 
 
 def join_points(rows: list[tuple[dict[str, str], float, float, float]], key: str) -> list[Curve]:
-    """Join points whose settings differ in one key alone.
+    """Join points into curves; the points of a curve differ only in the setting `key`.
 
     Args:
         rows: Settings, x, mean and deviation of each point.
@@ -265,7 +272,7 @@ def draw_panels(
 
 
 def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
-    """Return the figure; all panels have the same axes.
+    """Render a plot as a matplotlib figure whose panels share their axes.
 
     An axis is logarithmic if its values are far apart, as the bytes with and without compression.
     """
@@ -273,6 +280,7 @@ def figure_of(plot: Plot, design: Design = USUAL) -> "Figure":
 
 
 def _build_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
+    """Return (figure, caption sentences), drawn in a font size that suits the figure's width."""
     from matplotlib import rc_context
 
     with rc_context({"font.size": LARGE if design.width > 5 else SMALL}):
@@ -280,13 +288,13 @@ def _build_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure"
 
 
 def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figure", list[str]]:
+    """Draw the panels, curves and legend; return (figure, caption sentences)."""
     from matplotlib.figure import Figure
 
     styles = assign_line_styles([curve.settings for curve in plot.curves], design)
     titles = styles.panels
-    columns = choose_column_count(
-        len(titles), styles.columns, int((design.width - MARGIN) / NARROWEST)
-    )
+    max_columns = int((design.width - MARGIN) / NARROWEST)
+    columns = choose_column_count(len(titles), styles.columns, max_columns)
     rows = ceil(len(titles) / columns)
     wide = (design.width - MARGIN) / columns
     high = min(3.0, wide if plot.shares else max(1.25, 0.72 * wide))
@@ -297,7 +305,8 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
     for (_, points), style in zip(plot.curves, styles.each, strict=True):
         if count := sum(map(isfinite, points.mean)):
             look = styles.drawn(style, count, for_paper)
-            look |= {"marker": look.get("marker", "."), "markevery": None} if plot.markers else {}
+            if plot.markers:
+                look |= {"marker": look.get("marker", "."), "markevery": None}
             (lines[style],) = panels[style.panel].plot(points.x, points.mean, **look)
             edges = compute_band_edges(points)
             panels[style.panel].fill_between(points.x, *edges, color=look["color"], alpha=0.2, lw=0)
@@ -321,7 +330,7 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
 
 
 def choose_column_count(panels: int, of_grid: int, most: int) -> int:
-    """Return the panels per row: the width of the settings' grid if it fits, else balance rows.
+    """Return the panels per row: `of_grid` if it is positive and fits, else balance the rows.
 
     >>> choose_column_count(12, 3, 4), choose_column_count(5, 0, 4), choose_column_count(12, 3, 2)
     (3, 3, 2)

@@ -17,8 +17,13 @@ from fedlocal.report.runs import FinishedRun
 
 # Keys that locate or load the same data, or that other parts of a report handle.
 _IGNORED = (
-    *("dataset.root", "dataset.download", "dataset.stream", "dataset.workers", "dataset.fold"),
-    *("dataset.contents", "privacy.rounds"),
+    "dataset.root",
+    "dataset.download",
+    "dataset.stream",
+    "dataset.workers",
+    "dataset.fold",
+    "dataset.contents",
+    "privacy.rounds",
 )
 # Groups that are absent from a configuration unless they are chosen.
 _OPTIONAL = ("attack", "availability", "privacy")
@@ -27,7 +32,7 @@ _OPTIONAL = ("attack", "availability", "privacy")
 def expose_conditions(
     runs: list[FinishedRun], compared: Sequence[str]
 ) -> tuple[list[FinishedRun], list[str]]:
-    """Add the differing conditions to the runs' overrides.
+    """Add the experimental conditions in which runs differ to their overrides, for display.
 
     Returns:
         The runs, and the compared keys. A compared name, experiment or variable stands for the
@@ -50,7 +55,7 @@ def expose_conditions(
 
 
 def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str]:
-    """Return the conditions whose differences no shown key of the same kind explains."""
+    """Return the condition keys that differ between runs although no override explains it."""
     conditions = [*map(_read_conditions, runs)]
     digests = {run.summary.get("data_sha256") for run in runs}
     has_same_data = len(digests) == 1 and None not in digests
@@ -70,7 +75,7 @@ def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str
 
 
 def _read_conditions(run: FinishedRun) -> Settings:
-    """Return the options and the values of a run's conditions."""
+    """Return a run's experimental conditions (data, attack, privacy etc.) as {key: text}."""
     values = dict.fromkeys(_OPTIONAL, "none") | flatten_to_text(run.summary["config"])
     values |= {group: str(option) for group, option in run.summary["choices"].items() if option}
     return {k: v for k, v in values.items() if is_fixed_condition(k) and k not in _IGNORED}
@@ -86,6 +91,7 @@ def _list_causes(key: str) -> tuple[str, ...]:
 
 
 def _add_overrides(run: FinishedRun, keys: Sequence[str]) -> FinishedRun:
+    """Return a copy of a run whose overrides also list its resolved values of `keys`."""
     added = [f"{key}={value}" for key in keys if (value := get_resolved_value(run, key))]
     overrides = [*run.summary.get("overrides", []), *added]
     return run._replace(summary=run.summary | {"overrides": overrides})

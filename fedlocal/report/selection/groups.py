@@ -28,7 +28,7 @@ OF_DATA = ("dataset", "dataset._target_", "dataset.path")
 
 
 def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
-    """Return the runs with all of these settings.
+    """Return the runs that match the settings of `--only`.
 
     Args:
         runs: Finished runs.
@@ -57,7 +57,7 @@ def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
 
 
 def note_mixed_datasets(runs: list[FinishedRun]) -> list[str]:
-    """Name the datasets if there are several, and how to choose one."""
+    """Return a note if the runs use several datasets, with advice on selecting one."""
     for key in OF_DATA:
         found = Counter(get_resolved_value(run, key) for run in runs)
         if len(found) > 1:
@@ -107,7 +107,10 @@ def note_selection_privacy_cost(runs: list[FinishedRun]) -> list[str]:
 
 
 def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
-    """Return an unfinished run with its epsilon, and a finished run's neighboring relation."""
+    """Add the (epsilon, delta) spent so far to the summary of an unfinished private run.
+
+    The neighboring relation is taken from a finished run with the same mechanism in `runs`.
+    """
     kind, delta = (get_resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
     if not is_unfinished(run) or not delta:
         return run
@@ -118,16 +121,19 @@ def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> Finis
 
 
 def _describe_selection_cost(runs: list[FinishedRun]) -> str:
-    epsilon, delta = (
-        sum(run.summary["privacy"][key] for run in runs) for key in ("epsilon", "delta")
-    )
-    shared = len({run.seed for run in runs}) < len(runs)
-    return (
+    """Return a note with the total (epsilon, delta) of selecting among these private runs."""
+    epsilon = sum(run.summary["privacy"]["epsilon"] for run in runs)
+    delta = sum(run.summary["privacy"]["delta"] for run in runs)
+    note = (
         f"choosing one of these {len(runs)} private runs by its results spends the privacy budgets"
         f" of all of them, in total an epsilon of {epsilon:.3g} with delta={delta:.2g}"
-        + "; runs with the same seed share their noise, which raises the privacy cost, so give"
-        " each run a different seed" * shared
     )
+    if len({run.seed for run in runs}) < len(runs):
+        note += (
+            "; runs with the same seed share their noise, which raises the privacy cost, so give"
+            " each run a different seed"
+        )
+    return note
 
 
 def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
@@ -141,12 +147,13 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
         digest = run.summary.get("data_sha256")
         data = run.summary.get("config", {}).get("dataset")
         known = seen.setdefault(repr(data), [])
-        known += [digest] * (digest is not None and digest not in known)
+        if digest is not None and digest not in known:
+            known.append(digest)
         numbers.append(known.index(digest) + 1 if digest else 1)
     if max(numbers) == 1:
         return runs, []
 
-    def numbered(run: FinishedRun, number: int) -> FinishedRun:
+    def add_data_version(run: FinishedRun, number: int) -> FinishedRun:
         config = run.summary.get("config", {})
         given = run.summary.get("overrides", [])
         data = config.get("dataset")
@@ -158,7 +165,7 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
         f"the data have changed between runs, first for run {runs[numbers.index(2)].label}; the"
         " setting dataset.contents separates runs on different data"
     )
-    return [*map(numbered, runs, numbers)], [note]
+    return [*map(add_data_version, runs, numbers)], [note]
 
 
 def note_unequal_repeats(groups: list[Group]) -> list[str]:
@@ -167,9 +174,10 @@ def note_unequal_repeats(groups: list[Group]) -> list[str]:
     groups = select_finished(groups)
     for group in groups:
         folds = {run.repeat.fold for run in group.runs}
-        if min(folds) >= 0 and len(folds) < (
-            every := int(get_resolved_value(group.runs[0], "dataset.folds") or 0)
-        ):
+        if min(folds) < 0:
+            continue
+        every = int(get_resolved_value(group.runs[0], "dataset.folds") or 0)
+        if len(folds) < every:
             notes = [f"some results cover only {len(folds)} of the {every} folds"]
     if len({frozenset(run.seed for run in group.runs) for group in groups}) > 1:
         notes.append("the means are over different seeds; --compare uses only the common seeds")
@@ -245,7 +253,7 @@ def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
 
 
 def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
-    """Return the number of each run's group."""
+    """Return each run's group index; the runs of a group differ only in seed and fold."""
     seeds = pd.Series([run.seed for run in runs])
     configs = pd.DataFrame([_select_relevant_settings(run) for run in runs], index=seeds.index)
     of_parts = [key for key in configs if key.split(".")[-1] == "seed"]
@@ -313,11 +321,13 @@ def _number_rows(rows: pd.DataFrame) -> pd.Series:
 
 
 def _select_relevant_settings(run: FinishedRun) -> dict[str, str]:
+    """Return the settings by which a run is grouped, as {dotted key: text}."""
     values = flatten_to_text(run.summary["config"]) if "config" in run.summary else overrides(run)
     return {key: value for key, value in values.items() if _is_relevant(key, run)}
 
 
 def _is_relevant(key: str, run: FinishedRun) -> bool:
+    """Return whether a config key separates groups, unlike seed, fold or logging settings."""
     # In a sweep of an earlier version, only the jobs that finish today store the second key.
     if is_unused_privacy_rounds(run, key) or key == f"partition.{FORMER_CLIENT_TESTS}":
         return False

@@ -12,7 +12,7 @@ _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 
 def read_hydra_record(folder: Path, name: Literal["config", "hydra", "overrides"]) -> Any:
-    """Return a record with its interpolations unresolved; None if it is missing or damaged.
+    """Read a run's `.hydra/NAME.yaml` without resolving it; None if it is missing or damaged.
 
     A folder that was copied without its hidden files has none.
     """

@@ -29,7 +29,7 @@ def fill_missing_defaults(config: dict[str, Any], summary: Mapping[str, Any]) ->
 
 @cache
 def _read_option_defaults(group: str, option: str) -> dict[str, Any]:
-    """Return the plain default values of one of fedlocal's options; {} for any other option."""
+    """Return the literal defaults in `conf/GROUP/OPTION.yaml`; {} unless the option is built in."""
     file = files("fedlocal.conf") / group / f"{option}.yaml"
     if not (group.isidentifier() and option.isidentifier() and file.is_file()):
         return {}

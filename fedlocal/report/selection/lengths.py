@@ -33,7 +33,12 @@ _USUAL = ("rate.rounds", "rate.rate.rounds", "outer_rate.rounds", "privacy.round
 
 
 class Schedule(NamedTuple):
-    """Settings that a run has kept from another length, and that length, as "2 rounds"."""
+    """The schedule settings that an extended run kept from its original length.
+
+    Attributes:
+        settings: The kept values, by config key.
+        length: The original length, such as "2 rounds"; "" if nothing was kept.
+    """
 
     settings: dict[str, str]
     length: str = ""
@@ -71,10 +76,13 @@ def separate_by_schedule_length(
 
 
 def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
-    """Return the runs, without round limits that changed no result; and notes.
+    """Remove `rounds` and `steps` from the settings if they changed no result.
 
     That holds if all runs without early stopping have the same length, and the other runs stopped
     within that length. A sweep that repeats the same run under several limits keeps the limits.
+
+    Returns:
+        The runs, and notes on whether runs with different limits are compared.
     """
     stopped = [run for run in runs if _has_stopped_at_goal(run)]
     if not stopped or len({_get_length_overrides(run) for run in runs}) == 1:
@@ -127,7 +135,7 @@ def _find_kept_schedule(run: FinishedRun) -> Schedule:
 
 
 def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
-    """Return the settings of a run's training that follow from its length, with their formulas."""
+    """Return {key: interpolation} for the training settings derived from `rounds` or `steps`."""
     formulas = _read_length_formulas(run.folder)
     if formulas is None:
         usual = (
@@ -145,6 +153,7 @@ def is_unused_privacy_rounds(run: FinishedRun, key: str) -> bool:
 
 
 def _read_length_formulas(folder: Path) -> dict[str, str] | None:
+    """Read the interpolations of `rounds` or `steps` in Hydra's record; None without a record."""
     if (config := read_hydra_record(folder, "config")) is None:
         return None
     return {
@@ -155,6 +164,7 @@ def _read_length_formulas(folder: Path) -> dict[str, str] | None:
 
 
 def _get_length_overrides(run: FinishedRun) -> tuple[str | None, ...]:
+    """Return the run's overrides of (`rounds`, `steps`), each None if it was not given."""
     return tuple(map(overrides(run).get, LENGTHS))
 
 
@@ -175,7 +185,7 @@ def _has_ended_within_limit(run: FinishedRun, other: FinishedRun) -> bool:
 
 
 def _remove_round_limit(run: FinishedRun) -> FinishedRun:
-    """Return a run without its length, and without the default interval of its evaluations."""
+    """Return a copy of a run without `rounds`, `steps` and the default evaluation interval."""
     config: dict[str, Any] = run.summary.get("config", {})
     config = {key: value for key, value in config.items() if key not in LENGTHS}
     if EVERY not in overrides(run) and isinstance(config.get("evaluate"), dict):
@@ -186,8 +196,8 @@ def _remove_round_limit(run: FinishedRun) -> FinishedRun:
 
 
 def _count_distinct_configs(runs: list[FinishedRun]) -> int:
-    def settings(run: FinishedRun) -> str:
+    def serialize_settings(run: FinishedRun) -> str:
         values = flatten_to_text(run.summary.get("config", {})) | overrides(run)
         return str(sorted(one for one in values.items() if not one[0].startswith("checkpoint.")))
 
-    return len({*map(settings, runs)})
+    return len({*map(serialize_settings, runs)})

@@ -1,4 +1,4 @@
-"""Notes on runs that a table pools or compares although their records differ."""
+"""Notes on runs that a table averages or compares although their code or models differ."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -22,7 +22,7 @@ _SEEDED = "seed", "attack.clients", INITIAL_MODEL
 
 
 def list_record_notes(groups: list[Group]) -> list[str]:
-    """Return notes that name the runs and the entries in which they differ."""
+    """Return notes on averaged or compared runs whose recorded code, model or settings differ."""
     runs = [run for group in groups for run in group.runs]
     records = {run.folder: record for run in runs if (record := load_record(run.folder))}
     recorded = [run for run in runs if run.folder in records]
@@ -55,6 +55,7 @@ def _find_pooled_mismatches(
 
 
 def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records) -> tuple[str, ...]:
+    """Name the recorded code, layers and settings in which two runs differ, apart from seeds."""
     before = records[first.folder]
     now = records[other.folder]
     entries = compare_code(before, now)
@@ -72,7 +73,7 @@ def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records)
 def _note_compared_files(
     runs: list[FinishedRun], records: _Records, named: set[str]
 ) -> Iterator[str]:
-    """Yield a note for each other file of which the rows of a table used several versions."""
+    """Yield a note for each source file that differs between runs and is not in `named`."""
     users = dict[str, dict[str, list[FinishedRun]]]()
     for run in runs:
         for name, digest in records[run.folder].code.items():
@@ -86,6 +87,7 @@ def _note_compared_files(
 
 
 def _note_resumed(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
+    """Yield notes on the runs that were resumed after their code had changed."""
     resumed = dict[tuple[str, ...], list[FinishedRun]]()
     for run in runs:
         resumed.setdefault(tuple(records[run.folder].edits), []).append(run)
@@ -95,7 +97,10 @@ def _note_resumed(runs: list[FinishedRun], records: _Records) -> Iterator[str]:
 
 
 def _note_unrecorded(groups: list[Group], records: _Records) -> list[str]:
-    """Name the groups with different digests of all code, which is all that old runs store."""
+    """Return a note on groups that mix code versions and include legacy runs without a record.
+
+    Such runs store only one digest of all their code.
+    """
     mixed = [
         group.label
         for group in groups
@@ -106,12 +111,14 @@ def _note_unrecorded(groups: list[Group], records: _Records) -> list[str]:
 
 
 def _name_entries(entries: Iterable[str], runs: list[FinishedRun], records: _Records) -> str:
+    """Join the names of differing record entries; only count them if a run is private."""
     if any(records[run.folder].is_private for run in runs):
         return f"{format_count(len([*entries]), 'item')} of a private record"
     return join_differences([*entries])
 
 
 def _name_runs(runs: list[FinishedRun]) -> str:
+    """Format the labels of runs for a note, such as "runs 0, 1"; a long list is cut off."""
     labels = ", ".join(run.label for run in runs[:_SHOWN])
     more = f" and {len(runs) - _SHOWN} more" * (len(runs) > _SHOWN)
     return f"{'run' if len(runs) == 1 else 'runs'} {labels}{more}"

@@ -1,4 +1,4 @@
-"""Notes on runs whose scores do not have one meaning."""
+"""Notes on runs whose metrics are not comparable because their scoring settings differ."""
 
 from fedlocal.report.overrides import get_resolved_value
 from fedlocal.report.runs import FinishedRun
@@ -27,7 +27,10 @@ def list_scoring_notes(runs: list[FinishedRun]) -> list[str]:
 
 
 def _describe_scores(run: FinishedRun) -> str:
-    """Return what a run's scores cover; one logit and two logits give comparable scores."""
+    """Describe the kind of target that a run scores, such as "classes", and any ignored value.
+
+    The number of logits is omitted, since one logit and two logits give comparable scores.
+    """
     scoring = run.summary["scoring"]
     kind = {"regression": "numbers", "multilabel": "several labels"}.get(scoring["task"], "classes")
     ignored = scoring.get("ignore_index")

@@ -27,6 +27,7 @@ def is_private_run(run: FinishedRun) -> bool:
 
 
 def _describe_warnings(run: FinishedRun) -> list[str]:
+    """Return the text of each stored warning of a run; only their count for a private run."""
     messages = read_warnings(run.folder)
     if messages and is_private_run(run):
         return [

@@ -23,7 +23,7 @@ from fedlocal.utils.run_layout import METRICS_CSV, ORIGIN, SUMMARY
 
 
 def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
-    """Read the finished and the unfinished runs in or below the folders; and notes on the latter.
+    """Return (all runs in or below the folders, notes on those that are unfinished).
 
     An unfinished run has the setting `unfinished`, which keeps it apart from the finished ones.
 
@@ -95,7 +95,7 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
 
 
 def _read_group_choices(folder: Path, given: list[str], config: dict[str, Any]) -> dict[str, str]:
-    """Return the option of each group: the given one, else the one that Hydra recorded."""
+    """Return the option of each config group, from the overrides or else Hydra's record."""
     prefix = "hydra.runtime.choices."
     recorded = {
         key.removeprefix(prefix): value

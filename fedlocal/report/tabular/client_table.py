@@ -22,7 +22,7 @@ NOTES = (
 
 
 def write_client_table(parts: list[Group], names: Names, into: Path, notes: list[str]) -> None:
-    """Write the scores of the groups of `split_by_client`."""
+    """Write by_client.csv, .md and .tex from the per-client groups of `split_by_client`."""
     rows = [part.settings for part in parts]
     contest = split_comparison_keys(rows)
     blocks = contest.blocks(rows)

@@ -72,7 +72,7 @@ class Comparison(NamedTuple):
 def compare(
     finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, against: str | None = None
 ) -> list[Comparison]:
-    """Return the comparisons of each metric and condition.
+    """Compare the methods with a baseline or the best method, for each metric and condition.
 
     Args:
         finals: Results of all groups.
@@ -124,9 +124,8 @@ def _find_baseline_row(
     found = found or [at for at in block if rows[at][contest.contenders[0]] == against]
     if len(found) != 1:
         condition = " ".join(f"{key}={rows[block[0]][key]}" for key in contest.conditions)
-        where, advice = (
-            (f" at {condition}", "; --only selects a subset of the runs") if condition else ("", "")
-        )
+        where = f" at {condition}" if condition else ""
+        advice = "; --only selects a subset of the runs" if condition else ""
         raise ValueError(
             f"--against must name one compared method{where}: {', '.join(names.values())}; got"
             f" {against}{advice}"
@@ -139,23 +138,22 @@ def _compare_pairs(
 ) -> list[Comparison]:
     """Return the comparisons of one condition, given the row indices of each pair (a, b)."""
 
-    def sample(at: int) -> Sample:
+    def get_comparable_result(at: int) -> Sample:
         # The costs of a diverged run are meaningless.
         one = results[at]
         return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
 
-    samples = [(sample(a), sample(b)) for a, b in pairs]
+    samples = [(get_comparable_result(a), get_comparable_result(b)) for a, b in pairs]
     folds = bool(results[pairs[0][0]].overlap)
     alone = [
         nan if folds else compute_sign_flip_p_value(compute_paired_differences(*two))
         for two in samples
     ]
     needed = 0 if folds else count_required_pairs(len(pairs))
+    corrected = apply_holm_correction(alone)
     return [
         Comparison(metric, rows[a], rows[b], compare_paired(*two), one, p, needed)
-        for (a, b), two, one, p in zip(
-            pairs, samples, alone, apply_holm_correction(alone), strict=True
-        )
+        for (a, b), two, one, p in zip(pairs, samples, alone, corrected, strict=True)
     ]
 
 
@@ -216,16 +214,18 @@ def _build_csv_row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
     fixed = {"metric": one.metric, "a": a, "b": b}
     fixed |= {key: None if isnan(value) else value for key, value in numbers.items()}
     fixed["seeds_needed"] = one.needed if one.interval.pairs < one.needed else None
-    return {
-        f"given {key}" if key in fixed else key: one.a[key] for key in contest.conditions
-    } | fixed
+    settings = {f"given {key}" if key in fixed else key: one.a[key] for key in contest.conditions}
+    return settings | fixed
 
 
 def _format_p_value(value: float) -> str:
-    return "-" if isnan(value) else f"{value:.3f}" if value >= 0.001 else "< 0.001"
+    if isnan(value):
+        return "-"
+    return f"{value:.3f}" if value >= 0.001 else "< 0.001"
 
 
 def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
+    """Return notes on too few seeds, and on undefined differences or intervals."""
     notes = list[str]()
     if few := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
         notes.append(f"A p below {LEVEL} needs {max(few)} seeds or more.")

@@ -26,7 +26,14 @@ COSTS = ("uplink_bytes", "downlink_bytes", "sim_seconds")
 
 
 class Paper(NamedTuple):
-    """The table of results and, optionally, the differences and their table."""
+    """The publication-ready tables of a report.
+
+    Attributes:
+        results: Table of the final results.
+        contest: Keys of the compared methods and of the conditions.
+        differences: Pairwise comparisons of the methods; empty without `--compare`.
+        comparison: Table of those comparisons; None without `--compare`.
+    """
 
     results: PaperTable
     contest: ComparisonKeys
@@ -48,7 +55,7 @@ def build_paper_tables(
     across: Sequence[str] = (),
     against: str | None = None,
 ) -> Paper:
-    """Return the tables.
+    """Build the table of results and, with `--compare`, the table of pairwise differences.
 
     Args:
         report: The report, with the compared settings and the display names.
@@ -72,13 +79,15 @@ def build_paper_tables(
     contest = split_comparison_keys(rows, design.compared)
     of_regions = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
     metrics = columns or (scores[:1] if across else [*scores, *COSTS, *of_regions])
-    shown = finals, metrics, contest
+    table_finals = finals
+    table_keys = contest
     if tuned is not None and not across:
         chosen = {id(one.runs): row for one, row in zip(tuned.groups, tuned.chosen, strict=True)}
         valued = [one._replace(settings=one.settings | chosen[id(one.runs)]) for one in groups]
         keys = [*contest.contenders, *tuned.chosen[0]]
-        shown = finals._replace(groups=valued), metrics, contest._replace(contenders=keys)
-    results = build_sweep_table(*shown, across, design.names)
+        table_finals = finals._replace(groups=valued)
+        table_keys = contest._replace(contenders=keys)
+    results = build_sweep_table(table_finals, metrics, table_keys, across, design.names)
     notes = list[str]()
     if SCHEDULED_FOR in contest.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
@@ -102,6 +111,11 @@ def build_paper_tables(
 
 
 def _build_client_groups(groups: list[Group], columns: Sequence[str]) -> list[Group]:
+    """Split the groups by client for `--across client`.
+
+    Raises:
+        ValueError: There are no per-client predictions, or they do not give one of `columns`.
+    """
     parts = split_by_client(groups)
     scores = list_prediction_metrics(groups)
     if len({part.settings[CLIENT] for part in parts}) < 2:

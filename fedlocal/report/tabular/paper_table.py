@@ -44,7 +44,7 @@ PAIRED = ({"uplink_bytes", "downlink_bytes"}, {"region_uplink_bytes", "region_do
 
 
 class PaperTable(NamedTuple):
-    """Texts of a table.
+    """A formatted table that can be written as Markdown or LaTeX.
 
     Attributes:
         texts: Text of each cell, with column headings.
@@ -77,7 +77,13 @@ class PaperTable(NamedTuple):
 
 
 class Column(NamedTuple):
-    """Heading and texts of a result, and whether each is bold."""
+    """One formatted column of a table.
+
+    Attributes:
+        heading: Text above the column.
+        texts: Text of each cell.
+        best: Whether each cell is bold.
+    """
 
     heading: str
     texts: list[str]
@@ -123,11 +129,11 @@ def build_sweep_table(
     across: Sequence[str] = (),
     names: Names = PLAIN,
 ) -> PaperTable:
-    """Return the table of a sweep at the end of its runs.
+    """Build the table of a sweep's final results, with each condition's best in bold.
 
     Args:
-        finals: The results.
-        metrics: Their columns.
+        finals: Final results of all groups.
+        metrics: Metrics to show.
         contest: Keys of the methods, and of the conditions within which they are ranked.
         across: Settings with a column for each of their values.
         names: Display names.
@@ -136,7 +142,7 @@ def build_sweep_table(
         ValueError: A metric or a setting that the runs do not have.
     """
     rows = [group.settings for group in finals.groups]
-    varied = [*contest[1], *contest[0]]
+    varied = [*contest.conditions, *contest.contenders]
     if unknown := [key for key in across if key not in varied]:
         raise ValueError(
             f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
@@ -204,7 +210,10 @@ def assemble_table(columns: Sequence[Column], breaks: Sequence[int] = ()) -> Pap
 def choose_unit(
     finals: Finals, metric: str, metrics: Sequence[str], names: Names
 ) -> tuple[str, float]:
-    """Return a metric's heading and unit size; the bytes of both directions share a unit."""
+    """Return (heading, divisor for the values) of `metric` in a table that shows `metrics`.
+
+    Uplink and downlink bytes share a unit.
+    """
     alike = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
     samples = [sample for key in alike for sample in finals.of(key)]
     if (target := finals.target) is None or not finals.is_cost(metric):
@@ -217,9 +226,9 @@ def choose_unit(
 def choose_heading_and_unit(
     metric: str, samples: Sequence[Sample], names: Names, target: str = ""
 ) -> tuple[str, float]:
-    """Return the heading of a column with its unit, and the size of the unit.
+    """Return (heading with a unit that suits the values, divisor that converts to that unit).
 
-    `target` names the target whose cost the column is.
+    If the column is the cost of reaching a target, `target` is that target as text.
     """
     heading = names.add_unit(metric, names.metric(metric))
     size = 1 / names.factor(metric)
@@ -245,6 +254,15 @@ def _build_result_column(
     blocks: Sequence[Sequence[int]],
     is_cost: bool,
 ) -> Column:
+    """Format a column of means and deviations, with the best of each condition in bold.
+
+    Args:
+        unit: The heading, and the divisor for the values.
+        sign: 1 if larger values are better, -1 if smaller ones are, 0 for no ranking.
+        samples: Statistics of each row.
+        blocks: Row indices of each condition.
+        is_cost: Whether the column is a cost, in which a value of 0 is not ranked.
+    """
     heading, size = unit
     deviations = [one.deviation or (0.0 if one.size > 1 else nan) for one in samples]
     numbers = column(
@@ -262,9 +280,10 @@ def _build_result_column(
 
 
 def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int) -> list[int]:
-    """Return the indices of the best mean and all means down to the worst that may equal it.
+    """Return the indices from the best mean down to the last that is not significantly worse.
 
-    The list is empty if all means print the same and no run has failed.
+    `printed` holds the formatted means, and `sign` is -1 if smaller values are better. The list is
+    empty if all means print the same and no run has failed.
     """
     if (top := find_best_index(samples, sign)) is None:
         return []
@@ -284,6 +303,7 @@ def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int
 def _list_table_notes(
     finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, names: Names, table: PaperTable
 ) -> list[str]:
+    """Return footnotes that explain ±, bold type, missed targets and repeated rows."""
     groups = finals.groups
     notes = list[str]()
     if repeats := describe_repeats(groups):

@@ -24,7 +24,7 @@ from fedlocal.utils.run_layout import SUMMARY
 
 
 class Comparison(NamedTuple):
-    """The runs of one configuration and a published result.
+    """The runs of one configuration, paired with the published result that they reproduce.
 
     Attributes:
         group: The runs.
@@ -156,7 +156,10 @@ def write_published(comparisons: Sequence[Comparison], names: Names, into: Path)
 
 
 def _find_legacy_deviations(run: FinishedRun) -> list[str]:
-    """Return why a run is not comparable, if its version could not record that."""
+    """Return why a run of a legacy recipe is not comparable with the published result.
+
+    The versions with these recipes did not record such reasons.
+    """
     version = run.summary.get("versions", {}).get("fedlocal")
     is_former = version is not None and parse_release(version) < CHANGED_IN
     if is_former and run.summary[PUBLISHED].get("recipe") in INCOMPARABLE_RECIPES:
@@ -175,10 +178,12 @@ def _settings(comparisons: Sequence[Comparison]) -> list[dict[str, str]]:
 
 
 def _is_percent(result: PublishedResult) -> bool:
+    """Return whether a published value is an accuracy in percent."""
     return "accuracy" in result.metric and result.statistic != "rounds_to_target"
 
 
 def _describe_statistic(result: PublishedResult, names: Names) -> str:
+    """Describe what a published value measures, such as "best test accuracy (%)"."""
     metric = names.metric(result.metric)
     if result.statistic == "rounds_to_target":
         return f"rounds to {metric} {result.target:g}"
@@ -204,6 +209,7 @@ def _format_mean(mean: float, std: float | None, digits: int) -> str:
 
 
 def _format_our_result(one: Comparison, digits: int) -> str:
+    """Format the runs' mean and deviation, or the reason why they have no value."""
     if not isnan(one.mean):
         return _format_mean(one.mean, one.std, digits)
     if any(run.diverged for run in one.group.runs):
@@ -214,6 +220,7 @@ def _format_our_result(one: Comparison, digits: int) -> str:
 
 
 def _format_difference(one: Comparison, digits: int) -> str:
+    """Format the runs' mean minus the published value, or why the two are not comparable."""
     if one.record["changed"]:
         return f"changed: {', '.join(one.record['changed'])}"
     if one.record["incomparable"]:
@@ -222,6 +229,7 @@ def _format_difference(one: Comparison, digits: int) -> str:
 
 
 def _list_table_notes(comparisons: Sequence[Comparison]) -> list[str]:
+    """Return footnotes on the sources, and on deviations from the published protocols."""
     sizes = (one.record.get("npz_test_examples") for one in comparisons)
     notes = [
         *(f"Source: {one.result.source} {one.result.url}".strip() for one in comparisons),

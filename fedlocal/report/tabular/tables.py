@@ -68,7 +68,7 @@ def tabulate_groups(groups: list[Group]) -> pd.DataFrame:
 
 
 def list_result_columns(runs: list[FinishedRun]) -> tuple[str, ...]:
-    """Return the columns of results, with those of the runs' own evaluations.
+    """Return the result columns of a table: the standard ones and the runs' further metrics.
 
     Per-client metrics appear as mean, standard deviation and deciles. The clients' local training
     loss is shown if no model was evaluated.
@@ -112,6 +112,7 @@ def means(columns: dict[str, list[Any]]) -> dict[str, float | None]:
 
 
 def _round_value(value: float | np.floating[Any]) -> float:
+    """Round to six significant digits, but keep all digits before the decimal point."""
     return float(f"{value:.0f}" if abs(value) >= 1e6 else f"{value:.6g}")
 
 
@@ -166,7 +167,7 @@ def format_cell(value: Any) -> str:
 
 
 def is_numeric(texts: pd.Series) -> bool:
-    """Tell whether all texts begin with a number, or stand for a missing one."""
+    """Return whether each cell begins with a number or marks a missing number."""
     first = (text.lstrip("[< ").split(" ")[0].rstrip(",") for text in texts)
     return all(is_number(text) for text in first if text not in ("", "-", "diverged"))
 
@@ -183,7 +184,7 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
 def write_table(
     table: pd.DataFrame, read: pd.DataFrame, stem: Path, notes: Sequence[str] = ()
 ) -> None:
-    """Write a table with full precision as .csv, and its texts as .md and .tex.
+    """Write `table` with full precision as .csv, and `read` as .md and .tex.
 
     With several rows, the .tex file omits constant columns and lists them in a comment.
     """
@@ -235,10 +236,9 @@ def to_latex(
     """
     places = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
     cells = table.map(latex)
-    for name in (
-        name for name, place in zip(table, places, strict=True) if for_print and place == "r"
-    ):
-        cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
+    for name, place in zip(table, places, strict=True):
+        if for_print and place == "r":
+            cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
     heads = [
         _wrap_heading(str(name), max(NARROWEST, *map(len, texts)), place)
         if for_print
@@ -260,8 +260,6 @@ def _wrap_heading(heading: str, width: int, place: str) -> str:
     parts = heading.strip().split(", ") if len(heading) > width else [heading]
     whole = {"break_long_words": False, "break_on_hyphens": False}
     lines = [latex(line) for part in parts for line in wrap(part, width, **whole)]  # type: ignore[arg-type]
-    return (
-        f"\\shortstack[{place}]{{" + " \\\\ ".join(lines) + "}"
-        if len(lines) > 1
-        else latex(heading)
-    )
+    if len(lines) <= 1:
+        return latex(heading)
+    return f"\\shortstack[{place}]{{" + " \\\\ ".join(lines) + "}"

@@ -26,7 +26,7 @@ PARTS = Path(__file__).with_name("page")
 
 
 def check_plotly() -> None:
-    """Refuse to make a page without plotly.
+    """Check that plotly, which the HTML report needs, is installed.
 
     Raises:
         ValueError: plotly is not installed.

@@ -44,7 +44,7 @@ GAP = (
 
 
 class Chart(NamedTuple):
-    """Figure that a menu of the page offers.
+    """A plotly figure that the reader can select from a menu in the HTML report.
 
     Attributes:
         name: Text in the menu.
@@ -77,7 +77,7 @@ def pack_numbers(values: ArrayLike) -> dict[str, str]:
 
 
 def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
-    """Return the examples of each client, and what clients share, for each distinct partition."""
+    """Return charts of the clients' example counts and overlap for each distinct partition."""
     found = summarize_partitions(runs)
     left = len(found) - MAX_PICTURES
     more = f" {left} further partitions are left out of this page." if left > 0 else ""
@@ -89,11 +89,12 @@ def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
 
 
 def build_graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
-    """Return the distinct graphs, their nodes on a circle."""
+    """Return a chart of each communication graph, with its nodes on a circle."""
     return [_chart_graph(one) for one in pictures]
 
 
 def _chart_partition(one: PartitionSummary, classes: Sequence[str], more: str) -> list[Chart]:
+    """Return a chart of one partition's example counts and, if clients overlap, of the overlap."""
     several = (
         "No two clients hold the same example."
         if one.shared is None
@@ -136,7 +137,7 @@ def _chart_partition(one: PartitionSummary, classes: Sequence[str], more: str) -
 
 
 def _cells(values: np.ndarray, colours: str, unit: str, most: int) -> dict[str, Any]:
-    """Return a trace of colored cells, which show their numbers if there are few enough."""
+    """Return a plotly heat map trace; with at most `most` cells, each shows its value."""
     return {
         "type": "heatmap",
         "z": values,
@@ -155,6 +156,7 @@ def _build_integer_axis(name: str, count: int) -> dict[str, Any]:
 
 
 def _chart_graph(one: GraphPicture) -> Chart:
+    """Return the chart of one communication graph, with arrowheads if it is directed."""
     ends = one.nodes[one.links]
     first = ends[:, 0]
     second = ends[:, 1]

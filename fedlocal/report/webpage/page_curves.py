@@ -46,7 +46,15 @@ BAND = (
 
 
 class Line(NamedTuple):
-    """Name and style of a group's lines, and number and title of their panel."""
+    """The appearance of one group's curves in the HTML report.
+
+    Attributes:
+        name: Text in the legend.
+        colour: Color as a hex code.
+        dash: Dash pattern in plotly's notation.
+        width: Line width.
+        panel: Index and title of the panel.
+    """
 
     name: str
     colour: str
@@ -56,17 +64,17 @@ class Line(NamedTuple):
 
 
 def build_line_styles(groups: list[Group], design: Design = USUAL) -> list[Line]:
-    """Return the line of each group, as curves.png draws it."""
+    """Return the line style of each group, matching that in curves.png."""
     styles = assign_line_styles([group.settings for group in groups], design._replace(panels=()))
 
-    def line(group: Group, style: Style) -> Line:
+    def build_line(group: Group, style: Style) -> Line:
         dashes = DASHES[(style.dashes + style.colour // COLOURS) % len(DASHES)]
         width = choose_line_width(style.colour, len(styles.colours))
         panel = styles.panels.index(style.panel), style.panel
         name = styles.name(style) or group.label
         return Line(name, PALETTE[style.colour % COLOURS], dashes, width, panel)
 
-    return [*map(line, groups, styles.each)]
+    return [*map(build_line, groups, styles.each)]
 
 
 def list_legend_entries(lines: list[Line]) -> list[Line]:
@@ -106,6 +114,7 @@ def _name(metric: str, axis: Axis) -> str:
 def _build_chart(
     groups: list[Group], lines: list[Line], metric: str, label: str, axis: Axis, names: Names
 ) -> Chart:
+    """Build the chart of `metric`, displayed as `label`, against `axis`, with a line per group."""
     axis = axis._replace(label=names.label_time(axis.label))
     found = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
     values = [value for one in found for value in one.mean]
@@ -119,7 +128,8 @@ def _build_chart(
     for one, line in zip(found, lines, strict=True):
         axes = {f"{name}axis": name + _format_axis_suffix(line.panel[0]) for name in "xy"}
         more = {"legendgroup": entries[Line(*line[:-1])]} | axes
-        data += [trace | more for trace in _build_traces(one, line, floor)] if one.x else []
+        if one.x:
+            data += [trace | more for trace in _build_traces(one, line, floor)]
     x, y = (
         GRID | {"title": {"text": html(text)}, "type": "log" if log else "linear"}
         for text, log in ((axis.label, log_x), (names.add_unit(metric, label), log_y))
@@ -131,7 +141,7 @@ def _build_chart(
 
 
 def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> dict[str, Any]:
-    """Return the layout of several panels, whose axes move together."""
+    """Return the plotly layout of panels that share the axes `x` and `y` and zoom together."""
     rows = ceil(len(titles) / COLUMNS)
     grid = {"rows": rows, "columns": COLUMNS, "pattern": "independent", "xgap": 0.12, "ygap": 0.35}
     layout: dict[str, Any] = {"grid": grid, "height": 80 + HIGH * rows, "annotations": []}
@@ -154,7 +164,7 @@ def _format_axis_suffix(panel: int) -> str:
 
 
 def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
-    """Return the band, if there is one, and the line above it."""
+    """Return the plotly traces of a curve: any deviation band, clipped at `floor`, and the mean."""
     places = np.linspace(0, len(one.x) - 1, min(len(one.x), MAX_POINTS)).round().astype(int)
     x = np.array(one.x)[places]
     mean = np.array(one.mean)[places]

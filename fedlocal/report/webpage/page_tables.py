@@ -43,13 +43,13 @@ SHARES = (0.25, 0.5, 0.75, 1.0)
 
 
 class Target(NamedTuple):
-    """The costs of reaching several accuracies.
+    """The time-to-accuracy section of the HTML report.
 
     Attributes:
-        accuracy: Name of the accuracy.
-        main: The accuracy that sorts the rows.
-        why: How that accuracy was chosen.
-        costs: Table of each cost by its name, the bytes first.
+        accuracy: Display name of the target's metric.
+        main: The formatted target value by which the rows are sorted.
+        why: How that target was chosen.
+        costs: HTML table of each cost by its name, the bytes first.
     """
 
     accuracy: str
@@ -59,12 +59,12 @@ class Target(NamedTuple):
 
 
 def result_table(table: pd.DataFrame, left_out: list[str], name: str, names: Names = PLAIN) -> str:
-    """Return the settings and final results of runs or groups, with bytes in MB.
+    """Render the settings and final results of runs or groups as HTML, with bytes in MB.
 
     Args:
         table: Row per run or group.
         left_out: Columns that the page shows elsewhere.
-        name: Distinguishes the tables of the page.
+        name: Identifier of the table, unique within the page.
         names: Display names and units.
     """
     table = apply_names(table, names)
@@ -76,20 +76,22 @@ def result_table(table: pd.DataFrame, left_out: list[str], name: str, names: Nam
     read = format_table(table.assign(**scaled)).drop(columns=left_out, errors="ignore")
     heads = names.keys(list(read)) | {key: names.metric(key) for key in WORDS} | MEGABYTES
     # The number of rounds may be a setting, too.
-    heads |= {"round": "last round"} if "rounds" in read else {}
+    if "rounds" in read:
+        heads["round"] = "last round"
     texts = [names.add_unit(key, heads[key].replace("_", " ")) for key in map(str, read)]
     return _style_table(read, texts, name).to_html()
 
 
 def render_text_table(texts: pd.DataFrame, name: str) -> str:
-    """Return a table of texts; `name` distinguishes the tables of the page."""
+    """Render a table of texts as HTML; `name` must be unique within the page."""
     return _style_table(texts, [*map(str, texts)], name).to_html()
 
 
 def render_target_tables(report: Report) -> Target | None:
-    """Tabulate the costs of the target and the accuracies of `SHARES`; None without a target.
+    """Render the costs of reaching the target and other accuracies; None without a target.
 
-    The settings that reach the target for the fewest bytes come first.
+    The other accuracies follow from `SHARES`. The settings that reach the target for
+    the fewest bytes come first.
     """
     if report.target is None:
         return None
@@ -99,7 +101,7 @@ def render_target_tables(report: Report) -> Target | None:
     found = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
     lower = [one for one in reversed(levels) if one <= report.target]
 
-    def cost(row: int) -> list[tuple[bool, float]]:
+    def rank_by_bytes(row: int) -> list[tuple[bool, float]]:
         """Return the sort key: bytes to the target, then to lower accuracies; misses sort last."""
         reached = [found[level][row] for level in lower]
         return [
@@ -107,7 +109,7 @@ def render_target_tables(report: Report) -> Target | None:
             for one in reached
         ]
 
-    order = sorted(range(len(report.groups)), key=cost)
+    order = sorted(range(len(report.groups)), key=rank_by_bytes)
     names = report.design.names
     metric = get_target_metric(report.target, report.groups)
     named = names.merge_groups(report.groups)
@@ -137,7 +139,7 @@ def render_target_tables(report: Report) -> Target | None:
 
 
 def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
-    """Return titles and maps of every final result that varies, the chosen one first."""
+    """Return {metric name: [(title, HTML heat map)]} for the chosen and all varying metrics."""
     if report.heat is None:
         return {}
     metrics = dict.fromkeys(
@@ -156,7 +158,7 @@ def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
 
 
 def _style_table(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
-    """Return a table of texts, with numbers right-aligned."""
+    """Return a pandas Styler that escapes the texts and right-aligns numeric columns."""
     texts = texts.set_axis(range(len(heads)), axis="columns")
     # Numbers do not wrap, except under the page's print style.
     right = [
@@ -174,9 +176,16 @@ def _style_table(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
 def _render_cost_table(
     key: str, labels: list[str], blocks: list[str], columns: dict[str, list[dict[str, Any]]]
 ) -> str:
-    """Return a column for each accuracy; the lowest cost is bold, if all seeds reach it.
+    """Render an HTML table of one cost, with a column for each target accuracy.
 
-    Costs are compared within one block of rows; a block with a single row has no bold cost.
+    The lowest cost of a condition is bold, if all seeds reach the accuracy. A condition with a
+    single row has no bold cost.
+
+    Args:
+        key: Name of the cost, such as "bytes".
+        labels: Label of each row.
+        blocks: Identifier of each row's condition.
+        columns: The rows of `tabulate_target` for each formatted accuracy.
     """
     texts = pd.DataFrame(
         {"setting": labels} | {level: _format_costs(rows, key) for level, rows in columns.items()}
@@ -204,16 +213,19 @@ def _format_costs(rows: list[dict[str, Any]], key: str) -> list[str]:
     values = [[nan if row[k] is None else row[k] for k in (key, key + DEVIATION)] for row in rows]
     numbers = column([(mean / unit, deviation / unit) for mean, deviation in values])
 
-    def text(row: dict[str, Any], number: str) -> str:
+    def format_cost(row: dict[str, Any], number: str) -> str:
         if row["reached"] == row["n"]:
             return "unknown" if row[key] is None else number
         return {None: "", 0: "-"}.get(row["reached"], f"{row['reached']} of {row['n']}")
 
-    return [*map(text, rows, numbers)]
+    return [*map(format_cost, rows, numbers)]
 
 
 def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple[str, str]]:
-    """Return title and table of each map, all colored on one scale; see `choose_color_map`."""
+    """Return (title, HTML table) for each heat map, all on one color scale.
+
+    `sign` is -1 if smaller values are better.
+    """
     # Typed as Any, because pandas' annotations do not accept a frame here.
     values: list[Any] = [
         pd.DataFrame([[cell.value if cell else nan for cell in row] for row in one.cells])

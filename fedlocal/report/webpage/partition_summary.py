@@ -23,7 +23,7 @@ DEPENDS_ON = ("K", "seed", "partition", "dataset")
 
 
 class PartitionSummary(NamedTuple):
-    """Summarizes a partition, or evenly spaced clients of a large one.
+    """Class counts and overlap of a partition's clients; many clients are subsampled evenly.
 
     Attributes:
         label: Settings that differ from those of the other partitions.
@@ -102,7 +102,11 @@ def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
 
 
 def _shapes(count: int) -> tuple[Any, ...]:
-    """Return the shapes of the statistics of K clients: [K], [K, C], and [K, K] or none."""
+    """Return the valid shapes of the statistics in a partition file with `count` clients.
+
+    Each entry is (shape of the sizes, first dimension of the label histogram, its number of
+    dimensions, shape of the overlap matrix). An omitted overlap matrix has the shape (0, 0).
+    """
     return tuple(((count,), (count,), 2, overlap) for overlap in ((count, count), (0, 0)))
 
 
