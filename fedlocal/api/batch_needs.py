@@ -17,27 +17,28 @@ from fedlocal.slots.strategy import Strategy
 
 
 def check_batch_needs(
-    problem: Problem, method: Algorithm, environment: Environment, data: RunData
+    problem: Problem, algorithm: Algorithm, environment: Environment, data: RunData
 ) -> None:
     """Raise ValueError if a setting is incompatible with the user's DataLoaders or batches."""
-    is_built_in = isinstance(method.strategy, Strategy)
-    if is_built_in and isinstance(data.batch_sizes, tuple):
-        _check_unequal_sizes(method)
-    if is_built_in and isinstance(data.clients, LoaderClients):
-        _check_loader_sampling(method, data.clients, data.batch_sizes)
-    if method.batch_order == "replacement" and isinstance(data.clients, LoaderClients):
+    is_strategy = isinstance(algorithm.strategy, Strategy)
+    if is_strategy and isinstance(data.batch_sizes, tuple):
+        _check_unequal_sizes(algorithm)
+    if is_strategy and isinstance(data.clients, LoaderClients):
+        _check_loader_sampling(algorithm, data.clients, data.batch_sizes)
+    if algorithm.batch_order == "replacement" and isinstance(data.clients, LoaderClients):
         _check_replacement(data.clients)
     if problem.forward is None and not data.is_collated:
         return
     attack = environment.attack
-    needs = {f"attack={type(attack).__name__}": isinstance(attack, DataAttack)}
-    if is_built_in:
-        needs |= _list_pair_only_settings(method, data)
-    if given := [name for name, is_given in needs.items() if is_given]:
+    needs_pairs = {f"attack={type(attack).__name__}": isinstance(attack, DataAttack)}
+    if is_strategy:
+        needs_pairs |= _list_pair_only_settings(algorithm, data)
+    if conflicting := [name for name, is_given in needs_pairs.items() if is_given]:
         cause = "forward reads its batches" if problem.forward else "its batches have another form"
         raise ValueError(
-            f"plain pairs (x, y) are needed for {' and '.join(given)}, but in this run {cause};"
-            " leave that out, or give the examples as two tensors without a collate_fn or forward"
+            f"plain pairs (x, y) are needed for {' and '.join(conflicting)}, but in this run"
+            f" {cause}; leave that out, or give the examples as two tensors without a collate_fn"
+            " or forward"
         )
 
 
@@ -50,32 +51,33 @@ def check_loss_labels(task: Task, loss: Loss) -> None:
         )
 
 
-def _list_pair_only_settings(method: Algorithm, data: RunData) -> dict[str, bool]:
+def _list_pair_only_settings(algorithm: Algorithm, data: RunData) -> dict[str, bool]:
     """Map each setting that needs plain pairs (x, y) to whether the run uses it."""
-    hooks = Hooks(method.complete)
-    mixing = type(method.complete.mixing).__name__
+    hooks = Hooks(algorithm.complete)
+    mixing = type(algorithm.complete.mixing).__name__
     return {
         "augment (transform the examples in their Dataset)": (
-            method.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
+            algorithm.steps.augment != NoAugment() and isinstance(data.clients.x, CollatedInputs)
         ),
-        "privacy=example": isinstance(method.privacy, ExamplePrivacy),
+        "privacy=example": isinstance(algorithm.privacy, ExamplePrivacy),
         f"this method's class prototypes ({mixing})": hooks.exchanges is not None,
         f"training on the server ({mixing})": hooks.learns_from is not None,
     }
 
 
-def _check_unequal_sizes(method: Algorithm) -> None:
+def _check_unequal_sizes(algorithm: Algorithm) -> None:
     """Raise ValueError if a setting does not support per-client batch sizes."""
-    strategy = method.complete
-    mixing = type(method.complete.mixing).__name__
-    needs = {
-        "privacy": method.privacy is not None,
+    strategy = algorithm.complete
+    mixing = type(algorithm.complete.mixing).__name__
+    needs_one_size = {
+        "privacy": algorithm.privacy is not None,
         "an asynchronous method": strategy.timing is Timing.ASYNCHRONOUS,
         f"training on the server ({mixing})": Hooks(strategy).learns_from is not None,
     }
-    if setting := next(filter(needs.get, needs), None):
+    if setting := next(filter(needs_one_size.get, needs_one_size), None):
         raise ValueError(
-            f"{setting} needs one batch size, got batch_size={method.batch_size}; give one number"
+            f"{setting} needs one batch size, got batch_size={algorithm.batch_size};"
+            " give one number"
         )
 
 
@@ -90,12 +92,12 @@ def _check_replacement(clients: LoaderClients) -> None:
 
 
 def _check_loader_sampling(
-    method: Algorithm, clients: LoaderClients, batch_size: BatchSize
+    algorithm: Algorithm, clients: LoaderClients, batch_size: BatchSize
 ) -> None:
     """Raise ValueError if the algorithm cannot honor a DataLoader's sampler or batch size."""
-    strategy = method.complete
+    strategy = algorithm.complete
     name = type(strategy.correction if strategy.companion is None else strategy.companion).__name__
-    is_private = isinstance(method.privacy, ExamplePrivacy)
+    is_private = isinstance(algorithm.privacy, ExamplePrivacy)
     draws_itself = is_private or strategy.draws_pairs
     reads_all = strategy.reads_all_data or strategy.correction.needs_gradient_exchange
     setting = "privacy=example" if is_private else f"this method ({name})"

@@ -125,33 +125,33 @@ class Algorithm:
     def complete(self) -> Strategy:
         """The strategy with the separately given `mixing`, `sampling` and `companion` applied."""
         assert isinstance(self.strategy, Strategy)
-        whole = self.strategy.beside(self.mixing, self.sampling, self.companion)
+        strategy = self.strategy.beside(self.mixing, self.sampling, self.companion)
         if self.privacy is None or self.sampling is not None:
-            return whole
-        return self.privacy.sampled(whole)
+            return strategy
+        return self.privacy.sampled(strategy)
 
-    def evaluates_clients(self, sizes: Iterable[int], away: bool) -> bool:
+    def evaluates_clients(self, sizes: Iterable[int], is_remote: bool) -> bool:
         """Return the default of `evaluate.clients`: whether each client gets a test set.
 
         Args:
             sizes: Number of examples of each client.
-            away: Whether the examples are on remote machines, each of which decides whether it can
-                hold out a test example.
+            is_remote: Whether the examples are on remote machines, each of which decides whether
+                it can hold out a test example.
         """
         if isinstance(self.strategy, CustomMethod):
             return False
-        return self.complete.suits_clients and (away or any(size > 1 for size in sizes))
+        return self.complete.suits_clients and (is_remote or any(size > 1 for size in sizes))
 
-    def goal_column(self, of_clients: bool) -> str:
+    def goal_column(self, has_client_tests: bool) -> str:
         """Return the default metric column of a goal.
 
         Args:
-            of_clients: Whether every client is evaluated.
+            has_client_tests: Whether every client is evaluated.
         """
         if isinstance(self.strategy, CustomMethod):
             return Goal().column
         # In a private run, no decision may depend on the clients' examples.
-        personal = of_clients and self.complete.companion is not None and self.privacy is None
+        personal = has_client_tests and self.complete.companion is not None and self.privacy is None
         return CLIENT_ACCURACY if personal else Goal().column
 
 

@@ -45,7 +45,7 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
         built: The objective.
         seed: Seed of the run.
     """
-    pool = data.clients
+    clients = data.clients
     held_out = data.client_test
     if built.objective.task is not None:
         sets = {
@@ -53,13 +53,13 @@ def place_sets(data: RunData, root: Any, built: BuiltObjective, seed: int) -> Ev
         }
         client_test = held_out and HeldOut(*sets.get("client_test", sets["clients"]), held_out.rows)
         return EvaluationSets(sets.get("test"), sets.get("validation"), client_test, root=None)
-    client_test = None if held_out is None else _place_client_test(held_out, pool, built)
-    validation = _place_set(data.validation, pool, built, "validation")
+    client_test = None if held_out is None else _place_client_test(held_out, clients, built)
+    validation = _place_set(data.validation, clients, built, "validation")
     if isinstance(root, int):
         root, validation = split_root_dataset(root, validation, seed)
     else:
-        root = _place_set(root, pool, built, "root")
-    test = _place_set(data.test, pool, built, "test")
+        root = _place_set(root, clients, built, "root")
+    test = _place_set(data.test, clients, built, "test")
     return EvaluationSets(test, validation, client_test, root)
 
 
@@ -90,10 +90,10 @@ def place_sources(data: RunData, like: Tensor, has_columns: bool = False) -> dic
     return sources
 
 
-def _place_client_test(held_out: HeldOut, pool: Clients, built: BuiltObjective) -> HeldOut:
+def _place_client_test(held_out: HeldOut, clients: Clients, built: BuiltObjective) -> HeldOut:
     """Return the clients' test examples on the run's device, after a trial on the model."""
     objective = built.objective
-    if held_out.x is pool.x and pool.here is not None:
+    if held_out.x is clients.x and clients.here is not None:
         # The examples are on other machines.
         return held_out._replace(x=objective.x, y=objective.y)
     x, y = place_examples(held_out.x, held_out.y, objective.x, objective.y, "client_test")
@@ -101,13 +101,13 @@ def _place_client_test(held_out: HeldOut, pool: Clients, built: BuiltObjective) 
     return held_out._replace(x=x, y=y)
 
 
-def _place_set(test: Any, pool: Clients, built: BuiltObjective, name: str) -> Examples | None:
+def _place_set(dataset: Any, clients: Clients, built: BuiltObjective, name: str) -> Examples | None:
     """Return one evaluation set on the run's device, checked on the model; None stays None."""
-    if test is None:
+    if dataset is None:
         return None
     x = built.objective.x
     y = built.objective.y
-    check_single_set(test, x, name)
-    inputs, targets = place_examples(*examples(test, name, pool.pixels), x, y, name)
+    check_single_set(dataset, x, name)
+    inputs, targets = place_examples(*examples(dataset, name, clients.pixels), x, y, name)
     check_test(built, inputs, targets, name)
     return Examples(inputs, targets)

@@ -33,19 +33,19 @@ _LARGE_INPUTS = 1 << 20
 
 
 def fit_runtime_to_batches(
-    runtime: Any, objective: Objective, pool: Clients, batch_size: BatchSize
+    runtime: Any, objective: Objective, clients: Clients, batch_size: BatchSize
 ) -> Any:
     """Return a runtime that trains fewer clients at once if their image batches are large.
 
     Otherwise a short run of a small model would take many clients' images at once. On a CPU, such
     clients are faster one at a time.
     """
-    numbers = int(pool.widths(batch_size or None).max()) * objective.x.shape[1:].numel()
-    if objective.x.dim() < 4 or 4 * numbers < _LARGE_INPUTS:
+    batch_numel = int(clients.widths(batch_size or None).max()) * objective.x.shape[1:].numel()
+    if objective.x.dim() < 4 or 4 * batch_numel < _LARGE_INPUTS:
         return runtime
     if isinstance(runtime, Distributed):
         return replace(
-            runtime, inner=fit_runtime_to_batches(runtime.inner, objective, pool, batch_size)
+            runtime, inner=fit_runtime_to_batches(runtime.inner, objective, clients, batch_size)
         )
     if type(runtime) is not Vmapped or runtime.executor != "auto":
         return runtime
@@ -63,22 +63,26 @@ def split_large_batches(sim: Simulation) -> Simulation:
         return sim
     context = objective.y.shape[1]
     vocabulary = int(objective.y.max()) + 1
-    size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
+    micro_batch_size = max(1, min(_TOKENS, _LOGITS // vocabulary) // context)
     windows = int(sim.clients.sizes.max())
-    if not needs_micro_batches(windows, size):
+    if not needs_micro_batches(windows, micro_batch_size):
         return sim
-    if not (cause := _find_large_batch_cause(sim, needs_micro_batches(EXAMPLES_AT_ONCE, size))):
+    if not (
+        cause := _find_large_batch_cause(
+            sim, needs_micro_batches(EXAMPLES_AT_ONCE, micro_batch_size)
+        )
+    ):
         return sim
     if not (reason := _find_split_obstacle(sim)):
-        return replace(sim, objective=replace(objective, micro_batch=size))
-    needed = _BYTES_PER_LOGIT * windows * context * vocabulary
+        return replace(sim, objective=replace(objective, micro_batch=micro_batch_size))
+    logit_bytes = _BYTES_PER_LOGIT * windows * context * vocabulary
     message = (
         f"{cause} takes all {windows:,} windows of a client as one batch, which may not fit into"
-        f" memory: its logits need {needed / 1e9:.3g} GB, and its activations can need many times"
-        f" that. The batch is not split into micro-batches: {reason}"
+        f" memory: its logits need {logit_bytes / 1e9:.3g} GB, and its activations can need many"
+        f" times that. The batch is not split into micro-batches: {reason}"
     )
     # A custom loss may do without logits.
-    if sim.start.is_cpu and has_known_weights(objective.loss) and needed > free_memory():
+    if sim.start.is_cpu and has_known_weights(objective.loss) and logit_bytes > free_memory():
         raise ValueError(f"{message}. Set a smaller dataset.max_tokens")
     log.warning("%s", message)
     return sim
@@ -95,8 +99,10 @@ def _find_large_batch_cause(sim: Simulation, has_large_chunks: bool) -> str:
         return "batch_size=0"
     strategy = sim.strategy
     diagnostics = sim.find(Diagnostics)
-    measured = diagnostics is not None and not OF_GRADIENTS.isdisjoint(diagnostics.names)
-    if not (strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measured):
+    measures_gradients = diagnostics is not None and not OF_GRADIENTS.isdisjoint(diagnostics.names)
+    if not (
+        strategy.reads_all_data or strategy.correction.needs_gradient_exchange or measures_gradients
+    ):
         return ""
     is_random_in_training, _ = sim.objective.random
     # The conditions under which `full_batch` makes a single part.

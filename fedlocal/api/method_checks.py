@@ -131,7 +131,7 @@ def _list_given_settings(
     evaluate = observation.evaluate
     attack = environment.attack
     lacks_updates = not (has_model_replies(method) and isinstance(problem.model, nn.Module))
-    given = dict.fromkeys(algorithm.protocol.refused, True) | {
+    is_used_by_key = dict.fromkeys(algorithm.protocol.refused, True) | {
         "uplink": lacks_updates and algorithm.protocol.uplink != Identity(),
         "privacy": algorithm.privacy is not None,
         "mixing": algorithm.mixing is not None,
@@ -153,4 +153,4 @@ def _list_given_settings(
         "diagnostics": observation.diagnostics,
         "evaluate.fine_tune_steps": evaluate is not None and evaluate.fine_tune_steps,
     }
-    return (key for key, is_given in given.items() if is_given)
+    return (key for key, is_used in is_used_by_key.items() if is_used)

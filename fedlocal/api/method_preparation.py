@@ -85,10 +85,10 @@ def prepare_method(
         check_integer("period (H)", method.period, 1)
 
     create_model = partial(_create_model, problem, pick_device(environment.device), seed)
-    first = create_model(parse_dtype(environment.dtype), 0)
-    like = create_template_tensor(first, pick_device(environment.device))
-    warn_of_unused_l2(first)
-    warn_of_ignored_hooks(first, problem.forward, method)
+    first_model = create_model(parse_dtype(environment.dtype), 0)
+    like = create_template_tensor(first_model, pick_device(environment.device))
+    warn_of_unused_l2(first_model)
+    warn_of_ignored_hooks(first_model, problem.forward, method)
 
     poisons_data = isinstance(environment.attack, DataAttack)
     data = open_data(problem, algorithm, observation, needs_pairs=poisons_data)
@@ -96,7 +96,7 @@ def prepare_method(
     clients = data.clients
     evaluate = data.evaluate
     protocol = complete_protocol(algorithm, environment, clients)
-    evaluated = select_evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
+    evaluated_ids = select_evaluated_clients(data.client_test, clients.here is None, evaluate, seed)
     sources = place_sources(data, like, has_columns=problem.loss is None and not problem.forward)
     source = sources["clients"]
     sets = {
@@ -105,12 +105,12 @@ def prepare_method(
         if name in sources
     }
 
-    is_shared = isinstance(problem.model, nn.Module)
-    has_hooks = not is_shared or overrides(method, *_HOOKS_OF_TASK)
+    has_shared_model = isinstance(problem.model, nn.Module)
+    has_hooks = not has_shared_model or overrides(method, *_HOOKS_OF_TASK)
     if not has_hooks:
-        warn_of_lost_eval_mode(first, lambda: create_model(like.dtype, 0).train())
+        warn_of_lost_eval_mode(first_model, lambda: create_model(like.dtype, 0).train())
     task, loss = try_task(
-        first,
+        first_model,
         sets=sources,
         data=data,
         problem=problem,
@@ -120,11 +120,13 @@ def prepare_method(
     )
     task = replace(task, micro_batches=algorithm.steps.accumulate)
     augment = algorithm.steps.augment
-    scoring_trial = ScoringTrial(model=first, loss=loss, task=task, sources=sources, data=data)
+    scoring_trial = ScoringTrial(
+        model=first_model, loss=loss, task=task, sources=sources, data=data
+    )
 
     sim = MethodSimulation(
         method=method,
-        model=first if is_shared else None,
+        model=first_model if has_shared_model else None,
         create_model=partial(create_model, parse_dtype(environment.dtype)),
         like=like,
         loss=loss,
@@ -144,7 +146,7 @@ def prepare_method(
         validation=sets.get("validation"),
         client_test=data.client_test,
         client_test_source=sources.get("client_test", source),
-        client_ids=select_honest(evaluated, protocol.attack),
+        client_ids=select_honest(evaluated_ids, protocol.attack),
         public=_place_public(problem.public, like, source),
         rounds=algorithm.rounds,
         max_steps=algorithm.max_steps,
@@ -161,7 +163,7 @@ def prepare_method(
         origin=data.origin,
         protocol=protocol,
         batch_order=algorithm.batch_order,
-        link=create_link(protocol, first, like, seed),
+        link=create_link(protocol, first_model, like, seed),
         decision=scoring_trial.decide(observation.scoring),
     )
     _check_accumulation(sim)
@@ -188,11 +190,11 @@ def _check_accumulation(sim: MethodSimulation) -> None:
     run_check(ACCUMULATION_CHECK, try_examples, size, least=2)
 
 
-def _place_public(given: Any, like: Tensor, source: Source) -> Any:
+def _place_public(public: Any, like: Tensor, source: Source) -> Any:
     """Return an array of public inputs as a tensor on the device; anything else as it is."""
-    if not isinstance(given, Tensor | np.ndarray):
-        return given
-    inputs = place_like(as_tensor(load_inputs(given), "public"), like, "public")
+    if not isinstance(public, Tensor | np.ndarray):
+        return public
+    inputs = place_like(as_tensor(load_inputs(public), "public"), like, "public")
     return inputs if source.scale is None else source.scale.numbers(inputs)
 
 

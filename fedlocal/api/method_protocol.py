@@ -40,28 +40,30 @@ def apply_components(
         ValueError: The strategy does not support this optimizer or compressor.
     """
     check_types(uplink=(uplink, Compressor))
-    method = algorithm.strategy
-    given = cast(Any, inner)
-    if inner is not None and (type(inner) not in OPTIMIZERS or given.buffers == "average"):
+    strategy = algorithm.strategy
+    optimizer = cast(Any, inner)
+    if inner is not None and (type(inner) not in OPTIMIZERS or optimizer.buffers == "average"):
         raise ValueError(
             f"inner must be SGD, Momentum, Adam or AdamW of fedlocal.slots.inner, without averaged"
             f" buffers, got {inner!r:.80}; create another optimizer in a Method's train"
         )
-    if isinstance(method, Strategy):
+    if isinstance(strategy, Strategy):
         if inner is None and uplink is None:
             return algorithm
-        return replace(algorithm, strategy=_replace_components(method, given, uplink))
+        return replace(algorithm, strategy=_replace_components(strategy, optimizer, uplink))
     protocol = RunProtocol(uplink=uplink or Identity())
-    if type(mean := algorithm.mixing) is WeightedMean and not overrides(method, "aggregate"):
+    if type(mean := algorithm.mixing) is WeightedMean and not overrides(strategy, "aggregate"):
         protocol = replace(protocol, weights=mean.weights)
         algorithm = replace(algorithm, mixing=None)
     if inner is not None:
-        _warn_of_lr_conflict(method.lr, given.lr)
-        rate = given.lr if isinstance(given.lr, Rate) else None
-        method = copy(method)
-        method.lr = _find_base_lr(given.lr) or method.lr
-        protocol = replace(protocol, inner=replace(given, lr=1.0, buffers="reset"), rate=rate)
-    return replace(algorithm, strategy=method, protocol=protocol)
+        _warn_of_lr_conflict(strategy.lr, optimizer.lr)
+        lr_schedule = optimizer.lr if isinstance(optimizer.lr, Rate) else None
+        strategy = copy(strategy)
+        strategy.lr = _find_base_lr(optimizer.lr) or strategy.lr
+        protocol = replace(
+            protocol, inner=replace(optimizer, lr=1.0, buffers="reset"), rate=lr_schedule
+        )
+    return replace(algorithm, strategy=strategy, protocol=protocol)
 
 
 def complete_protocol(
@@ -71,18 +73,18 @@ def complete_protocol(
 
     These settings are validated as they would be for FedAvg.
     """
-    given = algorithm.protocol
-    count = len(clients)
+    base_protocol = algorithm.protocol
+    num_clients = len(clients)
     protocol = replace(
-        given,
+        base_protocol,
         clip_norm=algorithm.steps.clip_norm,
-        sampling=algorithm.sampling or given.sampling,
-        availability=environment.availability or given.availability,
+        sampling=algorithm.sampling or base_protocol.sampling,
+        availability=environment.availability or base_protocol.availability,
     )
     fedavg = _compose_fedavg(protocol)
     attack = resolve_attack(environment.attack, clients, fedavg, algorithm.seed)
-    check_cohorts(Hooks(fedavg), count, algorithm.participation, attack)
-    protocol.availability.check(fedavg, count)
+    check_cohorts(Hooks(fedavg), num_clients, algorithm.participation, attack)
+    protocol.availability.check(fedavg, num_clients)
     return replace(protocol, attack=attack)
 
 
@@ -107,9 +109,9 @@ def apply_data_attack(sim: MethodSimulation) -> MethodSimulation:
     poison = Poison(attack, replace(source, x=x, y=y), rows)
     sim = replace(sim, data=replace(sim.data, poison=poison))
     test = sim.test and sim.test.source
-    if test is None or (wanted := attack.wanted(source.x, test.x, test.y)) is None:
+    if test is None or (triggered := attack.wanted(source.x, test.x, test.y)) is None:
         return sim
-    x, y = wanted
+    x, y = triggered
     return replace(sim, triggered=ExampleSet(replace(test, x=x, y=y), np.arange(len(x))))
 
 
@@ -126,25 +128,27 @@ def _compose_fedavg(protocol: RunProtocol) -> Strategy:
 
 def _replace_components(strategy: Strategy, inner: Any, uplink: Compressor | None) -> Strategy:
     """Replace a strategy's optimizer and uplink; raise ValueError if it depends on them."""
-    own: Any = strategy.inner
+    optimizer: Any = strategy.inner
     if uplink is not None and strategy.uplink != Identity():
         raise ValueError(
             f"uplink would replace {strategy.uplink}; give it to the method's function"
         )
     if inner is not None:
-        is_plain = type(own) in OPTIMIZERS and type(strategy.mixing) is WeightedMean
-        has_copy = strategy.companion or strategy.reads_all_data or decay_of(strategy.correction)
-        if has_copy or not is_plain:
+        is_plain = type(optimizer) in OPTIMIZERS and type(strategy.mixing) is WeightedMean
+        has_dependents = (
+            strategy.companion or strategy.reads_all_data or decay_of(strategy.correction)
+        )
+        if has_dependents or not is_plain:
             raise ValueError(
                 "inner would replace an optimizer on which other parts of this method depend; give"
                 " lr, momentum and weight_decay to the method's function"
             )
-        _warn_of_lr_conflict(own.lr, inner.lr)
+        _warn_of_lr_conflict(optimizer.lr, inner.lr)
         for name in ("momentum", "weight_decay"):
-            if getattr(own, name, 0) not in (0, getattr(inner, name, 0)):
-                warn(f"inner replaces the method's {name}={getattr(own, name)}", stacklevel=4)
-        own = replace(inner, buffers=own.buffers)
-    return replace(strategy, inner=own, uplink=uplink or strategy.uplink)
+            if getattr(optimizer, name, 0) not in (0, getattr(inner, name, 0)):
+                warn(f"inner replaces the method's {name}={getattr(optimizer, name)}", stacklevel=4)
+        optimizer = replace(inner, buffers=optimizer.buffers)
+    return replace(strategy, inner=optimizer, uplink=uplink or strategy.uplink)
 
 
 def _find_base_lr(lr: Any) -> float | None:
@@ -154,7 +158,7 @@ def _find_base_lr(lr: Any) -> float | None:
     return lr
 
 
-def _warn_of_lr_conflict(own: Any, given: Any) -> None:
+def _warn_of_lr_conflict(strategy_lr: Any, optimizer_lr: Any) -> None:
     """Warn if the optimizer's learning rate overrides a non-default one of the strategy."""
-    if own not in (Method.lr, given, _find_base_lr(given)):
-        warn(f"the local steps use inner's lr={given}, not lr={own}", stacklevel=4)
+    if strategy_lr not in (Method.lr, optimizer_lr, _find_base_lr(optimizer_lr)):
+        warn(f"the local steps use inner's lr={optimizer_lr}, not lr={strategy_lr}", stacklevel=4)

@@ -61,17 +61,21 @@ def warn_of_unused_l2(model: nn.Module) -> None:
         )
 
 
-def warn_of_lost_eval_mode(given: object, train: Callable[[], nn.Module]) -> None:
+def warn_of_lost_eval_mode(user_model: object, get_training_model: Callable[[], nn.Module]) -> None:
     """Warn if training switches a BatchNorm layer that the user put in eval mode to train mode.
 
     Args:
-        given: The model as the user passed it.
-        train: Returns the run's copy of the model in train mode; called only if needed.
+        user_model: The model as the user passed it.
+        get_training_model: Returns the run's model in train mode; called only if needed.
     """
-    layers = given.named_modules() if isinstance(given, nn.Module) and given.training else ()
-    still = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}
-    trained = train().named_modules() if still else ()
-    if name := next((name for name, one in trained if name in still and one.training), ""):
+    layers = (
+        user_model.named_modules()
+        if isinstance(user_model, nn.Module) and user_model.training
+        else ()
+    )
+    eval_names = {name for name, one in layers if isinstance(one, BATCH_NORMS) and not one.training}
+    trained = get_training_model().named_modules() if eval_names else ()
+    if name := next((name for name, one in trained if name in eval_names and one.training), ""):
         warn(
             f"the layer {name} is in eval mode, but local steps call model.train(). To keep its"
             " statistics, give buffers='frozen' or override train(); else call model.train() first",
@@ -79,15 +83,15 @@ def warn_of_lost_eval_mode(given: object, train: Callable[[], nn.Module]) -> Non
         )
 
 
-def warn_of_ignored_hooks(model: object, forward: object, method: object) -> None:
+def warn_of_ignored_hooks(model: object, forward: object, strategy: object) -> None:
     """Warn if the model has Lightning hooks that neither `forward` nor the strategy mentions."""
     classes = [kind for kind in type(model).__mro__ if kind.__name__ != "LightningModule"]
     hooks = [name for name in _MODEL_HOOKS if any(name in vars(kind) for kind in classes)]
     if not hooks:
         return
     used = find_mentions(forward) | {getattr(forward, "__name__", "")}
-    if isinstance(method, Method) and overrides(method, "train"):
-        mentions = find_mentions(type(method))
+    if isinstance(strategy, Method) and overrides(strategy, "train"):
+        mentions = find_mentions(type(strategy))
         # Without any mention, the source is unknown.
         used |= {*hooks} if "fit" in mentions or not mentions else mentions
     if ignored := [name for name in hooks if name not in used]:

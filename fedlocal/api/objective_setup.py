@@ -70,10 +70,10 @@ def _try_task(
     problem: Problem, environment: Environment, observation: Observation, data: RunData
 ) -> tuple[Task, Loss]:
     """Copy the model to the run's device, and return the task and the loss from `try_task`."""
-    given = cast(nn.Module, problem.model)
+    user_model = cast(nn.Module, problem.model)
     device = pick_device(environment.device)
-    check_model(given)
-    model = place_model(given, device, parse_dtype(environment.dtype), given.parameters())
+    check_model(user_model)
+    model = place_model(user_model, device, parse_dtype(environment.dtype), user_model.parameters())
     sources = place_sources(data, create_template_tensor(model, device))
     return try_task(model, sets=sources, data=data, problem=problem, observation=observation)
 
@@ -87,7 +87,7 @@ def drop_unsafe_trimming(objective: Objective, sets: EvaluationSets) -> Objectiv
 
 
 def decide_scoring(
-    objective: Objective, sets: EvaluationSets, data: RunData, stated: Scoring | None
+    objective: Objective, sets: EvaluationSets, data: RunData, user_scoring: Scoring | None
 ) -> Objective:
     """Return the objective with its scoring: how metrics interpret outputs and targets."""
     placed = {"clients": objective, "validation": sets.validation, "test": sets.test}
@@ -106,4 +106,4 @@ def decide_scoring(
         data=data,
         trimming=objective.trimming,
     )
-    return replace(objective, decision=trial.decide(stated))
+    return replace(objective, decision=trial.decide(user_scoring))

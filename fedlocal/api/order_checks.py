@@ -78,15 +78,20 @@ def _check_watched_columns(sim: Simulation) -> None:
 
 def _limit_rounds(sim: Simulation, clock: StoredClock) -> Simulation:
     """Cap the rounds to those that the recorded arrivals cover, at K arrivals per round."""
-    count = len(sim.clients)
-    last = max((event.client for event in clock.events), default=0)
-    if last >= count:
-        raise ValueError(f"the stored order has at least {last + 1} clients, and the run K={count}")
+    num_clients = len(sim.clients)
+    max_client_id = max((event.client for event in clock.events), default=0)
+    if max_client_id >= num_clients:
+        raise ValueError(
+            f"the stored order has at least {max_client_id + 1} clients, and the run"
+            f" K={num_clients}"
+        )
     senders = [event.client for event in clock.events if event.kind is EventKind.ARRIVAL]
-    rounds = min(sim.rounds, len(senders) // count)
+    rounds = min(sim.rounds, len(senders) // num_clients)
     if rounds == 0:
-        raise ValueError(f"the stored order has fewer arrivals than one round of K={count} needs")
-    if silent := sorted(set(range(count)) - set(senders[: rounds * count])):
+        raise ValueError(
+            f"the stored order has fewer arrivals than one round of K={num_clients} needs"
+        )
+    if silent := sorted(set(range(num_clients)) - set(senders[: rounds * num_clients])):
         log.warning("the stored order has no update of the clients %s; check K", silent)
     is_too_short = rounds < sim.rounds
     # A run with a goal may not need the missing rounds; `OrderCheck` warns if it does.

@@ -236,15 +236,17 @@ def simulate(
         use_cudnn_mode(deterministic),
     ):
         _check_callback(on_round)
-        users_callbacks = check_callbacks(callbacks)
+        user_callbacks = check_callbacks(callbacks)
         if on_round is not None:
-            users_callbacks = [*users_callbacks, OnRound(on_round)]
+            user_callbacks = [*user_callbacks, OnRound(on_round)]
         options = ModelOptions(
             frozen=frozen, personal=personal, buffers=buffers, l2=l2, personal_steps=personal_steps
         )
         steps = StepOptions(augment or NoAugment(), precision, clip_norm, accumulate)
         network = describe_network(model)
-        saving = _configure_model_memory(model, frozen, frozen_dtype, gradient_checkpointing)
+        configured_model = _configure_model_memory(
+            model, frozen, frozen_dtype, gradient_checkpointing
+        )
         algorithm = Algorithm(
             strategy=strategy,
             rounds=rounds,
@@ -260,7 +262,7 @@ def simulate(
             max_steps=max_steps,
         )
         problem = Problem(
-            model=saving,
+            model=configured_model,
             clients=clients,
             loss=loss,
             test=test,
@@ -296,16 +298,16 @@ def simulate(
             scoring=scoring,
         )
         sim = prepare_any(problem, algorithm, environment, observation)
-        if users_callbacks and isinstance(sim, Simulation):
+        if user_callbacks and isinstance(sim, Simulation):
             assert isinstance(model, nn.Module)
             watched_loss = sim.objective.loss if loss is None else loss
-            users_callbacks.append(ChangeCheck(Changes(sim, model, watched_loss)))
+            user_callbacks.append(ChangeCheck(Changes(sim, model, watched_loss)))
         if not isinstance(sim, Simulation) and sim.model is None:
             network = describe_network(sim.create_model(0))
             network.definitions.append(model)
         return run_to_result(
             sim,
-            callbacks=users_callbacks,
+            callbacks=user_callbacks,
             schedule=checkpoint,
             resume=resume,
             progress_bar=progress,

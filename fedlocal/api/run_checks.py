@@ -35,10 +35,10 @@ def check_run(sim: Simulation) -> None:
     _check_client_rule(sim)
 
 
-def check_clock(clock: Clock, count: int) -> None:
+def check_clock(clock: Clock, num_clients: int) -> None:
     """Raise ValueError if the step time distribution does not fit this number of clients."""
     if isinstance(clock.law, Law):
-        ours(clock.law).check(count)
+        ours(clock.law).check(num_clients)
 
 
 def bind_fitted_clock(sim: Run) -> Run:
@@ -52,12 +52,14 @@ def bind_fitted_clock(sim: Run) -> Run:
     return replace(sim, clock=clock)
 
 
-def check_cohorts(hooks: Hooks, count: int, participation: float, attack: Attack | None) -> None:
+def check_cohorts(
+    hooks: Hooks, num_clients: int, participation: float, attack: Attack | None
+) -> None:
     """Raise ValueError if the aggregation rule or the sampling rejects cohorts of this size."""
-    members = cohort_size(count, participation)
+    num_sampled = cohort_size(num_clients, participation)
     byzantine = () if attack is None or isinstance(attack, NoAttack) else attack.ids
-    hooks.check_cohort(members, len(byzantine) * members / count)
-    hooks.check_sampling(count, participation)
+    hooks.check_cohort(num_sampled, len(byzantine) * num_sampled / num_clients)
+    hooks.check_sampling(num_clients, participation)
 
 
 def _check_buffers(sim: Simulation) -> None:
@@ -66,24 +68,26 @@ def _check_buffers(sim: Simulation) -> None:
     if sim.buffers == "personal" and not layout.buffers.names and not layout.personal.names:
         log.warning("buffers=personal does nothing: the model's forward pass updates no buffer")
     personal_layers = {name.rpartition(".")[0] for name in layout.personal.names}
-    split = [name for name in layout.buffers.names if name.rpartition(".")[0] in personal_layers]
-    if sim.buffers == "average" and split:
+    buffers_of_personal = [
+        name for name in layout.buffers.names if name.rpartition(".")[0] in personal_layers
+    ]
+    if sim.buffers == "average" and buffers_of_personal:
         log.warning(
             "%s is averaged over clients, but the other parameters of this layer are personal;"
             " buffers=personal keeps both on the clients",
-            split[0],
+            buffers_of_personal[0],
         )
     if is_absent(sim.averaged_buffers):
         return
     # Built-in rules take a vector of any length, which saves a model for each client.
     x = sim.start if find_custom_components(sim.strategy.mixing) else sim.start[:1]
-    rows = len(sim.strategy.mixing.anchor(x, len(sim.clients)))
-    waits = sim.strategy.timing is not Timing.ASYNCHRONOUS
-    if has_per_client_models(sim) or rows > 1 or not waits:
-        first = layout.buffers.names[0]
+    num_start_models = len(sim.strategy.mixing.anchor(x, len(sim.clients)))
+    is_synchronous = sim.strategy.timing is not Timing.ASYNCHRONOUS
+    if has_per_client_models(sim) or num_start_models > 1 or not is_synchronous:
+        first_buffer = layout.buffers.names[0]
         mixing = type(sim.strategy.mixing).__name__
         raise ValueError(
-            f"the model updates buffers such as {first} in its forward pass, and"
+            f"the model updates buffers such as {first_buffer} in its forward pass, and"
             " buffers=average needs clients that all start a round from one model; with"
             f" mixing={mixing} and timing={sim.strategy.timing.value} each client has a separate"
             " model: use buffers=personal, buffers=frozen, or GroupNorm in place of BatchNorm"
@@ -130,15 +134,17 @@ def _check_loss_context(sim: Simulation) -> None:
 
 def _warn_of_identical_batches(sim: Simulation) -> None:
     """Warn if clients have too few examples for two disjoint mini-batches."""
-    least = 2 * sim.smallest_half
-    few = int((sim.clients.sizes < least).sum()) if sim.strategy.draws_pairs else 0
-    if few:
+    min_examples = 2 * sim.smallest_half
+    num_small_clients = (
+        int((sim.clients.sizes < min_examples).sum()) if sim.strategy.draws_pairs else 0
+    )
+    if num_small_clients:
         log.warning(
             "%d of %d clients train on fewer than %d examples: the two mini-batches of each of"
             " their steps are identical, and the global model may overfit to them",
-            few,
+            num_small_clients,
             len(sim.clients),
-            least,
+            min_examples,
         )
 
 

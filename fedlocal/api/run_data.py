@@ -81,52 +81,52 @@ def open_data(
     Raises:
         ValueError: A set is invalid, or the run lacks one that it needs.
     """
-    is_split = isinstance(problem.clients, Clients)
+    is_partitioned = isinstance(problem.clients, Clients)
     opened = dict[str, JoinedSets]()
     opener = _create_opener(problem, algorithm, needs_pairs)
     evaluate = observation.evaluate or Evaluate()
     with opener.cleanup:
-        pool = _open_clients(problem.clients, opener, opened)
+        clients = _open_clients(problem.clients, opener, opened)
         # For a `Method`, the seed determines these draws, so they do not count as redrawn.
-        kept = list[str]()
+        seeded_sets = list[str]()
         if opener.is_eager and opener.has_drawn:
-            kept.append("clients")
+            seeded_sets.append("clients")
             opener.has_drawn = False
         opener.is_single = evaluate.batch_size == 1
         _warn_of_class_mismatch(problem)
-        held_out = _open_client_tests(problem.client_test, len(pool), opener, opened)
+        held_out = _open_client_tests(problem.client_test, len(clients), opener, opened)
         for name in ("validation", "test"):
-            if (given := getattr(problem, name)) is not None:
-                if not isinstance(pool.x, CollatedInputs):
-                    check_single_set(given, pool.x, name)
-                opened[name] = opener.open_sets({name: given}, is_evaluated=True)
-    if isinstance(problem.clients, list | tuple) and not isinstance(pool.x, CollatedInputs):
+            if (dataset := getattr(problem, name)) is not None:
+                if not isinstance(clients.x, CollatedInputs):
+                    check_single_set(dataset, clients.x, name)
+                opened[name] = opener.open_sets({name: dataset}, is_evaluated=True)
+    if isinstance(problem.clients, list | tuple) and not isinstance(clients.x, CollatedInputs):
         warn_of_identifiers(problem.clients, [problem.test, problem.validation])
     lazy = {name: one.lazy for name, one in opened.items() if one.lazy}
     if problem.workers and not (problem.stream or lazy):
         warn("workers has no effect without stream=True", stacklevel=2)
 
     if evaluate.clients is None:
-        is_away = pool.here is not None
-        evaluate = replace(evaluate, clients=algorithm.evaluates_clients(pool.sizes, is_away))
+        is_remote = clients.here is not None
+        evaluate = replace(evaluate, clients=algorithm.evaluates_clients(clients.sizes, is_remote))
     if held_out is None and evaluate.clients:
-        pool, held_out = hold_out(pool, evaluate.client_fraction, algorithm.seed)
-        is_random = problem.origin.is_random if is_split else opened["clients"].is_random
+        clients, held_out = hold_out(clients, evaluate.client_fraction, algorithm.seed)
+        is_random = problem.origin.is_random if is_partitioned else opened["clients"].is_random
         if is_random:
             warn_of_random_evaluation("evaluate.clients")
     if held_out is None:
         _check_evaluations(problem, observation)
 
-    batch_size = assign_sizes(algorithm.batch_size, len(pool))
-    keeps_size = is_split or is_per_client(algorithm.batch_size)
-    pool, batch_size = apply_loader_options(pool, batch_size, keeps_size)
+    batch_size = assign_sizes(algorithm.batch_size, len(clients))
+    keeps_size = is_partitioned or is_per_client(algorithm.batch_size)
+    clients, batch_size = apply_loader_options(clients, batch_size, keeps_size)
 
-    loaded = (one for name, one in opened.items() if name not in (*kept, *lazy))
+    loaded = (one for name, one in opened.items() if name not in (*seeded_sets, *lazy))
     is_redrawn = problem.origin.is_redrawn or opener.has_drawn or any(s.is_random for s in loaded)
     origin = replace(problem.origin, lazy={**problem.origin.lazy, **lazy}, is_redrawn=is_redrawn)
     sets = {name: Examples(one.x, one.y) for name, one in opened.items()}
     return RunData(
-        clients=pool,
+        clients=clients,
         client_test=held_out,
         validation=sets.get("validation"),
         test=sets.get("test"),
@@ -151,31 +151,33 @@ def _create_opener(problem: Problem, algorithm: Algorithm, needs_pairs: bool) ->
     )
 
 
-def _open_clients(given: Any, opener: SetOpener, opened: dict[str, JoinedSets]) -> Clients:
+def _open_clients(client_data: Any, opener: SetOpener, opened: dict[str, JoinedSets]) -> Clients:
     """Return the training data as `Clients`, and record newly opened data in `opened`."""
-    if isinstance(given, Clients):
-        return given
-    named = {f"client {k}": one for k, one in enumerate(one_each(given))}
+    if isinstance(client_data, Clients):
+        return client_data
+    named = {f"client {k}": one for k, one in enumerate(one_each(client_data))}
     opened["clients"] = opener.open_sets(named)
     x, y, sizes, *_ = opened["clients"]
     chunks = tuple((rows,) for rows in _list_consecutive_rows(sizes))
-    known: Any = vars(given) if isinstance(given, PreparedClients) else {}
+    metadata: Any = vars(client_data) if isinstance(client_data, PreparedClients) else {}
     counts = np.array(sizes, dtype=np.float64)
-    return Clients(x, y, chunks, counts, learnt=known.get("learnt", ()), ties=known.get("ties"))
+    return Clients(
+        x, y, chunks, counts, learnt=metadata.get("learnt", ()), ties=metadata.get("ties")
+    )
 
 
 def _open_client_tests(
-    given: Any, count: int, opener: SetOpener, opened: dict[str, JoinedSets]
+    client_test: Any, num_clients: int, opener: SetOpener, opened: dict[str, JoinedSets]
 ) -> HeldOut | None:
     """Return the per-client test sets, if any, and record newly opened data in `opened`."""
-    if given is None or isinstance(given, HeldOut):
-        return given
-    listed = [*given]
-    sizes = np.zeros(count, dtype=np.int64)
-    tested = list_tested_clients(listed, count)
-    named = {f"client_test of client {k}": listed[k] for k in tested}
+    if client_test is None or isinstance(client_test, HeldOut):
+        return client_test
+    test_sets = [*client_test]
+    sizes = np.zeros(num_clients, dtype=np.int64)
+    tested_ids = list_tested_clients(test_sets, num_clients)
+    named = {f"client_test of client {k}": test_sets[k] for k in tested_ids}
     joined = opened["client_test"] = opener.open_sets(named, is_evaluated=True)
-    sizes[tested] = joined.sizes
+    sizes[tested_ids] = joined.sizes
     return HeldOut(joined.x, joined.y, tuple(_list_consecutive_rows(sizes)))
 
 

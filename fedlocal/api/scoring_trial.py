@@ -81,13 +81,13 @@ class ScoringTrial:
             fallback=Decision(stated, is_open=True),
         )
 
-    def _infer_decision(self, stated: Scoring, size: int) -> Decision:
+    def _infer_decision(self, user_scoring: Scoring, size: int) -> Decision:
         """Infer the scoring under a fixed seed, from trial batches of `size` examples."""
         device = self.sources["clients"].y.device
         with seed_globals(KEY), seed_generators(torch.tensor(KEY, device="cpu"), device):
             if (evidence := self._collect_evidence(size)) is None:
-                return Decision(stated, is_open=True)
-            decision = infer_scoring(stated, evidence)
+                return Decision(user_scoring, is_open=True)
+            decision = infer_scoring(user_scoring, evidence)
             decision = replace(decision, corrects_0_7=differs_from_0_7(decision, evidence))
         # Placeholders for the examples of other machines would raise false alarms.
         if not self._select_rows():
@@ -96,16 +96,16 @@ class ScoringTrial:
             log.warning("%s", conflict)
         return decision
 
-    def _collect_evidence(self, smallest: int) -> Evidence | None:
+    def _collect_evidence(self, min_size: int) -> Evidence | None:
         """Return trial outputs and targets; None if the model fails or only hooks can call it."""
         if self.task is not None and self.task.output is None:
             return None
         model = deep_copy(self.model).eval()
         start = int(self._select_rows().get("clients", [0])[0])
         # A model or a collate function may refuse a batch that is smaller than the run's.
-        batch = self.data.batch_size or self.data.evaluate.batch_size
-        bounded = min(batch, limit_forward_trial(self.data.evaluate.batch_size))
-        for size in dict.fromkeys((smallest, bounded, batch)):
+        batch_size = self.data.batch_size or self.data.evaluate.batch_size
+        bounded_size = min(batch_size, limit_forward_trial(self.data.evaluate.batch_size))
+        for size in dict.fromkeys((min_size, bounded_size, batch_size)):
             if (pair := self._run_batch(model, "clients", start, size)) is not None:
                 break
         else:
@@ -144,13 +144,13 @@ class ScoringTrial:
         }
         clients = self.data.clients
         if clients.here is not None:
-            none = np.zeros(0, np.int64)
-            rows["clients"] = np.concatenate([none, *map(clients.examples, clients.here)])
+            no_rows = np.zeros(0, np.int64)
+            rows["clients"] = np.concatenate([no_rows, *map(clients.examples, clients.here)])
             if "client_test" in rows and (held_out := self.data.client_test) is not None:
                 rows["client_test"] = np.concatenate(
-                    [none, *(held_out.rows[k] for k in clients.here)]
+                    [no_rows, *(held_out.rows[k] for k in clients.here)]
                 )
-        return {name: own for name, own in rows.items() if len(own)}
+        return {name: set_rows for name, set_rows in rows.items() if len(set_rows)}
 
     def _read_targets(self, model: nn.Module, size: int) -> list[Tensor]:
         """Return targets from all sets, without training labels that are smoothed or mixed."""
@@ -191,5 +191,5 @@ def _are_hard_labels(batches: list[Tensor]) -> bool:
 
 def _select_spaced_rows(rows: IntArray | range, count: int) -> IntArray:
     """Return at most `count` evenly spaced entries of `rows`; a `range` must start at 0."""
-    places = np.linspace(0, len(rows), min(count, len(rows)), endpoint=False).astype(np.int64)
-    return places if isinstance(rows, range) else rows[places]
+    positions = np.linspace(0, len(rows), min(count, len(rows)), endpoint=False).astype(np.int64)
+    return positions if isinstance(rows, range) else rows[positions]

@@ -58,8 +58,8 @@ from fedlocal.vectors.global_rng import seed_globals
 
 def create_template_tensor(model: nn.Module, device: torch.device) -> Tensor:
     """Return an empty tensor with the dtype of the first trained parameter, on the device."""
-    numbers = [one for one in model.parameters() if one.is_floating_point()]
-    trained = [one for one in numbers if one.requires_grad] or numbers
+    float_params = [one for one in model.parameters() if one.is_floating_point()]
+    trained = [one for one in float_params if one.requires_grad] or float_params
     return torch.empty(0, dtype=trained[0].dtype if trained else None, device=device)
 
 
@@ -89,44 +89,50 @@ def try_task(
     """
     like = create_template_tensor(model, sets["clients"].y.device)
     task = Task(problem.forward)
-    given = None if problem.loss is None else place_loss(problem.loss, like)
+    user_loss = None if problem.loss is None else place_loss(problem.loss, like)
     if data.lacks_examples:
         # The sites make this trial, and only they compute the loss.
         y = sets["clients"].y
         default = compute_squared_error if y.is_floating_point() else cross_entropy
-        loss = default if given is None else given
+        loss = default if user_loss is None else user_loss
         return replace(task, targets=y, has_labels=True), loss
     # Hooks may split a batch that would not fit into memory.
     size = SMALL_BATCH if has_hooks else data.batch_size or data.evaluate.batch_size
     limit = min(size, limit_forward_trial(data.evaluate.batch_size))
     # Evaluations keep the batches of a loader.
     limit = max([limit, *_list_loader_sizes(sets)])
-    untried = _Trial(task=task, model=model, sets=sets, size=size, limit=limit, has_hooks=has_hooks)
+    base_trial = _Trial(
+        task=task, model=model, sets=sets, size=size, limit=limit, has_hooks=has_hooks
+    )
     uses_legacy_loss = is_method and not has_hooks and "clients" in data.origin.lazy
 
-    def run(limit: int) -> tuple[Task, Loss] | None:
-        trial = replace(untried, model=deep_copy(model).eval(), limit=limit)
+    def run_trial(limit: int) -> tuple[Task, Loss] | None:
+        trial = replace(base_trial, model=deep_copy(model).eval(), limit=limit)
         with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
             return _fit_task(
-                trial, given, data=data, observation=observation, uses_legacy_loss=uses_legacy_loss
+                trial,
+                user_loss,
+                data=data,
+                observation=observation,
+                uses_legacy_loss=uses_legacy_loss,
             )
 
     try:
         if has_hooks:
-            found = run_check("of the model's outputs and the targets", run, limit)
+            result = run_check("of the model's outputs and the targets", run_trial, limit)
         else:
-            found = retry_smaller(run, limit)
+            result = retry_smaller(run_trial, limit)
     except ValueError:
         # A model or a loss may refuse a batch that is smaller than the run's.
         with suppress(MemoryError):
-            if limit < size and (whole := retry_smaller(run, size, least=size)):
-                return whole
+            if limit < size and (full_batch_result := retry_smaller(run_trial, size, least=size)):
+                return full_batch_result
         raise
-    if found is not None:
-        return found
-    _check_balanced_weights(given, has_labels=False)
+    if result is not None:
+        return result
+    _check_balanced_weights(user_loss, has_labels=False)
     with seed_globals(KEY), seed_generators(torch.tensor(KEY, device=like.device)):
-        loss = untried.guess_loss() if given is None else given
+        loss = base_trial.guess_loss() if user_loss is None else user_loss
     return task, loss
 
 
@@ -138,7 +144,7 @@ def _list_loader_sizes(sets: Mapping[str, Source]) -> list[int]:
 
 def _fit_task(
     trial: "_Trial",
-    given: Loss | None,
+    user_loss: Loss | None,
     data: RunData,
     observation: Observation,
     uses_legacy_loss: bool,
@@ -150,13 +156,13 @@ def _fit_task(
     if (train := trial.try_set("clients")) is None:
         return None
     if train.output.dim() == 0:
-        _check_scalar_forward(given, observation)
+        _check_scalar_forward(user_loss, observation)
         trial.check_sets(train, take_scalar_loss)
         task = replace(trial.task, logit_count=trial.logit_count)
         return replace(task, output=train.output, targets=train.targets), take_scalar_loss
-    if given is None and uses_legacy_loss:
-        given = _choose_binary_float_loss(train)
-    loss = trial.fit_loss(given, train)
+    if user_loss is None and uses_legacy_loss:
+        user_loss = _choose_binary_float_loss(train)
+    loss = trial.fit_loss(user_loss, train)
     # The examples of clients on other machines are placeholders.
     starts = [int(data.clients.chunks[k][0][0]) for k in data.clients.here or ()]
     if are_all_remote(data.clients.here):
@@ -212,19 +218,21 @@ class _Trial:
         self.logit_count = max(self.logit_count, count)
         return None if is_guess and sample.output.shape[:1] != sample.first.shape[:1] else sample
 
-    def fit_loss(self, given: Loss | None, train: SetSample) -> Loss:
+    def fit_loss(self, user_loss: Loss | None, train: SetSample) -> Loss:
         """Return the user's loss or the default loss, after checking it on every dataset."""
-        loss = self._choose_loss(given, train)
+        loss = self._choose_loss(user_loss, train)
         try:
             self.check_sets(train, loss)
         except ValueError as error:
             raise_if_out_of_memory(error)
-            is_numeric = given is None and loss is cross_entropy and train.first.is_floating_point()
+            is_numeric = (
+                user_loss is None and loss is cross_entropy and train.first.is_floating_point()
+            )
             if not self.has_hooks:
                 advice = "; or choose a loss for such targets with loss=" if is_numeric else ""
                 raise ValueError(f"{error}{advice}") from error.__cause__
-            used = "; client.loss is the squared error" if is_numeric else ""
-            warn(f"unless the method's hooks handle this: {error}{used}", stacklevel=2)
+            fallback_note = "; client.loss is the squared error" if is_numeric else ""
+            warn(f"unless the method's hooks handle this: {error}{fallback_note}", stacklevel=2)
             return compute_squared_error if is_numeric else loss
         return loss
 
@@ -239,13 +247,13 @@ class _Trial:
         targets = batch[-1]
         return compute_squared_error if targets.is_floating_point() else choose_loss(None, targets)
 
-    def _choose_loss(self, given: Loss | None, train: SetSample) -> Loss:
+    def _choose_loss(self, user_loss: Loss | None, train: SetSample) -> Loss:
         """Return the user's loss, or a default that suits the sample's outputs and targets."""
         output = train.output
         targets = train.targets
-        if given is not None:
-            _check_balanced_weights(given, train.has_labels)
-            return fit_class_axis(output, targets) if given is cross_entropy else given
+        if user_loss is not None:
+            _check_balanced_weights(user_loss, train.has_labels)
+            return fit_class_axis(output, targets) if user_loss is cross_entropy else user_loss
         is_padded = not (train.has_labels or targets.is_floating_point()) and targets.dim() < 3
         if is_padded and self.task.forward and output.shape[:-1] == train.first.shape:
             if output.shape[-1] > 1 and (targets.dim() == 2 or (targets == NOTHING).any()):

@@ -40,15 +40,15 @@ def resolve_mode(sim: Simulation, key: str, column: str, mode: Mode) -> Mode:
         raise ValueError(
             f"{key}={column} is not defined for this dataset; it has {', '.join(defined)}"
         )
-    larger = infer_direction(column) if columns[column] is None else columns[column]
-    return choose_mode(key, column, mode, larger)
+    is_larger_better = infer_direction(column) if columns[column] is None else columns[column]
+    return choose_mode(key, column, mode, is_larger_better)
 
 
 def _is_undefined(sim: Simulation, column: str) -> bool:
     """Return whether a column is empty for lack of test examples or classes."""
     objective = sim.objective
-    has_numbers = (
+    is_regression = (
         objective.sample_targets.is_floating_point() and not objective.decision.has_classes
     )
-    numbers = has_numbers and "accuracy" in column
-    return numbers or (column.startswith("test_") and sim.test is None)
+    lacks_classes = is_regression and "accuracy" in column
+    return lacks_classes or (column.startswith("test_") and sim.test is None)

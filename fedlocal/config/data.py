@@ -65,41 +65,46 @@ def share_datasets() -> Iterator[None]:
 
 
 def build_dataset(
-    cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
+    cfg: DictConfig,
+    preprocessing_file: Path | None = None,
+    data_function: DataFunction | None = None,
 ) -> Dataset:
     """Return the dataset, with a part of its training examples as a validation set if asked.
 
-    `stored` records how a resumed run read its table. `function` is the user's data function, if
-    the job has imported it already.
+    `preprocessing_file` records how a resumed run read its table. `data_function` is the
+    user's data function, if the job has imported it already.
     """
-    if function is None and has_data_function(cfg.dataset):
-        function = DataFunction(cfg)
-    shared = _shared.get()
+    if data_function is None and has_data_function(cfg.dataset):
+        data_function = DataFunction(cfg)
+    cache = _shared.get()
     # Datasets of users may keep a state.
     if (
-        stored is not None
-        or shared is None
+        preprocessing_file is not None
+        or cache is None
         or not str(cfg.dataset._target_).startswith("fedlocal.data.")
     ):
-        return _loaded(cfg, stored, function)
+        return _loaded(cfg, preprocessing_file, data_function)
     key = OmegaConf.to_yaml(cfg.dataset, resolve=True)
-    if key not in shared:
-        shared.clear()
-    return _load_once(shared, key, partial(_loaded, cfg))
+    if key not in cache:
+        cache.clear()
+    return _load_once(cache, key, partial(_loaded, cfg))
 
 
-def _load_once(shared: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
+def _load_once(cache: _Cache, key: str, load: Callable[[], Dataset]) -> Dataset:
     """Return the cached dataset, loading it if needed, and record its warnings for this job."""
-    if key not in shared:
+    if key not in cache:
         with collect_warnings() as collected:
-            shared[key] = load(), collected.messages
-    dataset, messages = shared[key]
+            cache[key] = load(), collected.messages
+    dataset, messages = cache[key]
     record_warnings(messages)
     return dataset
 
 
 def load_data_and_fill_settings(
-    cfg: DictConfig, open_keys: Collection[str], stored: Path | None, function: DataFunction | None
+    cfg: DictConfig,
+    open_keys: Collection[str],
+    preprocessing_file: Path | None,
+    data_function: DataFunction | None,
 ) -> tuple[Dataset, str]:
     """Load the dataset, and set the `open_keys` of `cfg` (`K`, the partition) from its client ids.
 
@@ -108,12 +113,12 @@ def load_data_and_fill_settings(
     Returns:
         The dataset, and a hint on how to get the split of version 0.4 ("" if that is the split).
     """
-    before = _format_dataset_settings(cfg)
-    with assume_client_count(cfg) if before is None else nullcontext():
-        dataset = build_dataset(cfg, stored, function)
+    initial_settings = _format_dataset_settings(cfg)
+    with assume_client_count(cfg) if initial_settings is None else nullcontext():
+        dataset = build_dataset(cfg, preprocessing_file, data_function)
     advice = fill_open_settings(cfg, open_keys, dataset)
-    if _format_dataset_settings(cfg) != before:
-        dataset = build_dataset(cfg, stored, function)
+    if _format_dataset_settings(cfg) != initial_settings:
+        dataset = build_dataset(cfg, preprocessing_file, data_function)
     return dataset, advice
 
 
@@ -130,22 +135,24 @@ def _format_dataset_settings(cfg: DictConfig) -> str | None:
 
 
 def _loaded(
-    cfg: DictConfig, stored: Path | None = None, function: DataFunction | None = None
+    cfg: DictConfig,
+    preprocessing_file: Path | None = None,
+    data_function: DataFunction | None = None,
 ) -> Dataset:
     """Load the dataset, and apply its test part, size limits and validation split."""
     # The copy keeps its parent: a dataset may refer to the rest of the configuration.
     group = deepcopy(cfg.dataset)
-    chosen = select_shared_options(cfg.dataset)
+    options = select_shared_options(cfg.dataset)
     fraction = group[VALIDATION]
-    if stored is not None:
+    if preprocessing_file is not None:
         with open_dict(group):
-            group.stored = str(stored).replace("${", "\\${")
-    part = choose_test_part(cfg)
-    limit = chosen.get("limit")
-    train_limit = chosen.get("train_limit")
-    load = partial(_load, cfg, function)
-    dataset = load(group) if part is None else load_with_test_part(part, group, load)
-    _warn_unless_streamed(cfg.dataset, dataset, chosen)
+            group.stored = str(preprocessing_file).replace("${", "\\${")
+    test_part = choose_test_part(cfg)
+    limit = options.get("limit")
+    train_limit = options.get("train_limit")
+    load = partial(_load, cfg, data_function)
+    dataset = load(group) if test_part is None else load_with_test_part(test_part, group, load)
+    _warn_unless_streamed(cfg.dataset, dataset, options)
     if dataset.unprepared is not None and (fraction or (limit, train_limit) != (None, None)):
         # `prepared` computes the inputs once the training examples are known.
         dataset = dataset.unprepared
@@ -153,19 +160,19 @@ def _loaded(
         # Version 0.4 did not read validation files, so it ran with this setting.
         log.warning("dataset.validation_fraction=%s replaces the validation files", fraction)
         dataset = replace(dataset, x_val=None, y_val=None)
-    if fraction or isinstance(part, Fold):
+    if fraction or isinstance(test_part, Fold):
         key = "dataset.validation_fraction" if fraction else "dataset.folds"
         warn_of_overlap(dataset, key)
         if get_origin(dataset).is_random:
             warn_of_random_evaluation(key)
-    public = has_public_preprocessing(dataset)
-    cut = partial(limited, by_place=public, by_client=not has_optional_ids(dataset))
+    is_public = has_public_preprocessing(dataset)
+    limit_size = partial(limited, by_place=is_public, by_client=not has_optional_ids(dataset))
     if limit is not None:
-        dataset = cut(dataset, limit)
+        dataset = limit_size(dataset, limit)
     if fraction != 0:
-        dataset = split_validation(dataset, fraction, public)
+        dataset = split_validation(dataset, fraction, is_public)
     if train_limit is not None:
-        dataset = cut(dataset, train_limit, train_only=True)
+        dataset = limit_size(dataset, train_limit, train_only=True)
     return dataset
 
 
@@ -180,25 +187,25 @@ def select_opening_options(cfg: DictConfig) -> dict[str, bool]:
     }
 
 
-def _load(cfg: DictConfig, function: DataFunction | None, group: DictConfig) -> Dataset:
+def _load(cfg: DictConfig, data_function: DataFunction | None, group: DictConfig) -> Dataset:
     """Call the loader or custom data function of a dataset config, and return a `Dataset`."""
-    if function is not None:
-        return function.load(group, partial(_bind_loader, cfg))
-    call, read = _bind_loader(cfg, group)
-    return read(call())
+    if data_function is not None:
+        return data_function.load(group, partial(_bind_loader, cfg))
+    call_loader, to_dataset = _bind_loader(cfg, group)
+    return to_dataset(call_loader())
 
 
 def _bind_loader(
     cfg: DictConfig, group: DictConfig
 ) -> tuple[Callable[[], Any], Callable[..., Dataset]]:
     """Return a function that calls the loader, and one that converts its result to a `Dataset`."""
-    chosen = select_shared_options(group)
-    options = {key: chosen[key] for key in ("stream", "workers") if key in chosen}
+    generic_options = select_shared_options(group)
+    options = {key: generic_options[key] for key in ("stream", "workers") if key in generic_options}
     if has_data_function(group):
         options |= select_opening_options(cfg)
     arguments = deepcopy(group)
     with open_dict(arguments):
-        for key in (VALIDATION, *chosen):
+        for key in (VALIDATION, *generic_options):
             arguments.pop(key, None)
     call = partial(instantiate_group, "dataset", arguments)
     needs_ids = partial(_needs_client_ids, cfg)
@@ -211,22 +218,28 @@ def _needs_client_ids(cfg: DictConfig) -> bool:
         return isinstance(choose_test_part(cfg), Site) or is_split_by_client_id(cfg)
 
 
-def _warn_unless_streamed(group: DictConfig, dataset: Dataset, chosen: Collection[str]) -> None:
+def _warn_unless_streamed(
+    group: DictConfig, dataset: Dataset, generic_keys: Collection[str]
+) -> None:
     """Warn if `dataset.stream` or `dataset.workers` is set but has no effect.
 
-    For a custom loader, only the keys in `chosen` are checked, as it handles the others itself.
+    For a custom loader, only the keys in `generic_keys` are checked; it handles the others.
     """
     if isinstance(dataset.x_train, StreamedInputs) or are_all_remote(dataset.here):
         return
-    is_ours = str(group._target_).startswith("fedlocal.")
-    given = [key for key in ("stream", "workers") if group.get(key) and (is_ours or key in chosen)]
-    if "stream" in given:
+    is_builtin = str(group._target_).startswith("fedlocal.")
+    set_keys = [
+        key
+        for key in ("stream", "workers")
+        if group.get(key) and (is_builtin or key in generic_keys)
+    ]
+    if "stream" in set_keys:
         log.warning(
             "dataset.stream has no effect on %s, whose examples are loaded; it applies to folders"
             " of images, and to a function that returns torch Datasets",
             dataset.name,
         )
-    elif given:
+    elif set_keys:
         log.warning("dataset.workers has no effect without dataset.stream=true")
 
 
@@ -236,20 +249,22 @@ def prepared(cfg: DictConfig, dataset: Dataset, partition: Partition) -> Dataset
     Only a tabular dataset changes, and only if examples are held out for validation or to test the
     clients.
     """
-    tested = cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
-    if tested:
+    holds_out_tests = (
+        cfg.evaluate.clients and build_client_test_sets(cfg, dataset, partition) is None
+    )
+    if holds_out_tests:
         warn_of_overlap(dataset, "evaluate.clients")
-    rows = (dataset.unprepared or dataset) if tested else dataset
-    if not isinstance(rows, Unprepared):
+    raw_table = (dataset.unprepared or dataset) if holds_out_tests else dataset
+    if not isinstance(raw_table, Unprepared):
         return dataset
-    clients = clients_of(rows, partition)
-    if tested:
+    clients = clients_of(raw_table, partition)
+    if holds_out_tests:
         clients, _ = hold_out(clients, cfg.evaluate.client_fraction, cfg.seed)
-    key = f"{id(rows)} trained on {sha256(clients.held.tobytes()).hexdigest()}"
-    shared = _shared.get()
-    if shared is None:
-        return rows.prepared(clients.held)
-    return _load_once(shared, key, partial(rows.prepared, clients.held))
+    key = f"{id(raw_table)} trained on {sha256(clients.held.tobytes()).hexdigest()}"
+    cache = _shared.get()
+    if cache is None:
+        return raw_table.prepared(clients.held)
+    return _load_once(cache, key, partial(raw_table.prepared, clients.held))
 
 
 def build_digest_function(dataset: Dataset) -> Callable[[], str]:
@@ -259,11 +274,11 @@ def build_digest_function(dataset: Dataset) -> Callable[[], str]:
         sets = dataset.x_train, dataset.y_train, dataset.x_test, dataset.y_test
         return partial(examples_digest, *(tensor for tensor in sets if tensor is not None))
 
-    def of_rows() -> str:
+    def hash_table_rows() -> str:
         from pandas.util import hash_pandas_object
 
-        hashed: Any = hash_pandas_object
+        hash_frame: Any = hash_pandas_object
         frames = (rows.frame for rows in (table.draft.rows, table.tests) if rows is not None)
-        return examples_digest(*(hashed(one, index=False).to_numpy() for one in frames))
+        return examples_digest(*(hash_frame(one, index=False).to_numpy() for one in frames))
 
-    return of_rows
+    return hash_table_rows

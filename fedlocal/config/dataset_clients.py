@@ -13,10 +13,10 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
     Raises:
         ValueError: A client would hold examples that are on another machine.
     """
-    here = dataset.here
-    if here is not None:
+    local_ids = dataset.here
+    if local_ids is not None:
         _check_owners(dataset, partition)
-        here = tuple(here)
+        local_ids = tuple(local_ids)
     names = _names(dataset, partition)
     return Clients(
         x=dataset.x_train,
@@ -24,7 +24,7 @@ def clients_of(dataset: Dataset, partition: Partition) -> Clients:
         chunks=partition.chunks,
         counts=credit(partition),
         pixels=dataset.pixels,
-        here=here,
+        here=local_ids,
         names=names,
         ties=dataset.ties,
     )
@@ -39,7 +39,7 @@ def _names(dataset: Dataset, partition: Partition) -> tuple[str, ...] | None:
     ids = dataset.client_ids
     if names is None or ids is None:
         return None
-    owners: list[list[int]] = [list_client_ids(ids, own).tolist() for own, *_ in partition.chunks]
+    owners: list[list[int]] = [list_client_ids(ids, rows).tolist() for rows, *_ in partition.chunks]
     if len({owner for each in owners for owner in each}) < sum(map(len, owners)):
         return None
     return tuple(", ".join(names[owner] for owner in each) for each in owners)

@@ -33,10 +33,10 @@ def choose_test_part(cfg: DictConfig) -> Fold | Site | None:
     Raises:
         ValueError: The settings do not name one part.
     """
-    chosen = select_shared_options(cfg.dataset)
-    folds = chosen.get("folds")
-    fold = chosen.get("fold")
-    client = chosen.get("held_out")
+    options = select_shared_options(cfg.dataset)
+    folds = options.get("folds")
+    fold = options.get("fold")
+    client = options.get("held_out")
     if folds is None and fold is None:
         return None if client is None else Site(client)
     if client is not None:
@@ -51,26 +51,28 @@ def load_with_test_part(
     """Load the dataset with a cross-validation fold or one client's examples as its test set."""
     if FRACTION in group:
         group[FRACTION] = 0.0
-    whole = load(group)
-    if whole.here is not None:
+    full_dataset = load(group)
+    if full_dataset.here is not None:
         raise ValueError("folds and held_out cannot be taken from examples on other machines")
-    if isinstance(whole.unprepared, Unprepared):
-        whole = replace(whole.unprepared, tests=None)
-    by_clients = isinstance(part, Fold)
-    ignores_ids = by_clients and has_optional_ids(whole)
-    source = replace(whole, client_ids=None, client_names=None) if ignores_ids else whole
-    rows = part.rows(source, has_public_preprocessing(whole))
+    if isinstance(full_dataset.unprepared, Unprepared):
+        full_dataset = replace(full_dataset.unprepared, tests=None)
+    is_fold = isinstance(part, Fold)
+    ignores_ids = is_fold and has_optional_ids(full_dataset)
+    source = (
+        replace(full_dataset, client_ids=None, client_names=None) if ignores_ids else full_dataset
+    )
+    test_rows = part.rows(source, has_public_preprocessing(full_dataset))
     if str(group._target_).startswith("fedlocal.") and can_take_parameter("dataset", group, ROWS):
         with open_dict(group):
-            group[ROWS] = rows.tolist()
+            group[ROWS] = test_rows.tolist()
         dataset = load(group)
-        return dataset if by_clients else replace(dataset, test_client_ids=None)
-    if whole.learnt and not isinstance(whole, Unprepared):
+        return dataset if is_fold else replace(dataset, test_client_ids=None)
+    if full_dataset.learnt and not isinstance(full_dataset, Unprepared):
         log.warning(
             "%s are computed from all examples, including the test examples",
-            ", ".join(whole.learnt),
+            ", ".join(full_dataset.learnt),
         )
-    return split_off_test_set(whole, rows, by_clients)
+    return split_off_test_set(full_dataset, test_rows, is_fold)
 
 
 def split_public_inputs(

@@ -15,19 +15,19 @@ from fedlocal.utils.spelling import respell
 from fedlocal.utils.used_settings import apply_used_settings
 
 
-def format_log_name(folder: Path, about: dict[str, Any], sweep: str | None) -> str:
+def format_log_name(folder: Path, metadata: dict[str, Any], sweep: str | None) -> str:
     """Return the name of a run in the log; in a sweep, what distinguishes it from other jobs."""
     if sweep is None:
-        return about["name"]
-    used = {key: value if key == "lr" else None for key, value in about["used"].items()}
+        return metadata["name"]
+    used = {key: value if key == "lr" else None for key, value in metadata["used"].items()}
     # A job on Flower also has the overrides that locate its configuration files.
-    task = [one for one in about["overrides"] if not one.lstrip("+").startswith("hydra.")]
-    given = apply_used_settings(task, used)
-    if name := about["config"].get("name"):
-        others = [one for one in given if not one.lstrip("+").startswith("name=")]
-        own = format_varying_settings(str(folder.parent), others)
-        return f"{name} ({own})" if own else str(name)
-    return format_varying_settings(str(folder.parent), given) or about["name"]
+    task = [one for one in metadata["overrides"] if not one.lstrip("+").startswith("hydra.")]
+    overrides = apply_used_settings(task, used)
+    if name := metadata["config"].get("name"):
+        others = [one for one in overrides if not one.lstrip("+").startswith("name=")]
+        varying = format_varying_settings(str(folder.parent), others)
+        return f"{name} ({varying})" if varying else str(name)
+    return format_varying_settings(str(folder.parent), overrides) or metadata["name"]
 
 
 def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
@@ -36,15 +36,15 @@ def format_varying_settings(sweep: str, overrides: Sequence[str]) -> str:
     # A search has no such file.
     shared = _read_shared_keys(file, file.stat().st_mtime_ns) if file.is_file() else set[str]()
     shared = shared - {setting.key for one in overrides if (setting := parse_strategy_setting(one))}
-    own = (
+    varying = (
         one for one in select_ordinary_overrides(overrides) if one.partition("=")[0] not in shared
     )
-    return " ".join(one.lstrip("+") for one in own)
+    return " ".join(one.lstrip("+") for one in varying)
 
 
 @lru_cache(1)
-def _read_shared_keys(file: Path, written: int) -> set[str]:
-    """Return the override keys that all jobs of a sweep share; `written` invalidates the cache."""
+def _read_shared_keys(file: Path, mtime_ns: int) -> set[str]:
+    """Return the override keys that all jobs of a sweep share; `mtime_ns` invalidates the cache."""
     record: Any = OmegaConf.to_container(OmegaConf.load(file))
     parsed = OverridesParser.create().parse_overrides(record["hydra"]["overrides"]["task"])
     swept = {one.get_key_element() for one in parsed if not _has_one_value(one)}
@@ -59,7 +59,9 @@ def _read_shared_keys(file: Path, written: int) -> set[str]:
     return {*shared, *map(respell, shared)} - swept
 
 
-def _has_one_value(given: Override) -> bool:
+def _has_one_value(override: Override) -> bool:
     """Return whether an override is not swept, or is a sweep over a single choice."""
-    value = given.value()
-    return len(value.list) == 1 if isinstance(value, ChoiceSweep) else not given.is_sweep_override()
+    value = override.value()
+    return (
+        len(value.list) == 1 if isinstance(value, ChoiceSweep) else not override.is_sweep_override()
+    )

@@ -64,34 +64,34 @@ def keep_settings(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> li
     Raises:
         ConfigError: The origin of the run in the folder cannot be read.
     """
-    before = _read_origin(folder) if (folder / ORIGIN).is_file() else None
-    is_job = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
-    began = record_first_version(folder.parent) if is_job else None
-    if before is None or not is_same_command(before, cfg, overrides):
-        first = before or (_load_first_origin(folder.parent) if is_job else None)
-        return [] if first is None else _keep_data(cfg, overrides, folder, first, began)
-    clients = _keep_clients(cfg, flatten(before.config))
-    restorable = _select_stored_defaults(before, overrides)
-    restorable |= _complete_settings(before, cfg, overrides)
-    kept = {
+    stored = _read_origin(folder) if (folder / ORIGIN).is_file() else None
+    is_in_sweep = any((folder.parent / name).is_file() for name in (SWEEP, BEGAN))
+    first_version = record_first_version(folder.parent) if is_in_sweep else None
+    if stored is None or not is_same_command(stored, cfg, overrides):
+        first = stored or (_load_first_origin(folder.parent) if is_in_sweep else None)
+        return [] if first is None else _keep_data(cfg, overrides, folder, first, first_version)
+    client_overrides = _keep_clients(cfg, flatten(stored.config))
+    restorable = _select_stored_defaults(stored, overrides)
+    restorable |= _complete_settings(stored, cfg, overrides)
+    restored = {
         key: value
         for key, value in restorable.items()
         if not has_value(cfg, key, value) and _is_direct_key(cfg, key)
     }
-    own = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
-    if is_job:
-        is_former = began is not None and parse_release(began) < CHANGED_IN
+    derived_keys = {key for key in CHOSEN if OmegaConf.select(cfg, key) is None}
+    if is_in_sweep:
+        is_legacy = first_version is not None and parse_release(first_version) < CHANGED_IN
         # `_keep_data` gives these to new jobs too.
-        shared = {READING, *(_find_legacy_values(cfg, overrides) if is_former else ())}
-        earlier = {key: kept[key] for key in kept if key not in own | shared}
-        _warn_of_mixed_jobs(cfg, earlier | _find_absent_groups(before, cfg), folder.parent)
-    for key, value in kept.items():
+        shared = {READING, *(_find_legacy_values(cfg, overrides) if is_legacy else ())}
+        earlier = {key: restored[key] for key in restored if key not in derived_keys | shared}
+        _warn_of_mixed_jobs(cfg, earlier | _find_absent_groups(stored, cfg), folder.parent)
+    for key, value in restored.items():
         OmegaConf.update(cfg, key, value, force_add=True)
-    lines = {key: f"{key}={format_override_value(value)}" for key, value in kept.items()}
-    if reported := {key: line for key, line in lines.items() if key not in own}:
+    lines = {key: f"{key}={format_override_value(value)}" for key, value in restored.items()}
+    if reported := {key: line for key, line in lines.items() if key not in derived_keys}:
         log.warning("%s keeps %s, as it did at its start", folder, " ".join(reported.values()))
         record_changes(cfg, reported)
-    return [*clients, *lines.values()]
+    return [*client_overrides, *lines.values()]
 
 
 def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> Path | None:
@@ -114,19 +114,23 @@ def stored_reading(cfg: DictConfig, overrides: Sequence[str], folder: Path) -> P
         raise ConfigError(str(error)) from error
 
 
-def _find_absent_groups(before: Origin, cfg: DictConfig) -> dict[str, str]:
+def _find_absent_groups(stored: Origin, cfg: DictConfig) -> dict[str, str]:
     """Return {"<group>._target_": "none"} for each config group that the stored run left unset."""
     # Before 0.5, fedlocal still gained groups with a default option.
-    groups = () if _is_legacy_version(before.versions["fedlocal"]) else map(str, cfg)
-    return {f"{x}.{TARGET}": "none" for x in groups if is_bound(x) and not before.config.get(x)}
+    groups = () if _is_legacy_version(stored.versions["fedlocal"]) else map(str, cfg)
+    return {
+        f"{group}.{TARGET}": "none"
+        for group in groups
+        if is_bound(group) and not stored.config.get(group)
+    }
 
 
-def _warn_of_mixed_jobs(cfg: DictConfig, earlier: Mapping[str, Any], sweep: Path) -> None:
+def _warn_of_mixed_jobs(cfg: DictConfig, stored_settings: Mapping[str, Any], sweep: Path) -> None:
     """Warn if new jobs of a sweep get other settings than a resumed job began with."""
     present = _flatten_unresolved(cfg)
     changes = [
         f"{key}: {value} -> {OmegaConf.select(cfg, key, throw_on_resolution_failure=False)}"
-        for key, value in earlier.items()
+        for key, value in stored_settings.items()
         if key in present and not _VARYING.search(str(present[key]))
     ]
     if changes:
@@ -140,7 +144,11 @@ def _warn_of_mixed_jobs(cfg: DictConfig, earlier: Mapping[str, Any], sweep: Path
 
 
 def _keep_data(
-    cfg: DictConfig, overrides: Sequence[str], folder: Path, first: Origin, began: str | None
+    cfg: DictConfig,
+    overrides: Sequence[str],
+    folder: Path,
+    first: Origin,
+    first_version: str | None,
 ) -> list[str]:
     """Restore the data-related defaults that a run or sweep began with; return them as overrides.
 
@@ -149,46 +157,46 @@ def _keep_data(
         overrides: The run's overrides, which take precedence.
         folder: Folder of the run.
         first: Origin of the run in the folder, or else of the first job of its sweep.
-        began: Version that began the sweep; None unless its code differs from the current code.
+        first_version: Version that began the sweep; None unless fedlocal's code has changed.
     """
-    if began is None and not _has_other_code(first):
+    if first_version is None and not _has_other_code(first):
         return []
-    version = began or first.versions["fedlocal"]
-    is_former = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
-    kept = _keep_clients(cfg, {}) if is_former else []
-    kept += _keep_added_keys(cfg, first)
+    version = first_version or first.versions["fedlocal"]
+    is_legacy = _is_legacy_version(version) or _is_legacy_version(first.versions["fedlocal"])
+    restored = _keep_clients(cfg, {}) if is_legacy else []
+    restored += _keep_added_keys(cfg, first)
     if parse_release(version) < CHANGED_IN:
         for key, value in _find_legacy_values(cfg, overrides).items():
             OmegaConf.update(cfg, key, value)
             line = f"{key}={format_override_value(value)}"
-            kept.append(line)
+            restored.append(line)
             record_changes(cfg, {key: line})
             log.warning("%s uses %s, as fedlocal %s did", folder, line, version)
     if has_former_client_tests(OmegaConf.to_container(cfg), version):
         OmegaConf.update(cfg, f"partition.{FORMER_CLIENT_TESTS}", True, force_add=True)
-        kept.append(f"partition.{FORMER_CLIENT_TESTS}=true")
+        restored.append(f"partition.{FORMER_CLIENT_TESTS}=true")
     reading = None
     if READING not in map(override_key, overrides):
         reading = _find_default_reading(cfg, first, version)
     if reading in (None, OmegaConf.select(cfg, READING)):
-        return kept
+        return restored
     OmegaConf.update(cfg, READING, reading)
     log.warning(
         "%s uses %s=%s, which is how fedlocal %s read the data", folder, READING, reading, version
     )
-    return [*kept, f"{READING}={reading}"]
+    return [*restored, f"{READING}={reading}"]
 
 
 def _find_legacy_values(cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the legacy default of each of the `CHANGED_SETTINGS` that is not overridden."""
     settings = _flatten_unresolved(cfg)
-    given = set(map(override_key, overrides))
+    overridden = set(map(override_key, overrides))
     return {
-        key: former
-        for target, (key, former, present) in CHANGED_SETTINGS.items()
+        key: legacy
+        for target, (key, legacy, current) in CHANGED_SETTINGS.items()
         if settings.get(f"{key.partition('.')[0]}.{TARGET}") == target
-        and key not in given
-        and settings.get(key, former) == present
+        and key not in overridden
+        and settings.get(key, legacy) == current
     }
 
 
@@ -196,9 +204,9 @@ def _keep_added_keys(cfg: DictConfig, first: Origin) -> list[str]:
     """Restore keys that fedlocal added to a custom component in the first job; return overrides."""
     stored = flatten(first.config)
     present = _flatten_unresolved(cfg)
-    given = set(map(override_key, first.overrides))
+    overridden = set(map(override_key, first.overrides))
     lines = list[str]()
-    for key in (key for key in stored if is_added_key(key) and key not in {*present, *given}):
+    for key in (key for key in stored if is_added_key(key) and key not in {*present, *overridden}):
         target = f"{key.rpartition('.')[0]}.{TARGET}"
         stored_target = stored.get(target)
         if stored_target == present.get(target) and not str(stored_target).startswith(KNOWN):
@@ -214,15 +222,15 @@ def _keep_clients(cfg: DictConfig, stored: Mapping[str, Any]) -> list[str]:
         cfg: Configuration of the run; changed in place.
         stored: Settings that the run began with; if empty, the defaults stay, as up to version 0.4.
     """
-    keys = pop_open_settings(cfg)
+    open_keys = pop_open_settings(cfg)
     scheme = f"partition.{TARGET}"
     lines = list[str]()
-    if "K" in (stored if cfg.K is None else keys):
+    if "K" in (stored if cfg.K is None else open_keys):
         cfg.K = stored.get("K", cfg.K)
         lines.append(f"K={cfg.K}")
-    if "partition" in keys and stored.get(scheme) == NATURAL:
+    if "partition" in open_keys and stored.get(scheme) == NATURAL:
         use_natural_partition(cfg)
-    elif "partition" in keys:
+    elif "partition" in open_keys:
         lines.append(f"{scheme}={OmegaConf.select(cfg, scheme)}")
     return lines
 
@@ -255,14 +263,19 @@ def _is_legacy_version(version: str) -> bool:
 
 def _has_other_code(origin: Origin) -> bool:
     """Return whether a stored run used a different version or source code of fedlocal."""
-    ours = {name: sha for name, sha in hash_own_sources().items() if name.startswith("fedlocal/")}
-    return origin.versions["fedlocal"] != __version__ or not ours.items() <= origin.code.items()
+    current_hashes = {
+        name: sha for name, sha in hash_own_sources().items() if name.startswith("fedlocal/")
+    }
+    return (
+        origin.versions["fedlocal"] != __version__
+        or not current_hashes.items() <= origin.code.items()
+    )
 
 
 def _load_first_origin(sweep: Path) -> Origin | None:
     """Return the origin of the first job that has a readable one."""
-    usual = [sweep / "0"] if (sweep / "0" / ORIGIN).is_file() else []
-    for folder in usual or sorted(path.parent for path in sweep.glob(f"*/{ORIGIN}")):
+    first_job = [sweep / "0"] if (sweep / "0" / ORIGIN).is_file() else []
+    for folder in first_job or sorted(path.parent for path in sweep.glob(f"*/{ORIGIN}")):
         # A job reports its own damaged file.
         with suppress(ValueError):
             return load_origin(folder)
@@ -271,16 +284,16 @@ def _load_first_origin(sweep: Path) -> Origin | None:
 
 def _find_default_reading(cfg: DictConfig, first: Origin, version: str) -> int | None:
     """Return the `dataset.reading` (parser revision) that `version` gave the run `first`."""
-    now = OmegaConf.select(cfg, READING)
+    current = OmegaConf.select(cfg, READING)
     target = OmegaConf.select(cfg, f"dataset.{TARGET}")
-    if now is None:
+    if current is None:
         return None
     dataset = first.config.get("dataset", {})
     is_given = READING in map(override_key, first.overrides)
     # Each dataset numbers the versions of its `reading` separately.
     if is_given or not same_part("dataset", dataset.get(TARGET, ""), target):
-        dataset = with_former_settings({TARGET: target, "reading": now}, version)
-    return dataset.get("reading", now)
+        dataset = with_former_settings({TARGET: target, "reading": current}, version)
+    return dataset.get("reading", current)
 
 
 def _read_origin(folder: Path) -> Origin:
@@ -291,31 +304,32 @@ def _read_origin(folder: Path) -> Origin:
         raise ConfigError(str(error)) from error
 
 
-def _select_stored_defaults(before: Origin, overrides: Sequence[str]) -> dict[str, Any]:
+def _select_stored_defaults(stored: Origin, overrides: Sequence[str]) -> dict[str, Any]:
     """Return the stored settings that neither the original nor the current command overrides."""
-    keys = {*map(override_key, [*before.overrides, *overrides]), "checkpoint.keep", "baselines"}
-    if before.config.get("dataset", {}).get(TARGET) == ON_NODES:
-        keys |= {*OF_SITES}
-    same_length = _select_length_overrides(before.overrides) == _select_length_overrides(overrides)
+    excluded = {*map(override_key, [*stored.overrides, *overrides]), "checkpoint.keep", "baselines"}
+    if stored.config.get("dataset", {}).get(TARGET) == ON_NODES:
+        excluded |= {*OF_SITES}
+    same_length = _select_length_overrides(stored.overrides) == _select_length_overrides(overrides)
     return {
         key: value
-        for key, value in flatten(before.config).items()
+        for key, value in flatten(stored.config).items()
         # A group that may change, such as tracking, may have another option now.
-        if key not in keys and (is_bound(key) or (same_length and key.split(".")[0] not in keys))
+        if key not in excluded
+        and (is_bound(key) or (same_length and key.split(".")[0] not in excluded))
     }
 
 
-def _complete_settings(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
+def _complete_settings(stored: Origin, cfg: DictConfig, overrides: Sequence[str]) -> dict[str, Any]:
     """Return, for each setting added since a run began, the value that keeps the old behavior.
 
     The run's version is not enough: a later commit of that version may have added the setting.
     """
-    if not _has_other_code(before):
+    if not _has_other_code(stored):
         return {}
     present = _flatten_unresolved(cfg).keys() - set(map(override_key, overrides))
-    former = _find_legacy_values(cfg, overrides) | find_lacking_settings(before.config)
-    lacking = present - flatten(before.config).keys()
-    return {key: value for key, value in former.items() if key in lacking}
+    legacy = _find_legacy_values(cfg, overrides) | find_lacking_settings(stored.config)
+    lacking = present - flatten(stored.config).keys()
+    return {key: value for key, value in legacy.items() if key in lacking}
 
 
 def _flatten_unresolved(cfg: DictConfig) -> dict[str, Any]:
@@ -333,7 +347,7 @@ def _is_direct_key(cfg: DictConfig, key: str) -> bool:
 
     Settings added in a later version also count, although a user's option may lack them.
     """
-    own = _flatten_unresolved(cfg)
+    settings = _flatten_unresolved(cfg)
     group, _, name = key.rpartition(".")
     is_later = name in BROUGHT or is_added_key(key)
-    return key in own or (is_later and any(one.startswith(f"{group}.") for one in own))
+    return key in settings or (is_later and any(one.startswith(f"{group}.") for one in settings))

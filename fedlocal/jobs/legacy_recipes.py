@@ -42,22 +42,24 @@ def select_legacy_recipes(arguments: Sequence[str], *folders: Path) -> list[str]
         arguments: The arguments of a command.
         folders: Output folders in addition to those that the arguments name.
     """
-    given = [*arguments]
-    named = OverridesParser.create().parse_overrides([x for x in given if x.startswith(_FOLDERS)])
-    for folder in (*folders, *(Path(str(one.value())) for one in named)):
+    updated = [*arguments]
+    folder_overrides = OverridesParser.create().parse_overrides(
+        [x for x in updated if x.startswith(_FOLDERS)]
+    )
+    for folder in (*folders, *(Path(str(one.value())) for one in folder_overrides)):
         if (origin := next(_read_origins(folder), None)) is None:
             continue
-        legacy = [*map(to_legacy_override, given)]
-        if legacy != given and any(map(_has_legacy_recipe, _read_origins(folder))):
-            given = legacy
-            chosen = " ".join(filter(is_experiment_override, given))
+        legacy = [*map(to_legacy_override, updated)]
+        if legacy != updated and any(map(_has_legacy_recipe, _read_origins(folder))):
+            updated = legacy
+            chosen = " ".join(filter(is_experiment_override, updated))
             log.warning("%s continues with %s, the recipe that it began with", folder, chosen)
-        began = parse_release(origin.versions["fedlocal"])
-        is_earlier = LEGACY in origin.overrides or began < _REPAIRED_IN
-        if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(given)}))):
+        first_release = parse_release(origin.versions["fedlocal"])
+        is_earlier = LEGACY in origin.overrides or first_release < _REPAIRED_IN
+        if is_earlier and (recipes := " and ".join(sorted({*_find_repaired_recipes(updated)}))):
             log.warning("%s continues with %s, the recipe that it began with", folder, recipes)
-            given = _insert_override(given, LEGACY)
-    return given
+            updated = _insert_override(updated, LEGACY)
+    return updated
 
 
 def _read_origins(folder: Path) -> Iterator[Origin]:
@@ -77,8 +79,10 @@ def _insert_override(arguments: list[str], override: str) -> list[str]:
     """Insert an override after the others, since Hydra accepts no flag between overrides."""
     if override in arguments:
         return arguments
-    places = [at for at, one in enumerate(arguments) if "=" in one and not one.startswith("-")]
-    end = places[-1] + 1 if places else 0
+    positions = [
+        index for index, one in enumerate(arguments) if "=" in one and not one.startswith("-")
+    ]
+    end = positions[-1] + 1 if positions else 0
     return [*arguments[:end], override, *arguments[end:]]
 
 

@@ -56,10 +56,10 @@ def find_lost_attempt(
     """
     if not (folder / ORIGIN).is_file() or not _is_private(load_origin(folder)):
         return None
-    before, now = load_origins(folder, origin)
-    if is_upgrade(before, now) and before.config["seed"] == origin.config["seed"]:
+    previous, current = load_origins(folder, origin)
+    if is_upgrade(previous, current) and previous.config["seed"] == origin.config["seed"]:
         check_command(folder, origin, record, strict=job.checkpoint.strict, unread=unread)
-    elif other_settings(before, origin, unread):
+    elif other_settings(previous, origin, unread):
         log.warning(
             "%s held a private run with other settings; epsilon assumes that no result of that run"
             " is published, and does not include its rounds",
@@ -68,7 +68,7 @@ def find_lost_attempt(
         return None
     if count_rounds_in_metrics(folder) and (stored := load_record(folder)) is not None:
         check_record(folder, stored, record)
-    return before.versions["fedlocal"] if is_upgrade(before, now) else identify_code()
+    return previous.versions["fedlocal"] if is_upgrade(previous, current) else identify_code()
 
 
 def _is_private(origin: Origin) -> bool:
@@ -78,37 +78,37 @@ def _is_private(origin: Origin) -> bool:
 
 
 def list_round_bounds(
-    folder: Path, sim: Simulation, before: Origin, now: Origin, progress: Progress
+    folder: Path, sim: Simulation, previous: Origin, current: Origin, progress: Progress
 ) -> Iterator[int]:
     """Yield upper bounds on the last round that each earlier attempt of the run reached.
 
     A command that passed a checkpoint would have replaced the present one.
     """
-    done = len(progress.history)
-    rows = count_rounds_in_metrics(folder)
+    saved_rounds = len(progress.history)
+    metric_rounds = count_rounds_in_metrics(folder)
     restarts = list_restarts(progress)
-    stored = before.config["rounds"]
-    last = stored
-    if all(before.config[key] == now.config[key] for key in ("rounds", "goal")):
+    configured_rounds = previous.config["rounds"]
+    last_round = configured_rounds
+    if all(previous.config[key] == current.config[key] for key in ("rounds", "goal")):
         # The privacy budget may have ended the run earlier.
-        last = apply_restarts(sim, restarts).rounds
+        last_round = apply_restarts(sim, restarts).rounds
     yield count_rounds_in_files(folder)
     if is_on_nodes(sim):
         # The server saves every round, whatever `checkpoint.every` says.
-        yield find_next_checkpoint(max(done, rows), 1, last)
+        yield find_next_checkpoint(max(saved_rounds, metric_rounds), 1, last_round)
         return
-    every = before.config["checkpoint"]["every"]
-    yield find_next_checkpoint(done, every, last)
-    most_requested = max(stored, _get_original_rounds(before))
-    longest = apply_restarts(replace(sim, rounds=most_requested), restarts).rounds
-    for earlier in _list_earlier_intervals(before):
-        yield find_next_checkpoint(done, earlier, longest)
-    if rows > done > 0 and (every == 0 or done % every):
+    every = previous.config["checkpoint"]["every"]
+    yield find_next_checkpoint(saved_rounds, every, last_round)
+    most_requested = max(configured_rounds, _get_original_rounds(previous))
+    max_rounds = apply_restarts(replace(sim, rounds=most_requested), restarts).rounds
+    for interval in _list_earlier_intervals(previous):
+        yield find_next_checkpoint(saved_rounds, interval, max_rounds)
+    if metric_rounds > saved_rounds > 0 and (every == 0 or saved_rounds % every):
         # The last command did not save this round, so a command with an unknown schedule did.
-        yield bound_next_checkpoint(done, longest)
-    if (logged := read_last_logged_round(folder)) > rows:
+        yield bound_next_checkpoint(saved_rounds, max_rounds)
+    if (logged := read_last_logged_round(folder)) > metric_rounds:
         # An earlier command logged these rounds, and may have been in the next round.
-        yield find_next_checkpoint(logged, 1, longest)
+        yield find_next_checkpoint(logged, 1, max_rounds)
 
 
 def _get_original_rounds(origin: Origin) -> int:
@@ -123,10 +123,10 @@ def _list_earlier_intervals(origin: Origin) -> list[int]:
     `resume=` appends its overrides to those of the command before.
     """
     texts = [one for one in origin.overrides if override_key(one) == "checkpoint.every"]
-    given = [int(text) for one in texts if (text := one.partition("=")[2]).isdecimal()]
-    if (first := _get_original_rounds(origin)) == origin.config["rounds"]:
-        return given[:-1]
-    return [*given, ceil(first / CHECKPOINTS)]
+    intervals = [int(text) for one in texts if (text := one.partition("=")[2]).isdecimal()]
+    if (original_rounds := _get_original_rounds(origin)) == origin.config["rounds"]:
+        return intervals[:-1]
+    return [*intervals, ceil(original_rounds / CHECKPOINTS)]
 
 
 def apply_recorded_restarts(folder: Path, job: Job) -> AnySimulation:

@@ -79,14 +79,14 @@ class Origin(NamedTuple):
 
 def origin_of(overrides: Sequence[str], config: Mapping[str, Any]) -> Origin:
     """Return the provenance of a run with this configuration and the currently installed code."""
-    theirs = sorted({*map(get_package, list_targets(config))})
-    code = {**hash_own_sources(), **dict(pair for module in theirs for pair in _files(module))}
-    plain = json.loads(json.dumps(dict(config)))
-    weights = plain.get("model", {}).get("initial_weights")
+    packages = sorted({*map(get_package, list_targets(config))})
+    code = {**hash_own_sources(), **dict(pair for module in packages for pair in _files(module))}
+    json_config = json.loads(json.dumps(dict(config)))
+    weights = json_config.get("model", {}).get("initial_weights")
     files = {weights: hashlib.sha256(Path(weights).read_bytes()).hexdigest()} if weights else {}
     return Origin(
         overrides=list(overrides),
-        config=plain,
+        config=json_config,
         code=code,
         versions=dict(_read_versions()),
         files=files,
@@ -121,8 +121,10 @@ def load_origin(folder: Path) -> Origin:
         # Format 1 has no checksum.
         if (checksum or "format" in content) and checksum != _digest(content):
             raise ValueError("its checksum is wrong")
-        number = content.pop("format", 1)
-        content["versions"]["fedlocal"] = writing_version(content["versions"]["fedlocal"], number)
+        format_version = content.pop("format", 1)
+        content["versions"]["fedlocal"] = writing_version(
+            content["versions"]["fedlocal"], format_version
+        )
         origin = Origin(**content)
         config = with_former_settings(origin.config, origin.versions["fedlocal"])
         release = parse_release(origin.versions["fedlocal"])
@@ -189,20 +191,20 @@ def refuse_other_code(folder: Path, differences: list[str]) -> NoReturn:
     )
 
 
-def omit_user_code(before: Origin, now: Origin) -> tuple[Origin, Origin]:
+def omit_user_code(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
     """Return two origins without the user's files and the version of Python."""
-    ours = hash_own_sources().keys() - _find_shadowing_files(now)
+    builtin_files = hash_own_sources().keys() - _find_shadowing_files(current)
 
     def select(origin: Origin) -> Origin:
         code = {
             name: digest
             for name, digest in origin.code.items()
-            if name in ours or name.startswith("fedlocal/")
+            if name in builtin_files or name.startswith("fedlocal/")
         }
         versions = {name: one for name, one in origin.versions.items() if name != "python"}
         return origin._replace(code=code, versions=versions)
 
-    return select(before), select(now)
+    return select(stored), select(current)
 
 
 def is_upgrade(before: Origin, now: Origin) -> bool:
@@ -220,27 +222,27 @@ def _is_in_builtin_package(name: str) -> bool:
     return name.split("/")[0] in OWN_PACKAGES
 
 
-def _find_shadowing_files(now: Origin) -> set[str]:
+def _find_shadowing_files(origin: Origin) -> set[str]:
     """Return the files of a user package that shadows `strategies` or `partitions`."""
-    ours = hash_own_sources()
+    builtin_hashes = hash_own_sources()
     return {
         name
-        for name in filter(_is_in_builtin_package, now.code)
-        if now.code[name] != ours.get(name)
+        for name in filter(_is_in_builtin_package, origin.code)
+        if origin.code[name] != builtin_hashes.get(name)
     }
 
 
-def _select_comparable_parts(before: Origin, now: Origin) -> tuple[Origin, Origin]:
+def _select_comparable_parts(stored: Origin, current: Origin) -> tuple[Origin, Origin]:
     """Return the parts of two origins that must agree across an upgrade.
 
     A setting that the earlier code lacked counts only if it is given or in `LATER_DEFAULTS`:
     otherwise it has the value that gives the earlier behavior. Of the code, the user's own files
     count, and within one version also the uncommitted edits of fedlocal's files.
     """
-    known = {*flatten(before.config), *map(override_key, now.overrides), *LATER_DEFAULTS}
-    config = {key: value for key, value in flatten(now.config).items() if key in known}
-    is_same_version = before.versions.get("fedlocal") == now.versions["fedlocal"]
-    edited = list_edited_files() | _find_shadowing_files(now) if is_same_version else set()
+    known = {*flatten(stored.config), *map(override_key, current.overrides), *LATER_DEFAULTS}
+    config = {key: value for key, value in flatten(current.config).items() if key in known}
+    is_same_version = stored.versions.get("fedlocal") == current.versions["fedlocal"]
+    edited = list_edited_files() | _find_shadowing_files(current) if is_same_version else set()
 
     def select(code: Mapping[str, str]) -> dict[str, str]:
         return {
@@ -248,8 +250,8 @@ def _select_comparable_parts(before: Origin, now: Origin) -> tuple[Origin, Origi
         }
 
     return (
-        before._replace(code=select(before.code), versions={}),
-        now._replace(config=config, code=select(now.code), versions={}),
+        stored._replace(code=select(stored.code), versions={}),
+        current._replace(config=config, code=select(current.code), versions={}),
     )
 
 
@@ -306,10 +308,10 @@ def _select_bound_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if is_bound(key) and key not in reported}
 
 
-def _changes(before: Mapping[str, Any], now: Mapping[str, Any]) -> list[tuple[str, Any, Any]]:
+def _changes(stored: Mapping[str, Any], current: Mapping[str, Any]) -> list[tuple[str, Any, Any]]:
     """Return (key, old, new) for each differing value, except for a `_target_` that only moved."""
-    keys = dict.fromkeys([*before, *now])
-    pairs = [(key, before.get(key, "none"), now.get(key, "none")) for key in keys]
+    keys = dict.fromkeys([*stored, *current])
+    pairs = [(key, stored.get(key, "none"), current.get(key, "none")) for key in keys]
     # Compared as text, since nan != nan and 1 == True.
     changes = [(key, old, new) for key, old, new in pairs if repr(old) != repr(new)]
     return [

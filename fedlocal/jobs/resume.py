@@ -81,9 +81,11 @@ def resume_job(
             )
     if stored is not None:
         check_record(folder, stored, record)
-    began = record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
+    first_version = (
+        record_first_version(folder.parent) if (folder.parent / BEGAN).is_file() else None
+    )
     rules = _JobRules(folder, stored, record, job=job, origin=origin, unread=unread)
-    run = resume_run(create_trainer(job.simulation), rules, began)
+    run = resume_run(create_trainer(job.simulation), rules, first_version)
     return run, rules.update_record(len(run.progress.history))
 
 
@@ -180,8 +182,8 @@ class _JobRules(ResumeRules):
 
 def _check_data(folder: Path, job: Job) -> None:
     """Raise ConfigError if the job's data hash differs from that in the finished run's summary."""
-    before = read_json(folder / SUMMARY).get(DATA)
-    if before is not None and job.digest is not None and before != job.digest():
+    stored_digest = read_json(folder / SUMMARY).get(DATA)
+    if stored_digest is not None and job.digest is not None and stored_digest != job.digest():
         advice = "" if job.function is None else _UNSEEDED
         raise ConfigError(
             f"{folder} holds a run on other data: an input file has changed."

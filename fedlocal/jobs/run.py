@@ -63,7 +63,11 @@ UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 
 
 def run_job(
-    job: Job, folder: Path, about: dict[str, Any], sweep: str | None, held: Sequence[int] = ()
+    job: Job,
+    folder: Path,
+    metadata: dict[str, Any],
+    sweep: str | None,
+    pending_signals: Sequence[int] = (),
 ) -> list[Row]:
     """Run the job and write its folder; return the rows of its metrics.
 
@@ -74,16 +78,16 @@ def run_job(
         job: The job; its trackers receive every new row and the summary, besides the files.
         folder: Existing folder; receives origin.json, metrics.csv, partition.npz, ledger.npz,
             model.safetensors or adapter/, summary.json, and curves.png if it is no job of a sweep.
-        about: Name, overrides, choices and config, copied into the summary.
+        metadata: Name, overrides, choices and config, copied into the summary.
         sweep: Name of the sweep that the job belongs to, if any.
-        held: Deferred signals; the run ends after the round in which it finds one.
+        pending_signals: Deferred signals; the run ends after the round in which it finds one.
 
     Raises:
         ConfigError: The folder holds another run.
         Interrupted: A signal arrived; the run has a checkpoint, or is a finished job of a sweep.
     """
     with _lock_run(folder), use_cudnn_mode(job.deterministic), stop_workers_after():
-        return _run(job, folder, about, sweep, held)
+        return _run(job, folder, metadata, sweep, pending_signals)
 
 
 @contextmanager
@@ -111,14 +115,18 @@ def _lock_run(folder: Path) -> Iterator[None]:
 
 
 def _run(
-    job: Job, folder: Path, about: dict[str, Any], sweep: str | None, held: Sequence[int]
+    job: Job,
+    folder: Path,
+    metadata: dict[str, Any],
+    sweep: str | None,
+    pending_signals: Sequence[int],
 ) -> list[Row]:
     """Start or resume the job in its locked folder, and return its metric rows; see `run_job`."""
-    origin = origin_of(about["overrides"], about["config"])
-    about = about | {"used": fill_step_counts(about["used"], job.simulation)}
+    origin = origin_of(metadata["overrides"], metadata["config"])
+    metadata = metadata | {"used": fill_step_counts(metadata["used"], job.simulation)}
     choose_threads(job.simulation)
     with broadcast_start_error(job.simulation):
-        run, record = resume_job(folder, job, origin, about["used"])
+        run, record = resume_job(folder, job, origin, metadata["used"])
     if has_ranks(job.simulation):
         lead_run(run, job.callbacks, returns_results=False)
     if run is None:
@@ -129,18 +137,18 @@ def _run(
 
     is_single_run = sweep is None
     if is_single_run:
-        print_run_banner(job, about)
+        print_run_banner(job, metadata)
         if run.progress.history:
             print(f"resuming after round {len(run.progress.history)}")
     else:
         print_sweep_banner(job)
     _write_initial_files(job, origin, record, folder, is_single_run=is_single_run)
     scoring = record_scoring(folder, get_decision(job.simulation), len(run.progress.history))
-    tracking = Tracking(job.trackers, folder, add_option_names(about), about["name"], sweep)
+    tracking = Tracking(job.trackers, folder, add_option_names(metadata), metadata["name"], sweep)
 
     def save_result(result: Result) -> None:
         attach_scoring(result, scoring)
-        tracking.summary = write_outcome(job, result, origin, about, folder, is_single_run)
+        tracking.summary = write_outcome(job, result, origin, metadata, folder, is_single_run)
 
     drive_run(
         run,
@@ -149,14 +157,14 @@ def _run(
         checkpointing=job.checkpoint,
         recorders=[MetricsFile(folder / METRICS_CSV), tracking],
         save_result=save_result,
-        held=held,
-        label=format_log_name(folder, about, sweep),
+        held=pending_signals,
+        label=format_log_name(folder, metadata, sweep),
         estimates_duration=is_single_run,
     )
     remove_checkpoint(job, folder)
-    if held and sweep is not None:
+    if pending_signals and sweep is not None:
         # The signal arrived after the last round; the sweep must still end.
-        raise Interrupted("after its last round", folder, held[0])
+        raise Interrupted("after its last round", folder, pending_signals[0])
     return run.progress.history
 
 
@@ -200,14 +208,18 @@ def run_without_files(job: Job) -> None:
     choose_threads(job.simulation)
     # Every process must leave tracing at the same moment.
     checks = [each for each in job.callbacks if isinstance(each, ChangeCheck)]
-    with use_cudnn_mode(job.deterministic), stop_workers_after(), defer_signals() as held:
+    with (
+        use_cudnn_mode(job.deterministic),
+        stop_workers_after(),
+        defer_signals() as pending_signals,
+    ):
         try:
             run = follow_run(job.slots, checks, returns_results=False)
         except ValueError as error:
             raise ConfigError(str(error)) from error
         try:
             if run is not None:
-                drive_run(run, checks, held=held, warns=False)
+                drive_run(run, checks, held=pending_signals, warns=False)
         except Interrupted:
             # A launcher may kill rank 0, which still saves and requeues, once another rank exits.
             with suppress(RankError):

@@ -68,12 +68,17 @@ def write_data(job: Job, folder: Path) -> None:
 
 
 def write_outcome(
-    job: Job, result: Result, origin: Origin, about: dict[str, Any], folder: Path, alone: bool
+    job: Job,
+    result: Result,
+    origin: Origin,
+    metadata: dict[str, Any],
+    folder: Path,
+    is_single_run: bool,
 ) -> dict[str, Any]:
     """Write a finished run's model, predictions, curves and summary; return the summary.
 
-    Only a single run (`alone`) gets a figure. The jobs of a sweep share the sweep's figure, because
-    drawing one takes as long as running a short job.
+    Only a single run (`is_single_run`) gets a figure. The jobs of a sweep share the sweep's
+    figure, because drawing one takes as long as running a short job.
 
     The summary is written last and atomically: a folder that has one holds a finished run.
     """
@@ -95,11 +100,13 @@ def write_outcome(
         )
     elif job.terms and (rows := fit_coefficient_table(sim.clients, job.terms)):
         write_atomically(folder / COEFFICIENTS, format_csv(rows))
-    summary = replace_non_finite(_build_summary(job, result, origin)) | about
-    if PUBLISHED in about:
+    summary = replace_non_finite(_build_summary(job, result, origin)) | metadata
+    if PUBLISHED in metadata:
         tests = _count_test_examples(sim)
-        summary[PUBLISHED] = complete_published_record(about[PUBLISHED], sim.clients.x.shape, tests)
-    if alone:
+        summary[PUBLISHED] = complete_published_record(
+            metadata[PUBLISHED], sim.clients.x.shape, tests
+        )
+    if is_single_run:
         run = FinishedRun(folder, summary["name"], result.history, summary)
         mode = None if sim.account is None else SECRET
         write_atomically(folder / CURVES, partial(draw, [Group(run.label, {}, (run,))]), mode)
@@ -110,7 +117,7 @@ def write_outcome(
 def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     """Return the results, data description and provenance that summary.json holds."""
     sim = job.simulation
-    of_sites = summarize_sites(sim, result.ledger)
+    site_summary = summarize_sites(sim, result.ledger)
     summary: dict[str, Any] = {
         "format": FORMAT,
         **result.summary(),
@@ -134,7 +141,7 @@ def _build_summary(job: Job, result: Result, origin: Origin) -> dict[str, Any]:
     if isinstance(job.tested, Fold):
         summary["cross_validation"] = _describe_fold(job.tested, sim)
     # A `fedlocal.Method` may log a custom metric as `exchanged_bytes`.
-    summary |= {key: value for key, value in of_sites.items() if key not in result.history[-1]}
+    summary |= {key: value for key, value in site_summary.items() if key not in result.history[-1]}
     return summary
 
 

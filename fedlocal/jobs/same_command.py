@@ -14,32 +14,32 @@ from fedlocal.utils.flat_config import flatten
 from fedlocal.utils.formats import LATER_DEFAULTS
 
 
-def is_same_command(before: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
+def is_same_command(origin: Origin, cfg: DictConfig, overrides: Sequence[str]) -> bool:
     """Return whether the current overrides give the same settings as those of the stored run.
 
     Settings that may change at resume, or that the run does not read, do not count.
 
     Args:
-        before: Origin of the run in the folder.
+        origin: Origin of the run in the folder.
         cfg: Configuration of the present command.
         overrides: Its overrides.
     """
-    old = _index_overrides(before)
-    new = _index_overrides(before._replace(overrides=[*overrides]))
+    old = _index_overrides(origin)
+    new = _index_overrides(origin._replace(overrides=[*overrides]))
     keys = {key for key in old | new if old.get(key) != new.get(key)}
     if not keys:
         return True
     # The value of an open setting is not known before the data are loaded.
     if any(key.partition(".")[0] in cfg.get(OPEN, ()) for key in keys):
         return False
-    stored = {**LATER_DEFAULTS, **flatten(before.config)}
+    stored = {**LATER_DEFAULTS, **flatten(origin.config)}
     return all(_has_stored_value(cfg, key, stored) for key in keys - unread(cfg).keys())
 
 
 def has_value(cfg: DictConfig, key: str, value: Any) -> bool:
     """Return whether the setting `key` equals `value`; a renamed `_target_` counts as equal."""
-    now = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
-    return repr(now) == repr(value) or (key.endswith(TARGET) and same_part(key, value, now))
+    current = OmegaConf.select(cfg, key, throw_on_resolution_failure=False)
+    return repr(current) == repr(value) or (key.endswith(TARGET) and same_part(key, value, current))
 
 
 def _index_overrides(origin: Origin) -> dict[str, str]:

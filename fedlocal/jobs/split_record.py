@@ -22,19 +22,19 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: bool) -> None:
+def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_single_run: bool) -> None:
     """Record the data split of a custom data function; warn if it differs within the sweep.
 
     Args:
         job: The job.
         dataset: Its resolved dataset settings.
         folder: Its folder.
-        is_alone: Whether it belongs to no sweep.
+        is_single_run: Whether it belongs to no sweep.
     """
     if job.function is None:
         return
     settings = _digest_settings(dataset)
-    digests = {} if is_alone else _digest_data(job)
+    digests = {} if is_single_run else _digest_data(job)
     is_private = job.simulation.account is not None
     record = {
         "format": FORMAT,
@@ -45,7 +45,7 @@ def record_split(job: Job, dataset: Mapping[str, Any], folder: Path, is_alone: b
     }
     # Written first, so that one of two jobs which start together sees the other.
     write_atomically(folder / SPLIT, json.dumps(record, indent=1) + "\n")
-    if is_alone:
+    if is_single_run:
         return
     differs_in_command = _has_mismatch_in_command(settings, digests)
     if differs_in_command or _has_stored_mismatch(folder, settings, digests):
@@ -92,14 +92,14 @@ def _has_mismatch_in_command(settings: str, digests: Mapping[str, str]) -> bool:
 
 def _has_stored_mismatch(folder: Path, settings: str, digests: Mapping[str, str]) -> bool:
     """Return whether a data hash differs from that of the first sibling job that stored it."""
-    waiting = dict(digests)
+    unchecked = dict(digests)
     for other in sorted(folder.parent.iterdir()):
         # A job reports its own damaged files.
         with suppress(OSError, ValueError), explain_parse_errors(other, "the folder of a job"):
             stored = {} if other == folder else _read_digests(other, settings, digests)
-            if any(waiting.pop(key, value) != value for key, value in stored.items()):
+            if any(unchecked.pop(key, value) != value for key, value in stored.items()):
                 return True
-        if not waiting:
+        if not unchecked:
             break
     return False
 

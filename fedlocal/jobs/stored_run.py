@@ -28,10 +28,10 @@ def create_job_record(job: Job, origin: Origin, reads_all: bool = True) -> RunRe
     return create_record(job.simulation, job.network, targets, strategy, reads_all)
 
 
-def load_origins(folder: Path, now: Origin) -> tuple[Origin, Origin]:
+def load_origins(folder: Path, current: Origin) -> tuple[Origin, Origin]:
     """Return the stored and the current origin, without user code if a `RunRecord` covers that."""
-    before = load_origin(folder)
-    return omit_user_code(before, now) if (folder / RECORD).is_file() else (before, now)
+    stored = load_origin(folder)
+    return omit_user_code(stored, current) if (folder / RECORD).is_file() else (stored, current)
 
 
 def check_command(
@@ -44,10 +44,10 @@ def check_command(
     """
     stored, present = load_origins(folder, origin)
     check_same(folder, before=stored, now=present, strict=strict, unread=unread)
-    if strict and (before := load_record(folder)) is not None:
-        named = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
-        files = [name for name in compare_code(before, record) if name.endswith(".py")]
-        if edited := [name for name in files if get_package(name.replace("/", ".")) in named]:
+    if strict and (stored_record := load_record(folder)) is not None:
+        packages = {*map(get_package, list_targets(stored.config) + list_targets(origin.config))}
+        files = [name for name in compare_code(stored_record, record) if name.endswith(".py")]
+        if edited := [name for name in files if get_package(name.replace("/", ".")) in packages]:
             refuse_other_code(folder, [f"code of {name}" for name in edited])
 
 
