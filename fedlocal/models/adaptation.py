@@ -77,9 +77,11 @@ class Adaptation:
         if self.image_size is not None:
             size = (self.image_size, self.image_size)
         if size is not None or tuple(self.input_shape[:-2]) != (3,):
-            known = self.scaling
-            given = None if known is None else Pixels(tuple(known["mean"]), tuple(known["std"]))
-            ImageInput(size, given, expected).attach(network)
+            scaling = self.scaling
+            dataset_scaling = (
+                None if scaling is None else Pixels(tuple(scaling["mean"]), tuple(scaling["std"]))
+            )
+            ImageInput(size, dataset_scaling, expected).attach(network)
         self._check_size(network, size or self.input_shape[-2:])
         return network
 

@@ -105,10 +105,10 @@ class CausalAttention(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, length, width] to the same shape."""
         batch, length, width = x.shape
-        parts = self.project(x).view(batch, length, 3, self.heads, width // self.heads)
-        query, key, value = parts.permute(2, 0, 3, 1, 4).unbind(0)
-        mixed = causal_attention(query, key, value)
-        return self.out(mixed.transpose(1, 2).reshape(batch, length, width))
+        qkv = self.project(x).view(batch, length, 3, self.heads, width // self.heads)
+        query, key, value = qkv.permute(2, 0, 3, 1, 4).unbind(0)
+        attended = causal_attention(query, key, value)
+        return self.out(attended.transpose(1, 2).reshape(batch, length, width))
 
 
 def causal_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
@@ -124,5 +124,5 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
     """
     length, width = query.shape[-2:]
     scores = query @ key.transpose(-2, -1) / width**0.5
-    later = torch.ones(length, length, dtype=torch.bool, device=query.device).triu(1)
-    return scores.masked_fill(later, float("-inf")).softmax(-1) @ value
+    is_future = torch.ones(length, length, dtype=torch.bool, device=query.device).triu(1)
+    return scores.masked_fill(is_future, float("-inf")).softmax(-1) @ value

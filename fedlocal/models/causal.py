@@ -144,15 +144,15 @@ def _load_pretrained(name: str, dtype: torch.dtype = torch.float32) -> Any:
             " merge_and_unload().save_pretrained(FOLDER) creates from the adapters"
         )
     # The adapters name their base, and are loaded from other working directories.
-    place = str(folder.resolve()) if folder.is_dir() else name
+    source = str(folder.resolve()) if folder.is_dir() else name
     advice = "give a folder of save_pretrained, or a name on Hugging Face if the Hub is reachable"
     with explain_parse_errors(Path(name), "a model of Transformers", advice):
-        config = AutoConfig.from_pretrained(place, trust_remote_code=False)
+        config = AutoConfig.from_pretrained(source, trust_remote_code=False)
     if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
         raise ValueError(_describe_non_causal(name, f"it is a {config.model_type}"))
     with explain_parse_errors(Path(name), "a model of Transformers", advice):
         loaded: Any = AutoModelForCausalLM.from_pretrained(
-            place,
+            source,
             dtype=dtype,
             trust_remote_code=False,
             use_kernels=False,
@@ -175,18 +175,18 @@ def _check_sizes(name: str, model: Any, length: int, num_tokens: int) -> None:
             f"model.name={name} reads {positions} tokens at most, and examples have {length}; give"
             f" dataset.context={positions} or less"
         )
-    if num_tokens > (known := model.get_input_embeddings().num_embeddings):
+    if num_tokens > (vocab_size := model.get_input_embeddings().num_embeddings):
         raise ValueError(
-            f"model.name={name} has a vocabulary of {known} tokens, and the data have up to token"
-            f" {num_tokens - 1}; tokenize the data with the model's tokenizer:"
+            f"model.name={name} has a vocabulary of {vocab_size} tokens, and the data have up to"
+            f" token {num_tokens - 1}; tokenize the data with the model's tokenizer:"
             f" dataset.tokenizer={name}"
         )
-    if num_tokens < known / 10:
+    if num_tokens < vocab_size / 10:
         log.warning(
             "model.name=%s has a vocabulary of %d tokens, and the data have %d: if the data's"
             " tokens are characters, or come from another tokenizer, give dataset.tokenizer=%s",
             name,
-            known,
+            vocab_size,
             num_tokens,
             name,
         )

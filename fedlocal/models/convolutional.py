@@ -90,7 +90,7 @@ def cnn(input_shape: Sequence[int], num_outputs: int, padding: bool = True) -> n
     alternative = "model=logistic" if padding else "model.padding=true"
     channels, height, width = parse_image_shape(input_shape, "cnn", min_side, alternative)
     pad = 2 if padding else 0
-    lost = 0 if padding else 3
+    shrinkage = 0 if padding else 3
     return nn.Sequential(
         *build_channel_layers(input_shape),
         nn.Conv2d(channels, 32, 5, padding=pad),
@@ -100,7 +100,7 @@ def cnn(input_shape: Sequence[int], num_outputs: int, padding: bool = True) -> n
         nn.ReLU(),
         nn.MaxPool2d(2),
         nn.Flatten(),
-        nn.Linear(64 * (height // 4 - lost) * (width // 4 - lost), 512),
+        nn.Linear(64 * (height // 4 - shrinkage) * (width // 4 - shrinkage), 512),
         nn.ReLU(),
         nn.Linear(512, num_outputs),
     )
@@ -172,19 +172,19 @@ def vgg11_cifar(input_shape: Sequence[int], num_outputs: int) -> nn.Module:
     channels, height, width = parse_image_shape(input_shape, "vgg11_cifar", at_least=32)
     layers = build_channel_layers(input_shape)
     for stage in _VGG11_STAGES:
-        for after in stage:
-            layers += [_build_he_conv(channels, after), nn.ReLU()]
-            channels = after
+        for out_channels in stage:
+            layers += [_build_he_conv(channels, out_channels), nn.ReLU()]
+            channels = out_channels
         layers.append(nn.MaxPool2d(2))
     layers.append(nn.Flatten())
-    for before in (channels * (height // 32) * (width // 32), 512):
-        layers += [nn.Dropout(0.5), nn.Linear(before, 512), nn.ReLU()]
+    for in_features in (channels * (height // 32) * (width // 32), 512):
+        layers += [nn.Dropout(0.5), nn.Linear(in_features, 512), nn.ReLU()]
     return nn.Sequential(*layers, nn.Linear(512, num_outputs))
 
 
-def _build_he_conv(before: int, after: int) -> nn.Conv2d:
+def _build_he_conv(in_channels: int, out_channels: int) -> nn.Conv2d:
     """Build a size-preserving 3x3 convolution with He-normal weights and zero bias."""
-    conv = nn.Conv2d(before, after, 3, padding=1)
+    conv = nn.Conv2d(in_channels, out_channels, 3, padding=1)
     nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
     nn.init.zeros_(conv.get_parameter("bias"))
     return conv

@@ -64,7 +64,7 @@ def gpt(
     if preset not in PRESETS:
         raise ValueError(f"model gpt: preset must be one of {', '.join(PRESETS)}, got {preset!r}")
     pairs = zip((layers, heads, width, context), (*PRESETS[preset], length), strict=True)
-    layers, heads, width, context = (usual if given is None else given for given, usual in pairs)
+    layers, heads, width, context = (default if size is None else size for size, default in pairs)
     check_sizes("gpt", {"layers": layers, "heads": heads, "width": width, "context": context})
     if width % heads:
         raise ValueError(
@@ -129,13 +129,13 @@ class DecoderBlock(nn.Module):
         self.heads = heads
         self.checkpointing = checkpointing
         # Two maps of each block add to the residual stream, whose variance shall not grow.
-        residual = 0.02 / sqrt(2 * layers)
+        residual_std = 0.02 / sqrt(2 * layers)
         self.norm1 = nn.LayerNorm(width)
         self.project = _linear(width, 3 * width, 0.02)
-        self.out = _linear(width, width, residual)
+        self.out = _linear(width, width, residual_std)
         self.norm2 = nn.LayerNorm(width)
         self.up = _linear(width, 4 * width, 0.02)
-        self.down = _linear(4 * width, width, residual)
+        self.down = _linear(4 * width, width, residual_std)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map [batch, length, width] to the same shape."""
@@ -148,10 +148,10 @@ class DecoderBlock(nn.Module):
         return _block(self.heads, x, *weights)
 
 
-def _linear(inputs: int, outputs: int, deviation: float) -> nn.Linear:
+def _linear(in_features: int, out_features: int, std: float) -> nn.Linear:
     """Build a linear layer with normally distributed weights and zero bias."""
-    layer = nn.Linear(inputs, outputs)
-    nn.init.normal_(layer.weight, std=deviation)
+    layer = nn.Linear(in_features, out_features)
+    nn.init.normal_(layer.weight, std=std)
     nn.init.zeros_(layer.bias)
     return layer
 
@@ -160,13 +160,13 @@ def _block(heads: int, x: Tensor, *weights: Tensor) -> Tensor:
     """Apply a `DecoderBlock` as a pure function; `weights` has each layer's weight, then bias."""
     norm1, project, out, norm2, up, down = zip(weights[::2], weights[1::2], strict=True)
     batch, length, width = x.shape
-    parts = F.linear(F.layer_norm(x, (width,), *norm1), *project)
+    qkv = F.linear(F.layer_norm(x, (width,), *norm1), *project)
     query, key, value = (
         part.view(batch, length, heads, width // heads).transpose(1, 2)
-        for part in parts.split(width, -1)
+        for part in qkv.split(width, -1)
     )
-    mixed = F.scaled_dot_product_attention(query, key, value, is_causal=True)
-    x = x + F.linear(mixed.transpose(1, 2).reshape(batch, length, width), *out)
+    attended = F.scaled_dot_product_attention(query, key, value, is_causal=True)
+    x = x + F.linear(attended.transpose(1, 2).reshape(batch, length, width), *out)
     return x + F.linear(F.gelu(F.linear(F.layer_norm(x, (width,), *norm2), *up)), *down)
 
 

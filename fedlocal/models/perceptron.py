@@ -34,7 +34,7 @@ def mlp(
         raise ValueError(f"model mlp: hidden widths must be at least 1, got {list(hidden)}")
     widths = [math.prod(input_shape), *hidden]
     layers: list[nn.Module] = [nn.Flatten()]
-    for before, after in pairwise(widths):
-        normalised = [nn.BatchNorm1d(after)] if batch_norm else []
-        layers += [nn.Linear(before, after), *normalised, nn.ReLU()]
+    for in_features, out_features in pairwise(widths):
+        norm_layers = [nn.BatchNorm1d(out_features)] if batch_norm else []
+        layers += [nn.Linear(in_features, out_features), *norm_layers, nn.ReLU()]
     return nn.Sequential(*layers, nn.Linear(widths[-1], num_outputs))

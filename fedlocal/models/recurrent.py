@@ -74,7 +74,7 @@ def char_lstm(
 
 
 def _stacked(
-    layer: Callable[[int, int], nn.Module],
+    layer_class: Callable[[int, int], nn.Module],
     num_outputs: int,
     num_tokens: int,
     embedding: int,
@@ -85,7 +85,7 @@ def _stacked(
     widths = [embedding] + [hidden] * (layers - 1)
     return nn.Sequential(
         nn.Embedding(num_tokens, embedding),
-        *(layer(width, hidden) for width in widths),
+        *(layer_class(width, hidden) for width in widths),
         Last(),
         nn.Linear(hidden, num_outputs),
     )
@@ -118,17 +118,17 @@ class GRU(_Gated):
         """Map [batch, length, num_inputs] to all states, [batch, length, hidden]."""
         state = x.new_zeros(x.shape[0], self.hidden)
         states = []
-        for given in self.of_input(x).unbind(1):
-            state = self.step(given, state)
+        for mapped in self.of_input(x).unbind(1):
+            state = self.step(mapped, state)
             states.append(state)
         return torch.stack(states, dim=1)
 
     def step(self, given: Tensor, state: Tensor) -> Tensor:
         """Compute the next state [batch, hidden] from the mapped input [batch, 3 hidden]."""
         reset_in, update_in, new_in = given.chunk(3, dim=-1)
-        reset_own, update_own, new_own = self.of_state(state).chunk(3, dim=-1)
-        update = torch.sigmoid(update_in + update_own)
-        new = torch.tanh(new_in + torch.sigmoid(reset_in + reset_own) * new_own)
+        reset_state, update_state, new_state = self.of_state(state).chunk(3, dim=-1)
+        update = torch.sigmoid(update_in + update_state)
+        new = torch.tanh(new_in + torch.sigmoid(reset_in + reset_state) * new_state)
         return new + update * (state - new)
 
 

@@ -62,12 +62,12 @@ def resnet18_gn(
 class PadShortcut(nn.Module):
     """Parameter-free ResNet shortcut (option A): subsample by 2, and zero-pad the new channels."""
 
-    def __init__(self, before: int, after: int) -> None:
+    def __init__(self, in_channels: int, out_channels: int) -> None:
         super().__init__()
-        self.new_channels = after - before
+        self.new_channels = out_channels - in_channels
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map [batch, before, H, W] -> [batch, after, H / 2, W / 2]."""
+        """Map [batch, in_channels, H, W] -> [batch, out_channels, H / 2, W / 2]."""
         first = self.new_channels // 2
         return F.pad(x[:, :, ::2, ::2], (0, 0, 0, 0, first, self.new_channels - first))
 
@@ -78,22 +78,24 @@ class Block(nn.Module):
     With a stride, the shortcut is a 1x1 convolution if `project` is true, else a `PadShortcut`.
     """
 
-    def __init__(self, before: int, after: int, stride: int, groups: int, project: bool) -> None:
+    def __init__(
+        self, in_channels: int, out_channels: int, stride: int, groups: int, project: bool
+    ) -> None:
         super().__init__()
-        self.conv1 = _build_conv(before, after, 3, stride)
-        self.norm1 = _norm(groups, after)
-        self.conv2 = _build_conv(after, after, 3)
-        self.norm2 = _norm(groups, after)
+        self.conv1 = _build_conv(in_channels, out_channels, 3, stride)
+        self.norm1 = _norm(groups, out_channels)
+        self.conv2 = _build_conv(out_channels, out_channels, 3)
+        self.norm2 = _norm(groups, out_channels)
         self.shortcut: nn.Module = nn.Identity()
         if stride != 1 and project:
             self.shortcut = nn.Sequential(
-                _build_conv(before, after, 1, stride), _norm(groups, after)
+                _build_conv(in_channels, out_channels, 1, stride), _norm(groups, out_channels)
             )
         elif stride != 1:
-            self.shortcut = PadShortcut(before, after)
+            self.shortcut = PadShortcut(in_channels, out_channels)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map [batch, before, H, W] -> [batch, after, H / stride, W / stride]."""
+        """Map [batch, in_channels, H, W] -> [batch, out_channels, H / stride, W / stride]."""
         out = F.relu(self.norm1(self.conv1(x)))
         return F.relu(self.norm2(self.conv2(out)) + self.shortcut(x))
 
@@ -120,20 +122,24 @@ def _build_resnet(
         _norm(groups, widths[0]),
         nn.ReLU(),
     ]
-    before = widths[0]
+    in_channels = widths[0]
     for width in widths:
         for index in range(blocks_per_width):
             stride = 2 if index == 0 and width != widths[0] else 1
-            layers.append(Block(before, width, stride, groups, project))
-            before = width
+            layers.append(Block(in_channels, width, stride, groups, project))
+            in_channels = width
     return nn.Sequential(
-        *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(before, num_outputs)
+        *layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(in_channels, num_outputs)
     )
 
 
-def _build_conv(before: int, after: int, size: int, stride: int = 1) -> nn.Conv2d:
+def _build_conv(
+    in_channels: int, out_channels: int, kernel_size: int, stride: int = 1
+) -> nn.Conv2d:
     """Build a padded convolution with He-normal weights and no bias."""
-    conv = nn.Conv2d(before, after, size, stride, padding=size // 2, bias=False)
+    conv = nn.Conv2d(
+        in_channels, out_channels, kernel_size, stride, padding=kernel_size // 2, bias=False
+    )
     nn.init.kaiming_normal_(conv.weight, mode="fan_out", nonlinearity="relu")
     return conv
 

@@ -74,19 +74,19 @@ class TextCNN(nn.Module):
         """Map indices [batch, length] -> [batch, num_outputs]."""
         vectors = self.words(x) * (x != 0).unsqueeze(-1)
         channels = vectors.transpose(1, 2)
-        found = [F.relu(one(channels)).amax(-1) for one in self.filters]
-        return self.classes(torch.cat(found, dim=-1))
+        pooled = [F.relu(conv(channels)).amax(-1) for conv in self.filters]
+        return self.classes(torch.cat(pooled, dim=-1))
 
 
-def _load_word_vectors(path: str, words: nn.Embedding) -> None:
+def _load_word_vectors(path: str, embedding: nn.Embedding) -> None:
     """Copy pretrained vectors into the embedding, after its rows for padding and unknown words."""
-    _, vectors = read_word_vectors(path, limit=words.num_embeddings - 2)
-    wanted = (words.num_embeddings - 2, words.embedding_dim)
-    if vectors.shape != wanted:
+    _, vectors = read_word_vectors(path, limit=embedding.num_embeddings - 2)
+    expected_shape = (embedding.num_embeddings - 2, embedding.embedding_dim)
+    if vectors.shape != expected_shape:
         raise ValueError(
-            f"model text_cnn: {path} has vectors {list(vectors.shape)} but {list(wanted)} are"
-            " needed; give dataset.word_vectors the same file and set model.embedding to the"
+            f"model text_cnn: {path} has vectors {list(vectors.shape)} but {list(expected_shape)}"
+            " are needed; give dataset.word_vectors the same file and set model.embedding to the"
             " vectors' width"
         )
     with torch.no_grad():
-        words.weight[2:] = torch.from_numpy(vectors)
+        embedding.weight[2:] = torch.from_numpy(vectors)

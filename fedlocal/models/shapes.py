@@ -6,7 +6,7 @@ from torch import nn
 
 
 def parse_image_shape(
-    input_shape: Sequence[int], model: str, at_least: int, instead: str = "model=cnn"
+    input_shape: Sequence[int], model: str, at_least: int, alternative: str = "model=cnn"
 ) -> tuple[int, int, int]:
     """Validate and return (channels, height, width); an example [H, W] is a grayscale image.
 
@@ -14,7 +14,7 @@ def parse_image_shape(
         input_shape: Shape of one example.
         model: The model's name, for the message.
         at_least: Smallest height and width of the model's input, in pixels.
-        instead: The setting that the message suggests for smaller images.
+        alternative: The setting that the message suggests for smaller images.
 
     Raises:
         ValueError: Not an image, or too small an image.
@@ -29,7 +29,7 @@ def parse_image_shape(
     if min(height, width) < at_least:
         raise ValueError(
             f"model {model} needs images of at least {at_least}x{at_least} pixels, got "
-            f"{height}x{width}; use {instead} or model=mlp"
+            f"{height}x{width}; use {alternative} or model=mlp"
         )
     return channels, height, width
 

@@ -23,9 +23,11 @@ def tabulate_classes(outputs: FloatArray, classes: Sequence[str], name: str, ind
 
     if outputs.shape[1] == 1:
         outputs = np.concatenate([np.zeros_like(outputs), outputs], axis=1)
-    shares = np.exp(outputs - outputs.max(axis=1, keepdims=True))
-    shares /= shares.sum(axis=1, keepdims=True)
-    columns = {f"probability of {one}": shares[:, k] for k, one in enumerate(classes)}
-    whole = all(re.fullmatch(r"0|-?[1-9]\d{0,17}", one) for one in classes)
-    names = np.array(classes, dtype=object).astype(np.int64 if whole else object)
-    return pd.DataFrame({name: names[shares.argmax(axis=1)], **columns}, index)
+    probabilities = np.exp(outputs - outputs.max(axis=1, keepdims=True))
+    probabilities /= probabilities.sum(axis=1, keepdims=True)
+    columns = {
+        f"probability of {class_name}": probabilities[:, k] for k, class_name in enumerate(classes)
+    }
+    are_integers = all(re.fullmatch(r"0|-?[1-9]\d{0,17}", class_name) for class_name in classes)
+    names = np.array(classes, dtype=object).astype(np.int64 if are_integers else object)
+    return pd.DataFrame({name: names[probabilities.argmax(axis=1)], **columns}, index)

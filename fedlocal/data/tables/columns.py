@@ -30,19 +30,19 @@ class BadCell(ValueError):
         column: Name of the cell's column.
     """
 
-    def __init__(self, cells: Column, why: str) -> None:
-        super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {why}")
+    def __init__(self, cells: Column, reason: str) -> None:
+        super().__init__(f"the column {cells.name} has {cells.iloc[:1].tolist()[0]!r}, {reason}")
         self.row = cells.index[0]
         self.column = cells.name
 
 
-def listed(names: Collection[str], most: int = SHOWN) -> str:
-    """Join up to `most` names with commas for a message, followed by "and N more" if needed."""
-    shown = ", ".join([*names][:most])
-    return shown + (f" and {len(names) - most} more" if len(names) > most else "")
+def listed(names: Collection[str], limit: int = SHOWN) -> str:
+    """Join up to `limit` names with commas for a message, followed by "and N more" if needed."""
+    shown = ", ".join([*names][:limit])
+    return shown + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
-def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
+def find_column(columns: Sequence[str], column: str | int, setting: str) -> str:
     """Return the name of a column that is given by name, in any letter case, or by number from 1.
 
     Raises:
@@ -51,35 +51,37 @@ def find_column(columns: Sequence[str], given: str | int, setting: str) -> str:
     >>> find_column(["age", "sex"], 2, "target"), find_column(["age", "sex"], "AGE", "target")
     ('sex', 'age')
     """
-    if str(given) in columns:
-        return str(given)
-    if isinstance(given, int) and 1 <= given <= len(columns):
-        return columns[given - 1]
-    if alike := match_ignoring_case(columns, [str(given)]):
-        return next(iter(alike))
-    near = did_you_mean(str(given), columns)
-    raise ValueError(f"{setting}={given}: no such column{near}; there are {listed(columns, 30)}")
+    if str(column) in columns:
+        return str(column)
+    if isinstance(column, int) and 1 <= column <= len(columns):
+        return columns[column - 1]
+    if matches := match_ignoring_case(columns, [str(column)]):
+        return next(iter(matches))
+    suggestion = did_you_mean(str(column), columns)
+    raise ValueError(
+        f"{setting}={column}: no such column{suggestion}; there are {listed(columns, 30)}"
+    )
 
 
 def find_columns(
-    columns: Sequence[str], given: Sequence[str | int] | str | int, setting: str
+    columns: Sequence[str], selectors: Sequence[str | int] | str | int, setting: str
 ) -> list[str]:
     """Resolve column names, 1-based numbers or glob patterns to names; see `find_column`.
 
     >>> find_columns(["label", "pixel0", "pixel1"], ["pixel*"], "keep")
     ['pixel0', 'pixel1']
     """
-    found: list[str] = []
-    for each in [given] if isinstance(given, str | int) else given:
-        found += matching(columns, str(each)) or [find_column(columns, each, setting)]
-    return [*dict.fromkeys(found)]
+    names: list[str] = []
+    for selector in [selectors] if isinstance(selectors, str | int) else selectors:
+        names += matching(columns, str(selector)) or [find_column(columns, selector, setting)]
+    return [*dict.fromkeys(names)]
 
 
-def meant(columns: Collection[str], given: str) -> list[str]:
+def meant(columns: Collection[str], pattern: str) -> list[str]:
     """Return the columns that match exactly, else as a glob pattern, else ignoring case; or []."""
-    if given in columns:
-        return [given]
-    return matching(columns, given) or [*match_ignoring_case(columns, [given])]
+    if pattern in columns:
+        return [pattern]
+    return matching(columns, pattern) or [*match_ignoring_case(columns, [pattern])]
 
 
 def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> dict[str, str]:
@@ -89,13 +91,13 @@ def match_ignoring_case(columns: Collection[str], wanted: Collection[str]) -> di
     {'Age': 'age'}
     """
     present = {*columns}
-    named = {*wanted}
-    alike = dict[str, list[str]]()
+    wanted_names = {*wanted}
+    variants = dict[str, list[str]]()
     lacking = {name.casefold(): name for name in wanted if name not in present}
     for name in columns if lacking else ():
-        if name not in named and name.casefold() in lacking:
-            alike.setdefault(lacking[name.casefold()], []).append(name)
-    return {names[0]: name for name, names in alike.items() if len(names) == 1}
+        if name not in wanted_names and name.casefold() in lacking:
+            variants.setdefault(lacking[name.casefold()], []).append(name)
+    return {names[0]: name for name, names in variants.items() if len(names) == 1}
 
 
 def with_columns(frame: Frame, changed: Mapping[str, Any]) -> Frame:
@@ -134,14 +136,14 @@ def numbers_of(column: Column) -> FloatArray:
     import pandas as pd
 
     if not pd.api.types.is_numeric_dtype(column):
-        truth = column.map(lambda cell: TRUTH.get(str(cell).lower(), cell))
-        values: Column = pd.to_numeric(truth, errors="coerce")
-        lost = values.isna() & column.notna()
-        if lost.any():
+        cells = column.map(lambda cell: TRUTH.get(str(cell).lower(), cell))
+        values: Column = pd.to_numeric(cells, errors="coerce")
+        is_unparsed = values.isna() & column.notna()
+        if is_unparsed.any():
             # One non-numeric cell leaves all numbers with a unit as text; report that cell.
-            words = lost & ~column.astype(str).str.fullmatch(r"[-+]?[\d.,]+ \S+")
-            why = "which is not a number" if words.any() else "and not all cells have this unit"
-            raise BadCell(column[words if words.any() else lost], why)
+            is_word = is_unparsed & ~column.astype(str).str.fullmatch(r"[-+]?[\d.,]+ \S+")
+            why = "which is not a number" if is_word.any() else "and not all cells have this unit"
+            raise BadCell(column[is_word if is_word.any() else is_unparsed], why)
         column = values
     values = column.to_numpy(dtype=np.float64, na_value=np.nan)
     if np.isinf(values).any():
@@ -172,13 +174,17 @@ def encode_categories(column: Column, values: Sequence[str]) -> NDArray[np.int64
     """
     import pandas as pd
 
-    codes, different = pd.factorize(column)
-    texts = texts_of(pd.Series(different)).astype(object)
-    places = pd.Index(values, dtype=object).get_indexer(texts)
-    if (places < 0).any():
-        meanings = [*map(parse_cell, values)]
-        alone = {each: k for k, each in enumerate(meanings) if meanings.count(each) == 1}
-        others = np.array([alone.get(parse_cell(text), -1) for text in texts], dtype=np.int64)
-        places = np.where(places < 0, others, places)
+    codes, distinct = pd.factorize(column)
+    texts = texts_of(pd.Series(distinct)).astype(object)
+    indices = pd.Index(values, dtype=object).get_indexer(texts)
+    if (indices < 0).any():
+        parsed_values = [*map(parse_cell, values)]
+        unambiguous = {
+            each: k for k, each in enumerate(parsed_values) if parsed_values.count(each) == 1
+        }
+        fallback = np.array(
+            [unambiguous.get(parse_cell(text), -1) for text in texts], dtype=np.int64
+        )
+        indices = np.where(indices < 0, fallback, indices)
     # The code of a missing value is -1, which selects the appended entry.
-    return np.append(places, -1)[codes]
+    return np.append(indices, -1)[codes]

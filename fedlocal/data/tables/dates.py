@@ -30,7 +30,7 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
             with other numbers.
     """
     times = []
-    kinds = dict[bool, str]()
+    file_by_is_date = dict[bool, str]()
     for sheet in sheets:
         column = sheet.frame[name]
         values = np.full(len(column), np.nan)
@@ -38,13 +38,14 @@ def parse_time_column(sheets: Sequence[Sheet], name: str) -> tuple[FloatArray, b
             with locate_cell_errors([sheet]):
                 dates = _as_date_strings(cells)
                 values[cells.index] = numbers_of(cells) if dates is None else _seconds(dates)
-            kinds[dates is not None] = str(sheet.path)
+            file_by_is_date[dates is not None] = str(sheet.path)
         times.append(values)
-    if len(kinds) > 1:
+    if len(file_by_is_date) > 1:
         raise ValueError(
-            f"{name} has numbers in {kinds[False]}, and dates in {kinds[True]}; {_ISO}"
+            f"{name} has numbers in {file_by_is_date[False]}, and dates in {file_by_is_date[True]};"
+            f" {_ISO}"
         )
-    return np.concatenate(times), True in kinds
+    return np.concatenate(times), True in file_by_is_date
 
 
 def _as_date_strings(cells: Column) -> Column | None:
@@ -68,37 +69,43 @@ def _seconds(cells: Column) -> FloatArray:
     """
     import pandas as pd
 
-    different = cells.drop_duplicates()
-    tries: list[Any] = [
-        pd.to_datetime(different, format=form, errors="coerce", utc=True)
-        for form in _guess_date_formats(different.head(20).tolist())
+    distinct = cells.drop_duplicates()
+    attempts: list[Any] = [
+        pd.to_datetime(distinct, format=date_format, errors="coerce", utc=True)
+        for date_format in _guess_date_formats(distinct.head(20).tolist())
     ]
-    times = max(tries, key=lambda each: each.count())
-    missing = f"if it means a missing value, set 'dataset.missing=[{cells.name}:VALUE]'"
-    if (lost := ~times.dt.year.between(*YEARS)).any():
-        raise BadCell(different[lost], f"which is not a date; {missing if times.count() else _ISO}")
-    for other in [each for each in tries if not each.hasnans and (each != times).any()]:
+    times = max(attempts, key=lambda each: each.count())
+    advice = f"if it means a missing value, set 'dataset.missing=[{cells.name}:VALUE]'"
+    if (is_invalid := ~times.dt.year.between(*YEARS)).any():
         raise BadCell(
-            different[times != other], f"in which the order of day and month is ambiguous; {_ISO}"
+            distinct[is_invalid], f"which is not a date; {advice if times.count() else _ISO}"
+        )
+    for other in [each for each in attempts if not each.hasnans and (each != times).any()]:
+        raise BadCell(
+            distinct[times != other], f"in which the order of day and month is ambiguous; {_ISO}"
         )
     seconds = times.dt.tz_localize(None).to_numpy("datetime64[ms]").astype(np.int64) / 1000
     return seconds[pd.factorize(cells)[0]]
 
 
-def _guess_date_formats(some: list[str]) -> list[str]:
+def _guess_date_formats(cells: list[str]) -> list[str]:
     """Return the date formats that these cells may have."""
     from pandas.tseries.api import guess_datetime_format
 
-    if re.match(r"\d{4}(-|\d{4}$)", some[0]):
+    if re.match(r"\d{4}(-|\d{4}$)", cells[0]):
         return ["ISO8601"]
     # Dotted dates are day-first, and a leading year is followed by the month.
-    days = [True] if re.match(r"\d\d?\.", some[0]) else [False, not re.match(r"\d{4}", some[0])]
+    day_first_options = (
+        [True] if re.match(r"\d\d?\.", cells[0]) else [False, not re.match(r"\d{4}", cells[0])]
+    )
     with warnings.catch_warnings(action="ignore"):
-        found = {guess_datetime_format(cell, dayfirst=day) for cell in some for day in days}
-    return [*sorted(filter(None, found)), *_SHORT]
+        formats = {
+            guess_datetime_format(cell, dayfirst=day) for cell in cells for day in day_first_options
+        }
+    return [*sorted(filter(None, formats)), *_SHORT]
 
 
-def parse_split_time(given: str | float, are_dates: bool) -> float:
+def parse_split_time(test_from: str | float, are_dates: bool) -> float:
     """Parse the `test_from` setting into a time on the scale of `parse_time_column`.
 
     Raises:
@@ -108,8 +115,10 @@ def parse_split_time(given: str | float, are_dates: bool) -> float:
 
     try:
         if not are_dates:
-            return float(given)
-        return pd.to_datetime(str(given), format="ISO8601", utc=True).timestamp()
+            return float(test_from)
+        return pd.to_datetime(str(test_from), format="ISO8601", utc=True).timestamp()
     except ValueError:
         fix = _ISO if are_dates else "the column has numbers"
-        raise ValueError(f"test_from={given} cannot be compared with the column; {fix}") from None
+        raise ValueError(
+            f"test_from={test_from} cannot be compared with the column; {fix}"
+        ) from None

@@ -41,14 +41,14 @@ def sample_evenly(values: NDArray[Any]) -> NDArray[Any]:
     return values[..., :: max(1, values.shape[-1] // ENOUGH)]
 
 
-def usual(ordered: FloatArray) -> FloatArray:
+def usual(sorted_values: FloatArray) -> FloatArray:
     """Return the 10th and 90th percentiles, [..., 2], of sorted values, [..., n].
 
     >>> usual(np.arange(20.0))
     array([ 2., 17.])
     """
-    end = ordered.shape[-1] // 10
-    return ordered[..., [end, -1 - end]]
+    end = sorted_values.shape[-1] // 10
+    return sorted_values[..., [end, -1 - end]]
 
 
 def compute_typical_range(values: FloatArray) -> Span | None:
@@ -57,13 +57,13 @@ def compute_typical_range(values: FloatArray) -> Span | None:
     return usual(np.sort(known)).tolist() if len(known) >= FEW else None
 
 
-def apart(spans: Mapping[str, Span | None]) -> str:
+def apart(ranges: Mapping[str, Span | None]) -> str:
     """Describe two ranges that do not overlap, with their names; "" if there are none.
 
     >>> apart({"a": (36, 39), "b": (97, 102), "c": (35, 38), "d": None})
     '36 to 39 in a, 97 to 102 in b'
     """
-    ordered = sorted((tuple(span), name) for name, span in spans.items() if span is not None)
+    ordered = sorted((tuple(span), name) for name, span in ranges.items() if span is not None)
     for k, (_, above) in enumerate(pairwise(ordered), start=1):
         below = max(ordered[:k], key=lambda each: each[0][1])
         if below[0][1] < above[0][0]:
@@ -72,73 +72,77 @@ def apart(spans: Mapping[str, Span | None]) -> str:
 
 
 def between(
-    frame: Frame, columns: Sequence[str], owners: IntArray, names: Sequence[str]
+    frame: Frame, columns: Sequence[str], client_ids: IntArray, client_names: Sequence[str]
 ) -> list[str]:
     """Return warnings about columns whose ranges or categories differ between clients.
 
     Args:
         frame: The rows of all clients.
         columns: Names of the columns to compare.
-        owners: Client index of each row, [n].
-        names: Name of each client.
+        client_ids: Client index of each row, [n].
+        client_names: Name of each client.
     """
-    largest: list[int] = np.argsort(-np.bincount(owners), kind="stable")[:CLIENTS].tolist()
-    rows = {names[k]: sample_evenly(np.flatnonzero(owners == k)) for k in sorted(largest)}
+    largest: list[int] = np.argsort(-np.bincount(client_ids), kind="stable")[:CLIENTS].tolist()
+    rows = {
+        client_names[k]: sample_evenly(np.flatnonzero(client_ids == k)) for k in sorted(largest)
+    }
     ranges = dict[str, str]()
-    lone = dict[str, list[str]]()
-    numbers = filter_by_dtype(frame, columns[:COLUMNS], "if")
-    many = set[str]()
-    for some, block in blocks(frame, numbers):
-        for name, values in zip(some, block, strict=True):
+    unshared = dict[str, list[str]]()
+    numeric_columns = filter_by_dtype(frame, columns[:COLUMNS], "if")
+    continuous = set[str]()
+    for block_names, block in blocks(frame, numeric_columns):
+        for name, values in zip(block_names, block, strict=True):
             ranges[name] = apart(
-                {owner: compute_typical_range(values[own]) for owner, own in rows.items()}
+                {client: compute_typical_range(values[indices]) for client, indices in rows.items()}
             )
             if ranges[name] or len(np.unique(sample_evenly(values))) > NUMBERS:
-                many.add(name)
-            if ranges[name] and _has_different_shapes([values[own] for own in rows.values()]):
+                continuous.add(name)
+            if ranges[name] and _has_different_shapes(
+                [values[indices] for indices in rows.values()]
+            ):
                 ranges[name] = ""
-    for name in [name for name in columns[:COLUMNS] if name not in many]:
-        lone |= _find_unshared_categories(frame[name], owners, names)
-    return describe_mismatches(ranges, lone)
+    for name in [name for name in columns[:COLUMNS] if name not in continuous]:
+        unshared |= _find_unshared_categories(frame[name], client_ids, client_names)
+    return describe_mismatches(ranges, unshared)
 
 
-def _has_different_shapes(clients: Sequence[FloatArray]) -> bool:
+def _has_different_shapes(client_values: Sequence[FloatArray]) -> bool:
     """Return whether the clients' distributions overlap, and differ by more than a change of unit.
 
     Scaling by a factor preserves signs, and an offset, as between temperatures, preserves skewness.
     """
-    known = [values[np.isfinite(values)] for values in clients]
+    known = [values[np.isfinite(values)] for values in client_values]
     if min(map(len, known)) < _FOR_SKEWNESS:
         return False
     quantiles = [np.quantile(values, (0, 0.1, 0.5, 0.9, 1)) for values in known]
-    least, low, median, high, most = np.transpose(quantiles)
-    if least.max() > most.min() or not low.min() < 0 < low.max() or (low == high).any():
+    minimum, low, median, high, maximum = np.transpose(quantiles)
+    if minimum.max() > maximum.min() or not low.min() < 0 < low.max() or (low == high).any():
         return False
     return bool(np.ptp((median - low) / (high - low)) > _OTHER_SKEWNESS)
 
 
 def describe_mismatches(
-    ranges: Mapping[str, str], lone: Mapping[str, Collection[str]]
+    ranges: Mapping[str, str], unshared: Mapping[str, Collection[str]]
 ) -> list[str]:
     """Return warnings about disjoint ranges, and about categories that only some clients have.
 
     Args:
         ranges: For each column, a description of its disjoint ranges, or "".
-        lone: For each unshared category, as "COLUMN = VALUE", the clients that have it.
+        unshared: For each unshared category, as "COLUMN = VALUE", the clients that have it.
     """
-    found = {
+    cases_by_heading = {
         "ranges that do not overlap; are the units the same?": [
             f"{name} ({spans})" for name, spans in ranges.items() if spans
         ],
         "values that only some clients have; are they spelled the same way?": [
-            f"{value} ({listed(holders)})" for value, holders in lone.items()
+            f"{value} ({listed(holders)})" for value, holders in unshared.items()
         ],
     }
-    return [f"{what} {listed(cases)}" for what, cases in found.items() if cases]
+    return [f"{heading} {listed(cases)}" for heading, cases in cases_by_heading.items() if cases]
 
 
 def _find_unshared_categories(
-    column: Column, owners: IntArray, names: Sequence[str]
+    column: Column, client_ids: IntArray, client_names: Sequence[str]
 ) -> dict[str, list[str]]:
     """Map each suspicious category, as "COLUMN = VALUE", to the clients that have it.
 
@@ -150,25 +154,31 @@ def _find_unshared_categories(
     codes, values = pd.factorize(column, sort=True)
     if not 1 < len(values) <= TEXTS:
         return {}
-    cells = (owners * len(values) + codes)[codes >= 0]
-    counts = np.bincount(cells, minlength=len(names) * len(values)).reshape(len(names), -1)
+    cells = (client_ids * len(values) + codes)[codes >= 0]
+    counts = np.bincount(cells, minlength=len(client_names) * len(values)).reshape(
+        len(client_names), -1
+    )
     sizes = counts.sum(axis=1, keepdims=True)
-    has = counts > 0
-    share = counts.sum(axis=0) / (sizes * has).sum(axis=0)
+    is_present = counts > 0
+    share = counts.sum(axis=0) / (sizes * is_present).sum(axis=0)
     rare = (share < _RARE) & (len(values) > FEW)
     # Among many rare categories, some are absent from some client by chance.
     chance = np.where(rare, CHANCE / counts.size, CHANCE)
-    unlikely = ((1 - share) ** (sizes * ~has) < chance).any(axis=0) & (len(names) <= CLIENTS)
+    unlikely = ((1 - share) ** (sizes * ~is_present) < chance).any(axis=0) & (
+        len(client_names) <= CLIENTS
+    )
     # A rare number is not a spelling variant.
-    alone = (has.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
+    is_exclusive = (
+        (is_present.sum(axis=0) == 1) & ((sizes > 0).sum() > 1) & (column.dtype.kind not in "bif")
+    )
     texts = texts_of(pd.Series(values))
-    for k in np.flatnonzero(alone & rare):
-        alone[k] = any(
+    for k in np.flatnonzero(is_exclusive & rare):
+        is_exclusive[k] = any(
             are_similar_spellings(texts[k], other) for other in texts if other != texts[k]
         )
     return {
-        f"{column.name} = {texts[k]}": [*compress(names, has[:, k])]
-        for k in np.flatnonzero(unlikely | alone)
+        f"{column.name} = {texts[k]}": [*compress(client_names, is_present[:, k])]
+        for k in np.flatnonzero(unlikely | is_exclusive)
     }
 
 

@@ -42,14 +42,16 @@ def fit(frame: Frame, columns: Sequence[str], kept: Collection[str] = ()) -> dic
         BadCell: An infinite number.
     """
     fitted: dict[str, Fitted] = {}
-    whole = {*filter_by_dtype(frame, columns, "i")} if len(frame) >= MANY else ()
+    integer_columns = {*filter_by_dtype(frame, columns, "i")} if len(frame) >= MANY else ()
     for names, values in blocks(frame, filter_by_dtype(frame, columns, "if")):
         complete = np.isfinite(values).all(axis=1)
-        named = [names[place] for place in np.flatnonzero(complete).tolist()]
-        fitted |= _numbers(named, values if complete.all() else values[complete], 0, whole, kept)
-        for place in np.flatnonzero(~complete).tolist():
-            name = names[place]
-            known = values[place][~np.isnan(values[place])]
+        complete_names = [names[index] for index in np.flatnonzero(complete).tolist()]
+        fitted |= _numbers(
+            complete_names, values if complete.all() else values[complete], 0, integer_columns, kept
+        )
+        for index in np.flatnonzero(~complete).tolist():
+            name = names[index]
+            known = values[index][~np.isnan(values[index])]
             if np.isinf(known).any():
                 # Raises the error for the infinite cell.
                 numbers_of(frame[name])
@@ -78,79 +80,85 @@ def select_fitted_inputs(
 def _numbers(
     names: Sequence[str],
     values: FloatArray,
-    missing: int,
-    whole: Collection[str],
-    kept: Collection[str],
+    num_missing: int,
+    integer_columns: Collection[str],
+    keep: Collection[str],
 ) -> Iterator[tuple[str, Fitted]]:
     """Yield each numeric column's name with its fitted rule, or with the reason to exclude it.
 
     Args:
         names: Names of the columns.
         values: Their non-missing values, [columns, m].
-        missing: Number of missing values in each of these columns.
-        whole: Integer columns, which are checked for having no repeated value.
-        kept: Columns that stay inputs even if they are constant.
+        num_missing: Number of missing values in each of these columns.
+        integer_columns: Integer columns, which are checked for having no repeated value.
+        keep: Columns that stay inputs even if they are constant.
     """
     if not values.size:
         yield from ((name, "empty") for name in names)
         return
     # Rounding errors can give a constant column a nonzero standard deviation.
-    equal = (values == values[:, :1]).all(axis=1)
-    mean = np.where(equal, values[:, 0], values.mean(axis=1))
-    scale = np.where(equal, 1.0, values.std(axis=1, mean=mean[:, None]))
-    some = np.sort(sample_evenly(values))
-    different = _count_distinct(some)
-    rounded = ((some - mean[:, None]) / scale[:, None]).astype(np.float32)
+    is_constant = (values == values[:, :1]).all(axis=1)
+    mean = np.where(is_constant, values[:, 0], values.mean(axis=1))
+    scale = np.where(is_constant, 1.0, values.std(axis=1, mean=mean[:, None]))
+    sample = np.sort(sample_evenly(values))
+    num_distinct = _count_distinct(sample)
+    rounded = ((sample - mean[:, None]) / scale[:, None]).astype(np.float32)
     # Allow 1%, since even random float64 values collide occasionally in float32.
-    merged = _count_distinct(rounded) < 0.99 * different
-    found = np.column_stack([_compute_medians(values, some), mean, scale, usual(some)]).tolist()
-    for k, (name, (fill, centre, spread, *most)) in enumerate(zip(names, found, strict=True)):
-        unique = name in whole and different[k] == some.shape[1]
+    merged = _count_distinct(rounded) < 0.99 * num_distinct
+    statistics = np.column_stack(
+        [_compute_medians(values, sample), mean, scale, usual(sample)]
+    ).tolist()
+    for k, (name, (fill, center, spread, *typical_range)) in enumerate(
+        zip(names, statistics, strict=True)
+    ):
+        unique = name in integer_columns and num_distinct[k] == sample.shape[1]
         unique = bool(unique and _count_distinct(np.sort(values[k])) == values.shape[1])
-        rule = Number(name, fill, centre, spread, missing, bool(merged[k]), unique, most)
-        yield name, "one value" if equal[k] and not missing and name not in kept else rule
+        rule = Number(
+            name, fill, center, spread, num_missing, bool(merged[k]), unique, typical_range
+        )
+        yield name, "one value" if is_constant[k] and not num_missing and name not in keep else rule
 
 
-def _count_distinct(ordered: NDArray[np.floating]) -> FloatArray:
+def _count_distinct(sorted_values: NDArray[np.floating]) -> FloatArray:
     """Count the distinct values along the last axis, which must be sorted."""
-    return 1 + (ordered[..., 1:] != ordered[..., :-1]).sum(axis=-1)
+    return 1 + (sorted_values[..., 1:] != sorted_values[..., :-1]).sum(axis=-1)
 
 
-def _compute_medians(values: FloatArray, some: FloatArray) -> FloatArray:
+def _compute_medians(values: FloatArray, sorted_sample: FloatArray) -> FloatArray:
     """Return the median of each row of values, using its sorted sample to narrow the search.
 
     >>> _compute_medians(np.array([[9.0, 1, 3, 2]]), np.array([[1.0, 3]]))
     array([2.5])
     """
     count = values.shape[1]
-    size = some.shape[1]
+    size = sorted_sample.shape[1]
     middle = np.array([(count - 1) // 2, count // 2])
     if size == count:
-        return some[:, middle].mean(axis=1)
-    found = []
-    brackets = some[:, [size * 48 // 100, size * 52 // 100]]
-    for line, (low, high) in zip(values, brackets, strict=True):
-        below = line < low
-        near = line.compress(below != (line <= high))
-        places = middle - np.count_nonzero(below)
-        if places[0] < 0 or places[1] >= len(near):
-            near = line
-            places = middle
-        found.append(np.partition(near, places)[places].mean())
-    return np.array(found)
+        return sorted_sample[:, middle].mean(axis=1)
+    medians = []
+    brackets = sorted_sample[:, [size * 48 // 100, size * 52 // 100]]
+    for row, (low, high) in zip(values, brackets, strict=True):
+        below = row < low
+        near = row.compress(below != (row <= high))
+        ranks = middle - np.count_nonzero(below)
+        if ranks[0] < 0 or ranks[1] >= len(near):
+            near = row
+            ranks = middle
+        medians.append(np.partition(near, ranks)[ranks].mean())
+    return np.array(medians)
 
 
-def _fit_text_column(column: Column, kept: bool) -> Fitted:
+def _fit_text_column(column: Column, keep: bool) -> Fitted:
     """Fit the rule of a text or Boolean column, or return the reason to exclude the column.
 
-    With `kept`, the column stays an input even if it is constant or has many values.
+    With `keep`, the column stays an input even if it is constant or has many values.
     """
     name = str(column.name)
     missing = int(column.isna().sum())
     values = sorted(texts_of(column.drop_duplicates().dropna()).unique())
     if not values:
         return "empty"
-    if len(values) == 1 and not missing and not kept:
+    if len(values) == 1 and not missing and not keep:
         return "one value"
     if column.dtype.kind == "b":
         return Number(name, fill=0.0)
@@ -160,8 +168,8 @@ def _fit_text_column(column: Column, kept: bool) -> Fitted:
         log.warning("%s", error)
     if {value.lower() for value in values} <= TRUTH.keys():
         return Number(name, fill=float(numbers_of(column.dropna()).mean() >= 0.5), missing=missing)
-    if len(values) == len(column) > 2 and not kept:
+    if len(values) == len(column) > 2 and not keep:
         return "has a different text in each row"
-    if len(values) > min(MOST_CATEGORIES, max(MANY, len(column) // 2)) and not kept:
+    if len(values) > min(MOST_CATEGORIES, max(MANY, len(column) // 2)) and not keep:
         return f"{len(values)} different texts"
     return Category(name, (*values, *([None] if missing else [])))

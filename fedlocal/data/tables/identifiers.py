@@ -38,33 +38,35 @@ def record_names(frames: Sequence[Frame], columns: Sequence[str]) -> dict[str, s
         frames: One frame per file.
         columns: Candidate input columns.
     """
-    found = _find_unnamed_columns([*frames[0].columns])
-    found = {name: found[name] for name in columns if name in found}
+    reasons = _find_unnamed_columns([*frames[0].columns])
+    reasons = {name: reasons[name] for name in columns if name in reasons}
     frames = [frame for frame in frames if len(frame)]
     counters = columns if max(map(len, frames), default=0) > 2 else []
     for frame in frames:
         counters = _find_row_counters(frame, counters)
-    for name in [name for name in columns if name not in found]:
+    for name in [name for name in columns if name not in reasons]:
         parts = (frame[name] for frame in frames)
         if name in counters:
-            found[name] = "is a row counter"
+            reasons[name] = "is a row counter"
         elif ID.fullmatch(name) and all(_is_unique(frame[name]) for frame in frames):
-            found[name] = "has a different value in each row"
-        elif _is_identifier_name(name) and (many := max(map(_records, parts), default=0)):
-            found[name] = f"names {many} records"
-    return found
+            reasons[name] = "has a different value in each row"
+        elif _is_identifier_name(name) and (count := max(map(_records, parts), default=0)):
+            reasons[name] = f"names {count} records"
+    return reasons
 
 
 def suggest_group_column(
-    frame: Frame, columns: Collection[str], owners: IntArray | None
+    frame: Frame, columns: Collection[str], client_ids: IntArray | None
 ) -> list[str]:
     """Return a warning about a column that seems to identify persons with several rows, if any."""
     import pandas as pd
 
-    named = [name for name in columns if _is_identifier_name(name) and _records(frame[name])]
-    for name in sorted(named, key=lambda name: "name" in name.lower()):
+    candidates = [name for name in columns if _is_identifier_name(name) and _records(frame[name])]
+    for name in sorted(candidates, key=lambda name: "name" in name.lower()):
         # Clients may number their persons alike.
-        pairs = pd.DataFrame({"name": frame[name], "owner": 0 if owners is None else owners})
+        pairs = pd.DataFrame(
+            {"name": frame[name], "owner": 0 if client_ids is None else client_ids}
+        )
         count = int(pairs.dropna().duplicated(keep=False).sum())
         # A few namesakes are not one person.
         if count > len(frame) / 2 * ("name" in name.lower()):
@@ -81,19 +83,19 @@ def _is_identifier_name(name: str) -> bool:
 
 def _find_unnamed_columns(names: Sequence[str]) -> dict[str, str]:
     """Return the columns that a header leaves without a name, with the likely reason."""
-    found = [
+    unnamed = [
         name
         for place, name in enumerate(names, start=1)
         if name == f"column {place}" or re.fullmatch(r"(?i)unnamed: ?\d+", name)
     ]
     # If no column has a name, the file simply has no header.
-    return {} if len(found) == len(names) else dict.fromkeys(found, NAMELESS)
+    return {} if len(unnamed) == len(names) else dict.fromkeys(unnamed, NAMELESS)
 
 
 def _find_row_counters(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return the columns of consecutive integers; in a short table they must be in order."""
-    whole = frame[filter_by_dtype(frame, columns, "i")]
-    spans = whole.max() - whole.min()
+    integers = frame[filter_by_dtype(frame, columns, "i")]
+    spans = integers.max() - integers.min()
     return [
         name
         for name in spans.index[spans == len(frame) - 1]

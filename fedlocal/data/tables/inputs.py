@@ -86,8 +86,8 @@ class Range:
     def encode(self, column: Column) -> FloatArray:
         """Impute missing values, clip to the bounds and scale to -1..1, [n, 1]."""
         values = numbers_of(column)
-        kept = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
-        return ((2 * kept - self.low - self.high) / (self.high - self.low))[:, None]
+        clipped = np.clip(np.where(np.isnan(values), self.fill, values), self.low, self.high)
+        return ((2 * clipped - self.low - self.high) / (self.high - self.low))[:, None]
 
     def outside(self, column: Column) -> int:
         """Count the values beyond the bounds."""
@@ -150,16 +150,18 @@ def parse_column_rule(stored: Mapping[str, Any]) -> Kind:
     return Range(**stored) if "low" in stored else Number(**stored)
 
 
-def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDArray[np.float32]:
+def encoded(
+    frame: Frame, columns: Sequence[Kind], indicator_columns: Sequence[str]
+) -> NDArray[np.float32]:
     """Apply the columns' preprocessing rules to a frame, and return the model inputs, [n, d].
 
-    Missing-value indicators for the columns in `marked` follow all other features.
+    Missing-value indicators for the columns in `indicator_columns` follow all other features.
 
     Raises:
         BadCell: Text in place of a number, or an infinite one.
     """
     starts = np.cumsum([0, *(len(column.features) for column in columns)]).tolist()
-    x = np.empty((len(frame), starts[-1] + len(marked)), dtype=np.float32)
+    x = np.empty((len(frame), starts[-1] + len(indicator_columns)), dtype=np.float32)
     numbers: dict[int, Number] = {}
     for column, start in zip(columns, starts, strict=False):
         if isinstance(column, Number):
@@ -168,22 +170,22 @@ def encoded(frame: Frame, columns: Sequence[Kind], marked: Sequence[str]) -> NDA
             x[:, start : start + len(column.features)] = column.encode(frame[column.name])
     if numbers:
         _write_numbers(x, frame[[column.name for column in numbers.values()]], numbers)
-    x[:, starts[-1] :] = frame[[*marked]].isna()
+    x[:, starts[-1] :] = frame[[*indicator_columns]].isna()
     return x
 
 
-def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, Number]) -> None:
+def _write_numbers(x: NDArray[np.float32], frame: Frame, rules: Mapping[int, Number]) -> None:
     """Impute and standardize numeric columns, and write them into `x` in blocks of rows.
 
-    `numbers` maps a feature's index in `x` to its rule, in the order of the frame's columns.
+    `rules` maps a feature's index in `x` to its rule, in the order of the frame's columns.
     """
     texts = {*frame.columns} - {*filter_by_dtype(frame, [*frame.columns], "bif")}
     frame = with_columns(frame, {name: numbers_of(frame[name]) for name in sorted(texts)})
-    fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in numbers.values()]).T
-    first = min(numbers)
-    step = max(BLOCK // len(numbers), 256)
-    together = max(numbers) - first < len(numbers)
-    places = slice(first, first + len(numbers)) if together else [*numbers]
+    fill, mean, scale = np.array([(c.fill, c.mean, c.scale) for c in rules.values()]).T
+    first = min(rules)
+    step = max(BLOCK // len(rules), 256)
+    is_contiguous = max(rules) - first < len(rules)
+    feature_indices = slice(first, first + len(rules)) if is_contiguous else [*rules]
     for start in range(0, len(frame), step):
         values = frame.iloc[start : start + step].to_numpy(np.float64, copy=True, na_value=np.nan)
         if not np.isfinite(values).all():
@@ -194,4 +196,4 @@ def _write_numbers(x: NDArray[np.float32], frame: Frame, numbers: Mapping[int, N
         # Scaled in float64: large numbers with small differences stay apart.
         values -= mean
         values /= scale
-        x[start : start + step, places] = values
+        x[start : start + step, feature_indices] = values

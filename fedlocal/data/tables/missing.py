@@ -29,27 +29,27 @@ SPREAD = 8
 _SPARSE = 0.8
 
 
-def parse_missing_codes(given: Any) -> tuple[str, ...]:
+def parse_missing_codes(codes: Any) -> tuple[str, ...]:
     """Normalize the user's missing-value codes to `COLUMN:VALUE`, with `*` for all columns.
 
     >>> parse_missing_codes([-999, "chol: 0"]), parse_missing_codes({"age": [-1, 999]})
     (('*:-999', 'chol:0'), ('age:-1', 'age:999'))
     """
-    if isinstance(given, Mapping):
-        return tuple(f"{name}:{value}" for name in given for value in _as_collection(given[name]))
-    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _as_collection(given)]
+    if isinstance(codes, Mapping):
+        return tuple(f"{name}:{value}" for name in codes for value in _as_collection(codes[name]))
+    texts = [str(each) if ":" in str(each) else f"*:{each}" for each in _as_collection(codes)]
     return tuple(":".join(part.strip() for part in text.split(":", 1)) for text in texts)
 
 
-def _as_collection(given: Any) -> Collection[Any]:
+def _as_collection(value: Any) -> Collection[Any]:
     """Wrap a scalar or string in a list; None becomes empty, and a collection is unchanged."""
-    if isinstance(given, Collection) and not isinstance(given, str):
-        return given
-    return () if given is None else [given]
+    if isinstance(value, Collection) and not isinstance(value, str):
+        return value
+    return () if value is None else [value]
 
 
 def mask_missing_codes(
-    sheet: Sheet, codes: Sequence[str], columns: Collection[str], texts: Collection[str]
+    sheet: Sheet, codes: Sequence[str], columns: Collection[str], text_columns: Collection[str]
 ) -> Sheet:
     """Return the table with missing-value codes, such as -999, replaced by NaN.
 
@@ -57,25 +57,27 @@ def mask_missing_codes(
         sheet: The table.
         codes: See `parse_missing_codes`.
         columns: Columns in which the codes apply.
-        texts: Columns that stay text; other columns become numeric if only numbers remain.
+        text_columns: Columns that stay text; other columns become numeric if only numbers remain.
     """
-    coded_by = dict[str, set[Any]]()
+    codes_by_column = dict[str, set[Any]]()
     changed = {}
     units = {**sheet.units}
     for pattern, value in (code.split(":", 1) for code in codes):
         for name in meant(columns, pattern):
-            coded_by.setdefault(name, set()).add(parse_cell(value))
-    for name, values in coded_by.items():
+            codes_by_column.setdefault(name, set()).add(parse_cell(value))
+    for name, values in codes_by_column.items():
         column = sheet.frame[name]
         if column.dtype.kind != "b" and (coded := _match_codes(column, values)).any():
             changed[name] = column.mask(coded)
-            if column.dtype.kind not in "if" and name not in texts:
+            if column.dtype.kind not in "if" and name not in text_columns:
                 changed[name], unit = parse_text_column(changed[name], sheet.layout.get("decimal"))
                 if unit:
                     units[name] = unit
     frame = with_columns(sheet.frame, changed)
-    odd = {name: cells for name, cells in sheet.odd.items() if frame[name].dtype.kind not in "bif"}
-    return sheet._replace(frame=frame, units=units, odd=odd)
+    non_numeric = {
+        name: cells for name, cells in sheet.odd.items() if frame[name].dtype.kind not in "bif"
+    }
+    return sheet._replace(frame=frame, units=units, odd=non_numeric)
 
 
 def _match_codes(column: Column, values: Collection[Any]) -> Column:
@@ -85,71 +87,79 @@ def _match_codes(column: Column, values: Collection[Any]) -> Column:
         return column.isin(numbers)
     cells = {cell: str(cell) for cell in column.dropna().unique()}
     # A unit may follow the number.
-    first = [cell for cell, text in cells.items() if parse_cell(text.split(" ")[0]) in numbers]
+    numeric_matches = [
+        cell for cell, text in cells.items() if parse_cell(text.split(" ")[0]) in numbers
+    ]
     return column.isin(
-        [*first, *(cell for cell, text in cells.items() if parse_cell(text) in values)]
+        [*numeric_matches, *(cell for cell, text in cells.items() if parse_cell(text) in values)]
     )
 
 
 def suggest_missing_codes(frame: Frame, columns: Collection[str]) -> list[str]:
     """Return a warning about outliers that may be missing-value codes, if there are any."""
-    found = []
+    suspects = []
     for names, block in blocks(frame, filter_by_dtype(frame, columns, "if")) if len(frame) else ():
-        ends = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
-        for place in np.flatnonzero(_screen_for_codes(block, ends)).tolist():
-            found += [
-                (names[place], *each) for each in _find_suspect_codes(block[place], ends[place])
+        extremes = np.column_stack([np.fmin.reduce(block, axis=1), np.fmax.reduce(block, axis=1)])
+        for place in np.flatnonzero(_screen_for_codes(block, extremes)).tolist():
+            suspects += [
+                (names[place], *each) for each in _find_suspect_codes(block[place], extremes[place])
             ]
-    if not found:
+    if not suspects:
         return []
-    cases = listed([f"{name} has {value:.10g} in {count} rows" for name, value, count in found])
-    name, value, _ = found[0]
+    cases = listed([f"{name} has {value:.10g} in {count} rows" for name, value, count in suspects])
+    name, value, _ = suspects[0]
     return [
         f"far from all other values: {cases}; if it means a missing value, set"
         f" 'dataset.missing=[{name}:{value:.10g}]', or [{value:.10g}] for all columns"
     ]
 
 
-def _screen_for_codes(block: FloatArray, ends: FloatArray) -> FloatArray:
+def _screen_for_codes(block: FloatArray, extremes: FloatArray) -> FloatArray:
     """Cheaply mark the columns whose minimum or maximum is a common code or beyond a wide gap.
 
     Args:
         block: Values of numeric columns, [columns, n].
-        ends: Minimum and maximum of each column, [columns, 2].
+        extremes: Minimum and maximum of each column, [columns, 2].
     """
-    some = sample_evenly(block)
-    low, high = ends.T[:, :, None]
-    inner = np.where((some > low) & (some < high), some, np.nan)
-    first = np.fmin.reduce(inner, axis=1)
-    last = np.fmax.reduce(inner, axis=1)
-    gaps = np.maximum(first - ends[:, 0], ends[:, 1] - last)
-    repeated = ((some == low).sum(axis=1) > 1) | ((some == high).sum(axis=1) > 1)
-    return np.isin(ends, CODES).any(axis=1) | (repeated & (gaps > (last - first) / 20))
+    sample = sample_evenly(block)
+    low, high = extremes.T[:, :, None]
+    inner = np.where((sample > low) & (sample < high), sample, np.nan)
+    inner_min = np.fmin.reduce(inner, axis=1)
+    inner_max = np.fmax.reduce(inner, axis=1)
+    gaps = np.maximum(inner_min - extremes[:, 0], extremes[:, 1] - inner_max)
+    repeated = ((sample == low).sum(axis=1) > 1) | ((sample == high).sum(axis=1) > 1)
+    return np.isin(extremes, CODES).any(axis=1) | (repeated & (gaps > (inner_max - inner_min) / 20))
 
 
-def _find_suspect_codes(values: FloatArray, ends: FloatArray) -> Iterator[tuple[float, int]]:
+def _find_suspect_codes(values: FloatArray, extremes: FloatArray) -> Iterator[tuple[float, int]]:
     """Yield (value, count) for a column's minimum or maximum if it may be a missing-value code."""
-    suspects = np.union1d(ends, CODES[(ends[0] <= CODES) & (ends[1] >= CODES)])
-    some = sample_evenly(values)
-    for end in ends:
-        coded = end in CODES
+    suspects = np.union1d(extremes, CODES[(extremes[0] <= CODES) & (extremes[1] >= CODES)])
+    sample = sample_evenly(values)
+    for extreme in extremes:
+        is_common_code = extreme in CODES
         # Codes come in families: -9, -8, -7.
-        family = suspects[np.isin(suspects, CODES) & (abs(suspects) > 8.5)] if coded else []
-        rest = np.sort(some[~np.isin(some, [end, *family]) & ~np.isnan(some)])
-        different = len(np.unique(rest))
-        if different < 2:
+        family = (
+            suspects[np.isin(suspects, CODES) & (abs(suspects) > 8.5)] if is_common_code else []
+        )
+        rest = np.sort(sample[~np.isin(sample, [extreme, *family]) & ~np.isnan(sample)])
+        num_distinct = len(np.unique(rest))
+        if num_distinct < 2:
             continue
-        gap = max(rest[0] - end, end - rest[-1])
+        gap = max(rest[0] - extreme, extreme - rest[-1])
         width = rest[-1] - rest[0]
-        half = rest[-1 - len(rest) // 4] - rest[len(rest) // 4]
-        count = int(np.count_nonzero(values == end))
-        if coded:
-            negative = end < 0 <= rest[0] and rest[-1] > 1
-            far = (gap > width or negative) and (count > 1 or abs(end) > 100)
-        elif end == 0 and count >= _SPARSE * np.count_nonzero(~np.isnan(values)):
-            far = False
+        iqr = rest[-1 - len(rest) // 4] - rest[len(rest) // 4]
+        count = int(np.count_nonzero(values == extreme))
+        if is_common_code:
+            negative = extreme < 0 <= rest[0] and rest[-1] > 1
+            is_outlier = (gap > width or negative) and (count > 1 or abs(extreme) > 100)
+        elif extreme == 0 and count >= _SPARSE * np.count_nonzero(~np.isnan(values)):
+            is_outlier = False
         else:
             # Zero is no measurement where all others lie together far from it.
-            far = count > 1 and different >= SPREAD and gap > (half or width if end == 0 else width)
-        if far:
-            yield float(end), count
+            is_outlier = (
+                count > 1
+                and num_distinct >= SPREAD
+                and gap > (iqr or width if extreme == 0 else width)
+            )
+        if is_outlier:
+            yield float(extreme), count

@@ -54,12 +54,14 @@ class Notation:
             ValueError: It names a column that is not among these columns.
         """
 
-        def named(setting: str, name: str, rest: str) -> str:
+        def resolve_entry(setting: str, name: str, rest: str) -> str:
             found = find_columns(columns, name.strip(), setting)
             return f"{name if {*name} & {*'*?['} else found[0]}:{rest}"
 
-        missing = tuple(named("missing", *code.split(":", 1)) for code in self.missing)
-        conversions = tuple(named("units", *text.rsplit(":", 1)) for text in self.conversions)
+        missing = tuple(resolve_entry("missing", *code.split(":", 1)) for code in self.missing)
+        conversions = tuple(
+            resolve_entry("units", *text.rsplit(":", 1)) for text in self.conversions
+        )
         return replace(self, missing=missing, conversions=conversions)
 
     def applied(
@@ -80,8 +82,10 @@ class Notation:
         present = [name for name in columns if name in sheet.frame] if self != Notation() else []
         if self.missing:
             sheet = mask_missing_codes(sheet, self.missing, present, texts)
-            own = [name for name in names if name in sheet.frame and name not in present]
-            sheet = mask_missing_codes(sheet, [c for c in self.missing if c[:2] != "*:"], own, own)
+            name_columns = [name for name in names if name in sheet.frame and name not in present]
+            sheet = mask_missing_codes(
+                sheet, [c for c in self.missing if c[:2] != "*:"], name_columns, name_columns
+            )
         if self.conversions:
             numbers = [name for name in present if name not in texts]
             sheet = converted(sheet, self.conversions, numbers)
@@ -92,18 +96,20 @@ class Notation:
         parts = {code.removeprefix("*:"): Notation((code,)) for code in self.missing}
         parts |= {text: Notation((), (text,)) for text in self.conversions}
         # One conversion may lead to the next.
-        reached = [parse_conversion(text).unit for text in self.conversions]
-        idle = [
-            said
-            for said, part in parts.items()
+        target_units = [parse_conversion(text).unit for text in self.conversions]
+        unmatched = [
+            setting
+            for setting, part in parts.items()
             if not any(
-                same(parse_conversion(text).source, u) for text in part.conversions for u in reached
+                same(parse_conversion(text).source, u)
+                for text in part.conversions
+                for u in target_units
             )
             and not any(part._finds(sheet, columns) for sheet in sheets)
         ]
-        if not idle:
+        if not unmatched:
             return []
-        return [f"these settings match no cell, so they have no effect: {listed(idle)}"]
+        return [f"these settings match no cell, so they have no effect: {listed(unmatched)}"]
 
     def _finds(self, sheet: Sheet, columns: Collection[str]) -> bool:
         """Return whether this notation's single code or conversion matches any cell."""
@@ -122,9 +128,11 @@ def match_column_case(sheet: Sheet, wanted: Collection[str]) -> Sheet:
     names = match_ignoring_case([*sheet.frame.columns], wanted)
     if not names:
         return sheet
-    taken = listed([f"{name} for {other}" for name, other in names.items()])
+    renamed = listed([f"{name} for {other}" for name, other in names.items()])
     log.warning(
-        "%s: columns with the expected names in another letter case are used: %s", sheet.path, taken
+        "%s: columns with the expected names in another letter case are used: %s",
+        sheet.path,
+        renamed,
     )
     return sheet._replace(
         frame=sheet.frame.rename(columns=names),

@@ -97,16 +97,16 @@ class Overview(NamedTuple):
             )
         return shown
 
-    def _cells(self, kind: str, values: FloatArray, clients: int) -> list[str]:
+    def _cells(self, kind: str, values: FloatArray, num_clients: int) -> list[str]:
         """Format a statistic for all rows, and for each client or the two extreme clients."""
         shares = values / self._rows if kind == CLASS else values
-        places: Iterable[int] = range(1 + clients)
-        if clients > EACH:
-            places = [0, 1 + int(np.argsort(shares[1:])[0]), 1 + int(np.argsort(-shares[1:])[0])]
-        forms = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
+        indices: Iterable[int] = range(1 + num_clients)
+        if num_clients > EACH:
+            indices = [0, 1 + int(np.argsort(shares[1:])[0]), 1 + int(np.argsort(-shares[1:])[0])]
+        formats = {COUNT: "{0:,.0f}", CLASS: "{0:,.0f} ({1})", SUM: "{0:.4g}", MISSING: "{1}"}
         return [
-            "" if isnan(shares[k]) else forms[kind].format(values[k], _format_percent(shares[k]))
-            for k in places
+            "" if isnan(shares[k]) else formats[kind].format(values[k], _format_percent(shares[k]))
+            for k in indices
         ]
 
 
@@ -128,7 +128,7 @@ def counted(
     target: Target,
     inputs: Sequence[str],
     group: object,
-    parts: Sequence[IntArray],
+    subsets: Sequence[IntArray],
 ) -> Counts:
     """Count rows, groups, classes and missing values in each subset of a frame's rows.
 
@@ -137,31 +137,32 @@ def counted(
         target: Column to predict. A regression target is summed instead of counted.
         inputs: Columns whose missing values are counted.
         group: Name of the grouping column, or None.
-        parts: Row positions of each subset.
+        subsets: Row positions of each subset.
     """
     import pandas as pd
 
-    rows = np.concatenate(parts)
-    ids = np.repeat(np.arange(len(parts)), [*map(len, parts)])
+    rows = np.concatenate(subsets)
+    ids = np.repeat(np.arange(len(subsets)), [*map(len, subsets)])
 
-    def sums(values: Frame) -> NDArray[Any]:
-        return np.bincount(ids, np.asarray(values, np.float64)[rows], len(parts))
+    def sum_per_subset(values: Frame) -> NDArray[Any]:
+        return np.bincount(ids, np.asarray(values, np.float64)[rows], len(subsets))
 
-    counts: Counts = {ROWS: sums(np.ones(len(frame)))}
+    counts: Counts = {ROWS: sum_per_subset(np.ones(len(frame)))}
     if group in frame:
         codes = pd.factorize(fold_case(frame[group]))[0]
         codes = np.where(codes < 0, len(frame) + np.arange(len(frame)), codes)
-        pairs = np.unique(codes[rows] * len(parts) + ids)
-        counts[COUNT, f"{GROUPS}{group}"] = np.bincount(pairs % len(parts), None, len(parts))
+        pairs = np.unique(codes[rows] * len(subsets) + ids)
+        counts[COUNT, f"{GROUPS}{group}"] = np.bincount(pairs % len(subsets), None, len(subsets))
     if target.classes is None:
-        counts[SUM, f"mean of {target.name}"] = sums(numbers_of(frame[target.name]))
+        counts[SUM, f"mean of {target.name}"] = sum_per_subset(numbers_of(frame[target.name]))
     else:
         codes = encode_categories(frame[target.name], target.classes)
         for place, name in label_class_rows(target).items():
-            counts[CLASS, name] = sums(codes == place)
-    gaps = frame[[*inputs]].isna()
+            counts[CLASS, name] = sum_per_subset(codes == place)
+    is_missing = frame[[*inputs]].isna()
     return counts | {
-        (MISSING, f"{name} missing"): sums(gaps[name]) for name in gaps.loc[:, gaps.any()]
+        (MISSING, f"{name} missing"): sum_per_subset(is_missing[name])
+        for name in is_missing.loc[:, is_missing.any()]
     }
 
 

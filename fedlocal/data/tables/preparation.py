@@ -94,17 +94,17 @@ class Preparation:
         """Wrap a user's data frame as a `Sheet`."""
         return frame_to_sheet(frame, {column.name for column in self.columns} - {*self.texts})
 
-    def adopted(self, sheet: Sheet, *others: str) -> Sheet:
+    def adopted(self, sheet: Sheet, *extra_columns: str) -> Sheet:
         """Adapt a table to this preprocessing: column names, missing-value codes and units.
 
         Args:
             sheet: The table.
-            others: Columns that are needed in addition to the inputs, such as the target.
+            extra_columns: Columns that are needed in addition to the inputs, such as the target.
 
         Raises:
             ValueError: A column is missing, or has another unit.
         """
-        names = [*(column.name for column in self.columns), *others]
+        names = [*(column.name for column in self.columns), *extra_columns]
         sheet = match_column_case(sheet, names)
         check_columns([sheet], names, f"{TRAINED} have")
         sheet = self.notation.applied(sheet, names, self.texts, [self.group])
@@ -146,8 +146,8 @@ class Preparation:
         """Return the preprocessing that `to_json` has stored."""
         classes = stored["target"]["classes"]
         columns = tuple(map(parse_column_rule, stored["columns"]))
-        kept = None if classes is None else tuple(classes)
-        target = Target(**stored["target"] | {"classes": kept})
+        class_names = None if classes is None else tuple(classes)
+        target = Target(**stored["target"] | {"classes": class_names})
         # Format 3 has none of the further keys, and always took from the rows what it could.
         return cls(
             target,
@@ -221,14 +221,14 @@ def describe_left_out(reasons: Mapping[str, str]) -> list[str]:
 def list_fitted_statistics(target: Target, columns: Collection[Kind]) -> tuple[str, ...]:
     """List the statistics that the preprocessing takes from the rows; see `Dataset.learnt`."""
     scaled = any(isinstance(each, Number) and each.scale != 1 for each in columns)
-    said = {
+    usage = {
         "means, deviations and medians of numbers": scaled,
         "categories of texts": any(isinstance(each, Category) for each in columns),
         "names of classes": target.classes is not None,
         "mean and deviation of the target": target.classes is None and target.scale != 1,
         "the choice of columns": True,
     }
-    return tuple(what for what, holds in said.items() if holds)
+    return tuple(statistic for statistic, is_used in usage.items() if is_used)
 
 
 def read_preparation(path: Path) -> Preparation:

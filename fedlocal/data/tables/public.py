@@ -54,7 +54,7 @@ class Public:
         """Names of the columns with categories."""
         return [column.name for column in self.columns if isinstance(column, Category)]
 
-    def target_for(self, given: str | int | None = None) -> Target:
+    def target_for(self, requested: str | int | None = None) -> Target:
         """Return the file's target, checking it against the user's `target` setting, if any.
 
         Raises:
@@ -63,54 +63,54 @@ class Public:
         if self.target is None:
             raise ValueError(f"{self.name}: {_NO_TARGET}")
         name = self.target.name
-        if isinstance(given, str) and given.casefold() != name.casefold():
-            raise ValueError(f"{self.name}: the target is {name}, but you set target={given}")
+        if isinstance(requested, str) and requested.casefold() != name.casefold():
+            raise ValueError(f"{self.name}: the target is {name}, but you set target={requested}")
         return self.target
 
     def alone(self) -> Preparation:
         """Build the preprocessing from this file alone, for a table that is on another machine."""
-        made = Preparation(self.target_for(), self.columns, {}, self.name)
-        return replace(made, notation=self.notation, marked=self.marked, group=self.group)
+        preparation = Preparation(self.target_for(), self.columns, {}, self.name)
+        return replace(preparation, notation=self.notation, marked=self.marked, group=self.group)
 
     def prepares(
-        self, path: Path, names: Sequence[str], free: Sequence[str], indicators: bool = False
+        self, path: Path, names: Sequence[str], candidates: Sequence[str], indicators: bool = False
     ) -> Preparation:
         """Build a table's preprocessing from public knowledge, without reading its rows.
 
         Args:
             path: The table.
             names: Its columns.
-            free: Candidate input columns.
+            candidates: Candidate input columns.
             indicators: Whether to add a missing-value indicator for every numeric column.
 
         Raises:
             ValueError: The file names a column that the table lacks, or none that is an input.
         """
-        found: dict[str, Kind] = {}
+        rules: dict[str, Kind] = {}
         present = dict.fromkeys(names)
-        may_be_input = {*free}
+        may_be_input = {*candidates}
         named = {column.name for column in self.columns}
         unstated = [name for name in present if name not in named]
         for column in self.columns:
             for name in self._meant(path, column.name, present, unstated):
-                found.setdefault(name, replace(column, name=name))
-        inputs = {name: column for name, column in found.items() if name in may_be_input}
+                rules.setdefault(name, replace(column, name=name))
+        inputs = {name: column for name, column in rules.items() if name in may_be_input}
         if not inputs:
             raise ValueError(
                 f'{self.name}: describes none of the possible input columns; fill in "columns":'
                 ' {"age": [0, 100], "sex": ["f", "m"]}'
             )
-        left_out = {name: f"not in {self.name}" for name in free if name not in inputs}
+        left_out = {name: f"not in {self.name}" for name in candidates if name not in inputs}
         left_out |= {name: f"empty in {self.name}" for name in self.empty if name in left_out}
-        stated = {"*"} if indicators else {*self.marked}
-        patterns = [each for each in stated if _PATTERN.search(each)]
+        indicator_names = {"*"} if indicators else {*self.marked}
+        patterns = [each for each in indicator_names if _PATTERN.search(each)]
         numeric_columns = [
             name for name, column in inputs.items() if not isinstance(column, Category)
         ]
         marked = [
             name
             for name in numeric_columns
-            if name in stated or any(fnmatchcase(name, each) for each in patterns)
+            if name in indicator_names or any(fnmatchcase(name, each) for each in patterns)
         ]
         return Preparation(
             self.target_for(),
@@ -130,15 +130,15 @@ class Public:
             ValueError: An unknown class, text where the file states numbers, or another unit.
         """
         frame = rows.frame
-        units = {k: v for each in rows.sheets for k, v in each.units.items()}
-        whole = rows.sheets[0]._replace(path=path, frame=frame, units=units)
+        units = {k: v for entry in rows.sheets for k, v in entry.units.items()}
+        combined = rows.sheets[0]._replace(path=path, frame=frame, units=units)
         try:
             with locate_cell_errors(rows.sheets):
-                lost = find_schema_warnings(whole, made)
+                messages = find_schema_warnings(combined, made)
                 made.target.encode(frame[made.target.name])
         except ValueError as error:
             raise ValueError(f"{error}; correct {self.name}, or these rows") from error
-        for line in lost:
+        for line in messages:
             log.warning("%s: %s, according to %s", path, line, self.name)
         filled = {
             column.name: (column.fill, int(frame[column.name].isna().sum()))
@@ -146,24 +146,24 @@ class Public:
             if isinstance(column, Range)
         }
         if any(count for _, count in filled.values()):
-            each = [f"{name} by {fill:g} ({n})" for name, (fill, n) in filled.items() if n]
+            entry = [f"{name} by {fill:g} ({n})" for name, (fill, n) in filled.items() if n]
             log.warning(
                 '%s: missing values filled: %s; "fill" in %s sets the fill value',
                 path,
-                listed(each),
+                listed(entry),
                 self.name,
             )
 
     def _meant(
-        self, path: Path, given: str, names: Collection[str], unstated: Sequence[str]
+        self, path: Path, pattern: str, names: Collection[str], unstated: Sequence[str]
     ) -> list[str]:
         """Return the column with this name, or the `unstated` columns that match this pattern."""
-        if given in names:
-            return [given]
-        if alike := [name for name in unstated if fnmatchcase(name, given)]:
-            return alike
+        if pattern in names:
+            return [pattern]
+        if matches := [name for name in unstated if fnmatchcase(name, pattern)]:
+            return matches
         raise ValueError(
-            f"{path}: there is no column {given}{did_you_mean(given, names)}, which {self.name}"
+            f"{path}: there is no column {pattern}{did_you_mean(pattern, names)}, which {self.name}"
             f" has; use the same name in both, or delete the column from {self.name}"
         )
 

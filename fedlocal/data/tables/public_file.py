@@ -30,11 +30,11 @@ _COLUMN = (
 _TARGET = 'give its classes, ["no", "yes"], or for numbers {"low": 0, "high": 100}'
 
 
-def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") -> Public:
+def read_public_file(source: str | Path | Mapping[str, Any], task: str = "auto") -> Public:
     """Read a table's publicly known column ranges, categories and classes from JSON.
 
     Args:
-        given: A JSON file, or its content.
+        source: A JSON file, or its content.
         task: "classes" or "numbers" if the user sets the type of the target.
 
     Raises:
@@ -42,16 +42,16 @@ def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") 
         ValueError: Invalid content; the message names the key and the fix.
     """
     name = "preparation"
-    content = given
-    if isinstance(given, str) and given.lstrip().startswith("{"):
+    content = source
+    if isinstance(source, str) and source.lstrip().startswith("{"):
         with explain_parse_errors(Path("dataset.preparation"), "JSON"):
-            content = json.loads(given)
-    elif not isinstance(given, Mapping):
-        path = Path(given).expanduser()
+            content = json.loads(source)
+    elif not isinstance(source, Mapping):
+        path = Path(source).expanduser()
         name = str(path)
-        written = read_text(path)
+        text = read_text(path)
         with explain_parse_errors(path, "JSON"):
-            content = json.loads(written, object_pairs_hook=_of_different_keys)
+            content = json.loads(text, object_pairs_hook=_of_different_keys)
     if not isinstance(content, Mapping) or not content.get("columns"):
         raise ValueError(f'{name}: needs "columns": {{"age": [0, 100], "sex": ["f", "m"]}}')
     if "format" in content:
@@ -61,11 +61,11 @@ def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") 
             raise ValueError(
                 f"{name}: there is no key {key}{did_you_mean(key, KEYS)}; give columns and target"
             )
-    stated = _named(name, "columns", content["columns"])
+    entries = _named(name, "columns", content["columns"])
     columns = {
-        key: _parse_column(f"{name}, columns.{key}", key, spec) for key, spec in stated.items()
+        key: _parse_column(f"{name}, columns.{key}", key, spec) for key, spec in entries.items()
     }
-    specs = {key: spec for key, spec in stated.items() if isinstance(spec, Mapping)}
+    specs = {key: spec for key, spec in entries.items() if isinstance(spec, Mapping)}
     units = {key: str(spec["unit"]) for key, spec in specs.items() if "unit" in spec}
     return Public(
         name,
@@ -78,97 +78,108 @@ def read_public_file(given: str | Path | Mapping[str, Any], task: str = "auto") 
 
 def _of_different_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build a dict from JSON pairs; raise ValueError for a duplicate key."""
-    found: dict[str, Any] = {}
+    result: dict[str, Any] = {}
     for name, value in pairs:
-        if name in found:
+        if name in result:
             raise ValueError(f"{name} appears twice")
-        found[name] = value
-    return found
+        result[name] = value
+    return result
 
 
-def _parse_stored_preparation(name: str, content: Mapping[str, Any]) -> Public:
+def _parse_stored_preparation(file_name: str, content: Mapping[str, Any]) -> Public:
     """Return the preprocessing that a run or a deployment has stored, as public knowledge."""
-    made = parse_preparation(Path(name), content)
+    preparation = parse_preparation(Path(file_name), content)
     # Reset the diagnostics, which describe the other table's rows.
     columns = tuple(
         replace(each, missing=0, merged=False, unique=False) if isinstance(each, Number) else each
-        for each in made.columns
+        for each in preparation.columns
     )
     return Public(
-        name, columns, made.target, (), made.learnt, made.source, made.notation, made.marked
+        file_name,
+        columns,
+        preparation.target,
+        (),
+        preparation.learnt,
+        preparation.source,
+        preparation.notation,
+        preparation.marked,
     )
 
 
-def _named(name: str, key: str, given: Any) -> dict[str, Any]:
+def _named(file_name: str, key: str, section: Any) -> dict[str, Any]:
     """Return the file's section `key` as a dict by column, with normalized column names."""
-    if not isinstance(given, Mapping):
-        raise ValueError(f'{name}: {key} must be {{"NAME": [...]}}, got {json.dumps(given)[:40]}')
-    return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in given.items()}
+    if not isinstance(section, Mapping):
+        raise ValueError(
+            f'{file_name}: {key} must be {{"NAME": [...]}}, got {json.dumps(section)[:40]}'
+        )
+    return {" ".join(normalize("NFC", str(each)).split()): spec for each, spec in section.items()}
 
 
-def _parse_column(place: str, name: str, spec: Any) -> Kind | None:
+def _parse_column(location: str, name: str, spec: Any) -> Kind | None:
     """Parse a column's JSON entry into a preprocessing rule; None for an empty entry.
 
-    `place` names the file and the key in error messages.
+    `location` names the file and the key in error messages.
     """
     if spec in ([], None):
         return None
     if isinstance(spec, Mapping):
         if "values" not in spec:
-            return _parse_numeric_rule(place, name, spec, _COLUMN)
+            return _parse_numeric_rule(location, name, spec, _COLUMN)
         spec = spec["values"]
     elif _are_numbers(spec) and len(spec) == 2:
-        return _parse_numeric_rule(place, name, {"low": spec[0], "high": spec[1]}, _COLUMN)
+        return _parse_numeric_rule(location, name, {"low": spec[0], "high": spec[1]}, _COLUMN)
     elif _is_quoted_range(spec):
         raise ValueError(
-            f"{place}: {json.dumps(spec)} are two texts; a range has no quotes, and two categories"
-            f' are {{"values": {json.dumps(spec)}}}'
+            f"{location}: {json.dumps(spec)} are two texts; a range has no quotes, and two"
+            f' categories are {{"values": {json.dumps(spec)}}}'
         )
-    values = _parse_categories(place, spec, _COLUMN)
+    values = _parse_categories(location, spec, _COLUMN)
     known = [value for value in values if value is not None]
     if not known or (_are_numbers(spec) and len(spec) == 1):
-        raise ValueError(f"{place}: {json.dumps(spec)} is incomplete; {_COLUMN}")
+        raise ValueError(f"{location}: {json.dumps(spec)} is incomplete; {_COLUMN}")
     # A missing value is the last one.
     return Category(name, (*known, *([None] if None in values else [])))
 
 
-def _target(name: str, given: Any, task: str) -> Target:
+def _target(file_name: str, section: Any, task: str) -> Target:
     """Parse the file's `target` entry into classes or a regression scale."""
-    stated = _named(name, "target", given)
-    if len(stated) != 1:
-        raise ValueError(f"{name}: target must name one column, got {listed(stated) or 'none'}")
-    ((column, spec),) = stated.items()
-    place = f"{name}, target.{column}"
+    entries = _named(file_name, "target", section)
+    if len(entries) != 1:
+        raise ValueError(
+            f"{file_name}: target must name one column, got {listed(entries) or 'none'}"
+        )
+    ((column, spec),) = entries.items()
+    location = f"{file_name}, target.{column}"
     if task == "numbers" and _are_numbers(spec) and len(spec) == 2:
         spec = {"low": spec[0], "high": spec[1]}
     if isinstance(spec, Mapping) != (task == "numbers") and task != "auto":
-        raise ValueError(f"{place}: {json.dumps(spec)}, but you set task={task}; {_TARGET}")
+        raise ValueError(f"{location}: {json.dumps(spec)}, but you set task={task}; {_TARGET}")
     if isinstance(spec, Mapping):
-        found = _parse_numeric_rule(place, column, spec, _TARGET)
-        if isinstance(found, Number):
-            return Target(column, None, found.mean, found.scale)
-        return Target(column, None, (found.low + found.high) / 2, (found.high - found.low) / 2)
-    classes = _parse_categories(place, spec, _TARGET)
+        rule = _parse_numeric_rule(location, column, spec, _TARGET)
+        if isinstance(rule, Number):
+            return Target(column, None, rule.mean, rule.scale)
+        return Target(column, None, (rule.low + rule.high) / 2, (rule.high - rule.low) / 2)
+    classes = _parse_categories(location, spec, _TARGET)
     known = tuple(each for each in classes if each is not None)
     if len(known) < 2 or len(known) < len(classes):
-        raise ValueError(f"{place}: {json.dumps(spec)} has fewer than two classes; {_TARGET}")
+        raise ValueError(f"{location}: {json.dumps(spec)} has fewer than two classes; {_TARGET}")
     return Target(column, known)
 
 
 def _parse_numeric_rule(
-    place: str, name: str, spec: Mapping[str, Any], advice: str
+    location: str, name: str, spec: Mapping[str, Any], advice: str
 ) -> Range | Number:
     """Parse {low, high} into a `Range`, or {mean, scale} into a `Number`.
 
-    `place` and `advice` are the start and the end of an error message.
+    `location` and `advice` are the start and the end of an error message.
     """
     keys = {*spec} - {"fill", "unit"}
-    stated = [spec[key] for key in spec if key != "unit"]
-    if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(stated):
-        raise ValueError(f"{place}: cannot read {json.dumps(dict(spec))}; {advice}")
+    values = [spec[key] for key in spec if key != "unit"]
+    if keys not in ({"low", "high"}, {"mean", "scale"}) or not _are_numbers(values):
+        raise ValueError(f"{location}: cannot read {json.dumps(dict(spec))}; {advice}")
     if keys == {"mean", "scale"}:
         if spec["scale"] <= 0:
-            raise ValueError(f"{place}: scale must be above 0, got {spec['scale']}")
+            raise ValueError(f"{location}: scale must be above 0, got {spec['scale']}")
         fill = spec.get("fill", spec["mean"])
         return Number(name, float(fill), float(spec["mean"]), float(spec["scale"]))
     low = float(spec["low"])
@@ -176,39 +187,39 @@ def _parse_numeric_rule(
     fill = float(spec.get("fill", (low + high) / 2))
     if not low < high or not low <= fill <= high:
         raise ValueError(
-            f"{place}: the smallest value comes first, then a larger one, with fill between them;"
-            f" got {json.dumps(dict(spec))}"
+            f"{location}: the smallest value comes first, then a larger one, with fill between"
+            f" them; got {json.dumps(dict(spec))}"
         )
     return Range(name, low, high, fill)
 
 
-def _are_numbers(given: Any) -> bool:
+def _are_numbers(value: Any) -> bool:
     """Return whether a value is a list or tuple of finite numbers."""
-    return isinstance(given, list | tuple) and all(
-        isinstance(each, int | float) and isfinite(each) for each in given
+    return isinstance(value, list | tuple) and all(
+        isinstance(each, int | float) and isfinite(each) for each in value
     )
 
 
-def _is_quoted_range(given: Any) -> bool:
+def _is_quoted_range(value: Any) -> bool:
     """Return whether a list looks like a range in quotes, ["0", "100"], with a width above 1."""
-    if not isinstance(given, list | tuple) or [*map(type, given)] != [str, str]:
+    if not isinstance(value, list | tuple) or [*map(type, value)] != [str, str]:
         return False
     try:
-        return float(given[1]) - float(given[0]) > 1
+        return float(value[1]) - float(value[0]) > 1
     except ValueError:
         return False
 
 
-def _parse_categories(place: str, given: Any, advice: str) -> list[str | None]:
+def _parse_categories(location: str, values: Any, advice: str) -> list[str | None]:
     """Parse a list of distinct categories as text; None stands for a missing value."""
-    plain = isinstance(given, list | tuple) and all(
-        each is None or isinstance(each, str | int | float) for each in given
+    is_flat_list = isinstance(values, list | tuple) and all(
+        each is None or isinstance(each, str | int | float) for each in values
     )
-    if not plain:
-        raise ValueError(f"{place}: cannot read {json.dumps(given)[:80]}; {advice}")
-    texts = [_text(each) for each in given]
+    if not is_flat_list:
+        raise ValueError(f"{location}: cannot read {json.dumps(values)[:80]}; {advice}")
+    texts = [_text(each) for each in values]
     if len({*texts}) < len(texts):
-        raise ValueError(f"{place}: names a value twice, got {json.dumps(given)[:80]}")
+        raise ValueError(f"{location}: names a value twice, got {json.dumps(values)[:80]}")
     return texts
 
 

@@ -24,14 +24,16 @@ def build_public_template(dataset: Dataset) -> str:
     table = dataset.unprepared
     if isinstance(table, Unprepared):
         rows = table.draft.rows
-        others = (rows.target, rows.roles.client, rows.roles.group, rows.roles.split_by)
+        non_inputs = (rows.target, rows.roles.client, rows.roles.group, rows.roles.split_by)
         return _format_template(
-            {str(name): [] for name in rows.frame if name not in others}, rows.target
+            {str(name): [] for name in rows.frame if name not in non_inputs}, rows.target
         )
     if dataset.preparation is not None:
         # The tables are on other machines.
-        made = dataset.preparation
-        return _format_template({column.name: [] for column in made.columns}, made.target.name)
+        preparation = dataset.preparation
+        return _format_template(
+            {column.name: [] for column in preparation.columns}, preparation.target.name
+        )
     if dataset.name == "heart_disease":
         return _format_template({name: LEVELS.get(name, []) for name in COLUMNS})
     return ""

@@ -113,8 +113,10 @@ class Rows:
         if kept.all():
             return self
         count = f"{(~kept).sum()} {'more ' * len(self.lost)}rows"
-        owners = None if self.owners is None else self.owners[kept]
-        return replace(self, frame=self.frame[kept], owners=owners, lost={**self.lost, count: why})
+        client_ids = None if self.owners is None else self.owners[kept]
+        return replace(
+            self, frame=self.frame[kept], owners=client_ids, lost={**self.lost, count: why}
+        )
 
 
 def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) -> Rows:
@@ -136,60 +138,76 @@ def read_rows(path: Path, roles: Roles, read: Callable[[Roles], list[Sheet]]) ->
         present |= dict.fromkeys(sheets[-1].frame.columns.tolist())
     if roles.inputs is not None:
         check_columns(sheets[:1], [next(iter(roles.inputs))], f"is the target in {roles.chosen_by}")
-    named = _named(path, sheets, [*present], roles)
-    goals = [sheet.frame[named.target] for sheet in sheets]
-    if roles.target is None and any(goal.dtype.kind == "O" and goal.hasnans for goal in goals):
+    resolved = _named(path, sheets, [*present], roles)
+    target_columns = [sheet.frame[resolved.target] for sheet in sheets]
+    if roles.target is None and any(
+        column.dtype.kind == "O" and column.hasnans for column in target_columns
+    ):
         # The words for missing values may be classes.
-        return read_rows(path, replace(roles, target=named.target), read)
+        return read_rows(path, replace(roles, target=resolved.target), read)
     left_out = dict.fromkeys(find_columns([*present], roles.drop, "drop"), "listed in drop")
-    others = {named.group: "is the group column", named.split_by: "is the split_by column"}
+    role_reasons = {
+        resolved.group: "is the group column",
+        resolved.split_by: "is the split_by column",
+    }
     kept = {*find_columns([*present], roles.keep, "keep")}
-    left_out |= {str(name): why for name, why in others.items() if name not in {None, *kept}}
-    free = [name for name in present if name not in left_out]
-    inputs = [name for name in free if name not in (named.target, named.client)]
-    used = [*inputs, *(str(name) for name in (named.target, named.split_by) if name is not None)]
-    for line in (*named.notation.unused(sheets, present), *describe_duplicate_files(sheets)):
+    left_out |= {str(name): why for name, why in role_reasons.items() if name not in {None, *kept}}
+    available = [name for name in present if name not in left_out]
+    inputs = [name for name in available if name not in (resolved.target, resolved.client)]
+    used = [
+        *inputs,
+        *(str(name) for name in (resolved.target, resolved.split_by) if name is not None),
+    ]
+    for line in (*resolved.notation.unused(sheets, present), *describe_duplicate_files(sheets)):
         log.warning("%s: %s", path, line)
-    naming = named.client, named.group
-    sheets = [named.notation.applied(sheet, used, roles.texts, naming) for sheet in sheets]
+    name_columns = resolved.client, resolved.group
+    sheets = [resolved.notation.applied(sheet, used, roles.texts, name_columns) for sheet in sheets]
     if roles.inputs is None:
-        unsure = [name for name in inputs if name not in kept]
-        left_out |= record_names([sheet.frame for sheet in sheets], unsure)
+        candidates = [name for name in inputs if name not in kept]
+        left_out |= record_names([sheet.frame for sheet in sheets], candidates)
         inputs = [name for name in inputs if name not in left_out]
     frame = joined(sheets)
-    owners, names = _assign_clients(path, sheets, frame, named.client)
-    rows = Rows(sheets, frame, replace(named, keep=[*kept]), inputs, left_out, owners, names)
-    for name in filter(None, (named.target, named.split_by)):
+    client_ids, client_names = _assign_clients(path, sheets, frame, resolved.client)
+    rows = Rows(
+        sheets, frame, replace(resolved, keep=[*kept]), inputs, left_out, client_ids, client_names
+    )
+    for name in filter(None, (resolved.target, resolved.split_by)):
         rows = rows.only(rows.frame[name].notna().to_numpy(), f"no {name}")
     return rows
 
 
 def _named(path: Path, sheets: Sequence[Sheet], columns: list[str], roles: Roles) -> Roles:
     """Resolve the roles to the table's column names, and infer the target if none is given."""
-    given = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
-    found: dict[str, Any] = {
-        key: find_column(columns, name, key) for key, name in given.items() if name is not None
+    requested = {key: getattr(roles, key) for key in ("target", "client", "group", "split_by")}
+    resolved: dict[str, Any] = {
+        key: find_column(columns, name, key) for key, name in requested.items() if name is not None
     }
-    if twice := [key for key in ("group", "split_by") if found.get(key, 0) == found.get("target")]:
-        raise ValueError(f"{twice[0]}={given[twice[0]]} is the target; give another column")
-    dropped = {*find_columns(columns, roles.drop, "drop")} - {*found.values()}
+    if conflicts := [
+        key for key in ("group", "split_by") if resolved.get(key, 0) == resolved.get("target")
+    ]:
+        raise ValueError(
+            f"{conflicts[0]}={requested[conflicts[0]]} is the target; give another column"
+        )
+    dropped = {*find_columns(columns, roles.drop, "drop")} - {*resolved.values()}
     check_columns(sheets, [name for name in columns if name not in dropped])
-    taken = dropped | {name for key, name in found.items() if key != "target"}
-    free = dict.fromkeys(name for name in columns if name not in taken)
-    if len(free) < 2 - bool(roles.keep):
+    taken = dropped | {name for key, name in resolved.items() if key != "target"}
+    available = dict.fromkeys(name for name in columns if name not in taken)
+    if len(available) < 2 - bool(roles.keep):
         raise ValueError(
             f"{path}: a target and an input are needed, but the usable columns are only:"
-            f" {listed(free)}"
+            f" {listed(available)}"
         )
     if roles.target is None:
-        goals = {find_target([name for name in each.frame if name in free]) for each in sheets}
-        if len(goals) > 1:
+        targets = {
+            find_target([name for name in each.frame if name in available]) for each in sheets
+        }
+        if len(targets) > 1:
             raise ValueError(
-                f"{path}: the files end in different columns, {listed(sorted(goals))}; target="
+                f"{path}: the files end in different columns, {listed(sorted(targets))}; target="
                 "COLUMN says which one to predict"
             )
-        found["target"] = goals.pop()
-    return replace(roles, **found, notation=roles.notation.for_columns(columns))
+        resolved["target"] = targets.pop()
+    return replace(roles, **resolved, notation=roles.notation.for_columns(columns))
 
 
 def _assign_clients(
@@ -199,8 +217,8 @@ def _assign_clients(
     import pandas as pd
 
     if client is None:
-        owners, clients = list_file_clients(sheets)
-        ids = np.repeat(owners, [len(sheet.frame) for sheet in sheets])
+        file_clients, clients = list_file_clients(sheets)
+        ids = np.repeat(file_clients, [len(sheet.frame) for sheet in sheets])
         return (ids, clients) if path.is_dir() else (None, ("",))
     ids, values = pd.factorize(frame[client], sort=True)
     names = [*texts_of(pd.Series(values))]
@@ -253,9 +271,11 @@ def checked(path: Path, rows: Rows, inputs: Sequence[str]) -> Notation:
             log.warning("%s: %s", sheet.path, line)
     lines = suggest_missing_codes(rows.frame, used)
     if rows.owners is not None:
-        lower = Counter(name.casefold() for name in rows.names)
-        if alike := [name for name in rows.names if lower[name.casefold()] > 1]:
-            lines.append(f"different clients, whose names seem to be the same: {listed(alike)}")
+        name_counts = Counter(name.casefold() for name in rows.names)
+        if similar_names := [name for name in rows.names if name_counts[name.casefold()] > 1]:
+            lines.append(
+                f"different clients, whose names seem to be the same: {listed(similar_names)}"
+            )
         lines += between(rows.frame, [rows.target, *inputs], rows.owners, rows.names)
     lines += _describe_unused_roles(rows, inputs)
     if roles.group is None:

@@ -23,7 +23,7 @@ log = get_logger(__name__)
 FAR = 4
 
 
-def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
+def find_schema_warnings(sheet: Sheet, preparation: Preparation) -> list[str]:
     """Return warnings about what preprocessing loses or may distort in another table's rows.
 
     Raises:
@@ -33,7 +33,7 @@ def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
     lines = []
     ranges = dict[str, str]()
     frame = sheet.frame
-    for place, column in enumerate(made.columns):
+    for place, column in enumerate(preparation.columns):
         name = column.name
         if isinstance(column, Category) and (cells := column.unknown(frame[name])):
             values = listed(dict.fromkeys(cells))
@@ -44,29 +44,29 @@ def find_schema_warnings(sheet: Sheet, made: Preparation) -> list[str]:
             bounds = f"{column.low:g} to {column.high:g}"
             lines.append(f"{name} is outside {bounds} in {count} rows, and is clipped")
         if isinstance(column, Number) and place < COLUMNS:
-            if column.usual and name in sheet.units and name not in made.notation.units:
+            if column.usual and name in sheet.units and name not in preparation.notation.units:
                 lines.append(f"{name} is in {sheet.units[name]}, and has no unit in {TRAINED}")
-            train_unit = made.notation.units.get(name, "")
+            train_unit = preparation.notation.units.get(name, "")
             ranges[name] = _describe_disjoint_ranges(sheet, column, train_unit)
     return [*lines, *describe_mismatches(ranges, {})]
 
 
-def _describe_disjoint_ranges(sheet: Sheet, column: Number, unit: str) -> str:
+def _describe_disjoint_ranges(sheet: Sheet, column: Number, train_unit: str) -> str:
     """Describe a column's ranges in `sheet` and in the training rows if disjoint; else ""."""
     values = numbers_of(sheet.frame[column.name])
-    here = str(sheet.path)
-    spans = {TRAINED: column.usual, here: compute_typical_range(values)}
-    if spans[here] is not None:
+    file = str(sheet.path)
+    spans = {TRAINED: column.usual, file: compute_typical_range(values)}
+    if spans[file] is not None:
         resolve_unit(
-            column.name, {TRAINED: unit, here: sheet.units.get(column.name, "")}, spans.get
+            column.name, {TRAINED: train_unit, file: sheet.units.get(column.name, "")}, spans.get
         )
-    elif (far := values[abs(values - column.mean) > FAR * column.scale]).size:
+    elif (outliers := values[abs(values - column.mean) > FAR * column.scale]).size:
         # The rows are too few for a range.
-        spans[here] = [far.max()] * 2 if far.max() > column.mean else [far.min()] * 2
+        spans[file] = [outliers.max()] * 2 if outliers.max() > column.mean else [outliers.min()] * 2
     return apart(spans)
 
 
-def _describe_new_codes(frame: Frame, column: Number, trained: Frame | None) -> list[str]:
+def _describe_new_codes(frame: Frame, column: Number, train_frame: Frame | None) -> list[str]:
     """Return warnings about likely missing-value codes that lie far from the training values."""
     values = numbers_of(frame[column.name])
     is_code = np.isin(values, CODES) & (abs(values - column.mean) > FAR * column.scale)
@@ -77,8 +77,8 @@ def _describe_new_codes(frame: Frame, column: Number, trained: Frame | None) -> 
     ):
         return []
     ordinary = values[~is_code]
-    if trained is not None:
-        ordinary = np.r_[ordinary, numbers_of(trained[column.name])]
+    if train_frame is not None:
+        ordinary = np.r_[ordinary, numbers_of(train_frame[column.name])]
     return [
         f"far from {TRAINED}: {column.name} has {code:.10g} in {(values == code).sum()} rows; if it"
         " means a missing value, leave these cells empty"
@@ -88,20 +88,22 @@ def _describe_new_codes(frame: Frame, column: Number, trained: Frame | None) -> 
     ]
 
 
-def log_schema_warnings(sheet: Sheet, made: Preparation, trained: Frame | None = None) -> None:
+def log_schema_warnings(
+    sheet: Sheet, preparation: Preparation, train_frame: Frame | None = None
+) -> None:
     """Log the schema warnings of a table, its omitted rows, and suspected missing-value codes.
 
     Args:
         sheet: The table.
-        made: The fitted preprocessing.
-        trained: The training rows, if they are available.
+        preparation: The fitted preprocessing.
+        train_frame: The training rows, if they are available.
     """
     with locate_cell_errors([sheet]):
-        lines = find_schema_warnings(sheet, made)
-    for column in made.columns[:COLUMNS]:
+        lines = find_schema_warnings(sheet, preparation)
+    for column in preparation.columns[:COLUMNS]:
         if isinstance(column, Number) and column.usual:
-            lines += _describe_new_codes(sheet.frame, column, trained)
+            lines += _describe_new_codes(sheet.frame, column, train_frame)
     lines += [note for note in sheet.notes.split(", ") if "left out" in note]
-    lines += suggest_missing_codes(sheet.frame, [column.name for column in made.columns])
+    lines += suggest_missing_codes(sheet.frame, [column.name for column in preparation.columns])
     for line in lines:
         log.warning("%s: %s", sheet.path, line)

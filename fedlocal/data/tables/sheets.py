@@ -36,14 +36,14 @@ def files_of(path: Path) -> list[Path]:
     files = [each for each in visible if each.suffix.lower() in SUFFIXES]
     if not files:
         raise ValueError(f"{path}: no tables in the folder; their names end in {listed(SUFFIXES)}")
-    parts = [each for each in files if name_of(each).lower() in PARTS]
-    if parts:
+    split_files = [each for each in files if name_of(each).lower() in PARTS]
+    if split_files:
         raise ValueError(
-            f"{path}: each file of a folder is a client, and {parts[0].name} is not a client's"
-            " name; give the files as path=FILE and test=FILE"
+            f"{path}: each file of a folder is a client, and {split_files[0].name} is not a"
+            " client's name; give the files as path=FILE and test=FILE"
         )
-    if others := [each.name for each in visible if each not in files]:
-        log.warning("%s: not read: %s", path, listed(others))
+    if ignored := [each.name for each in visible if each not in files]:
+        log.warning("%s: not read: %s", path, listed(ignored))
     return files
 
 
@@ -68,9 +68,13 @@ def group_files_by_client(sheets: Sequence[Sheet]) -> list[Sheet]:
     ]
 
 
-def assign_client(sheet: Sheet, owner: str | None) -> Sheet:
+def assign_client(sheet: Sheet, client_name: str | None) -> Sheet:
     """Return the sheet with its client's name recorded; with None it stays a separate client."""
-    return sheet if owner is None else sheet._replace(layout={**sheet.layout, "owner": owner})
+    return (
+        sheet
+        if client_name is None
+        else sheet._replace(layout={**sheet.layout, "owner": client_name})
+    )
 
 
 def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ...]]:
@@ -81,21 +85,21 @@ def list_file_clients(sheets: Sequence[Sheet]) -> tuple[list[int], tuple[str, ..
     return [index[key] for key in keys], tuple(names)
 
 
-def check_columns(sheets: Sequence[Sheet], needed: Collection[str], others: str = "") -> None:
+def check_columns(sheets: Sequence[Sheet], needed: Collection[str], needed_by: str = "") -> None:
     """Raise ValueError if a file lacks one of the `needed` columns.
 
-    `others` completes the message "there is no column X, which ...".
+    `needed_by` completes the message "there is no column X, which ...".
     """
     for sheet in sheets:
         present = {*sheet.frame.columns}
         for name in [name for name in needed if name not in present]:
             holder = next((each.path.name for each in sheets if name in each.frame), "")
-            why = others or (
+            why = needed_by or (
                 f"{holder} has; all files need the same names, and cells may be empty; or leave it"
                 f" out: 'dataset.drop=[{name}]'"
             )
-            near = did_you_mean(name, present)
-            raise ValueError(f"{sheet.path}: there is no column {name}{near}, which {why}")
+            suggestion = did_you_mean(name, present)
+            raise ValueError(f"{sheet.path}: there is no column {name}{suggestion}, which {why}")
 
 
 def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> dict[str, str]:
@@ -111,13 +115,16 @@ def resolve_column_units(sheets: Sequence[Sheet], columns: Collection[str]) -> d
         cells = {
             k: each for k, each in cells.items() if each[1].dtype.kind in "if" and each[1].count()
         }
-        written = {file: sheet.units.get(name, "") for file, (sheet, _) in cells.items()}
+        unit_by_file = {file: sheet.units.get(name, "") for file, (sheet, _) in cells.items()}
         units[name] = resolve_unit(
-            name, written, lambda k, of=cells: compute_typical_range(numbers_of(of[k][1]))
+            name, unit_by_file, lambda k, of=cells: compute_typical_range(numbers_of(of[k][1]))
         )
-        if units[name] and (bare := [file for file, unit in written.items() if not unit]):
+        if units[name] and (unitless := [file for file, unit in unit_by_file.items() if not unit]):
             log.warning(
-                "%s: %s has no unit, and is assumed to be in %s", listed(bare), name, units[name]
+                "%s: %s has no unit, and is assumed to be in %s",
+                listed(unitless),
+                name,
+                units[name],
             )
     return {name: unit for name, unit in units.items() if unit}
 
@@ -142,12 +149,15 @@ def joined(sheets: Sequence[Sheet]) -> Frame:
         return frames[0]
     # Columns whose types differ between files: text if one has text, else numbers.
     kinds = pd.concat([frame.dtypes for frame in frames], axis=1, join="inner")
-    alike: dict[str, Any] = {
-        name: numbers_of if all(kind.kind in "bif" for kind in own) else texts_of
-        for name, *own in kinds.itertuples()
-        if len({*own}) > 1
+    converters: dict[str, Any] = {
+        name: numbers_of if all(kind.kind in "bif" for kind in dtypes) else texts_of
+        for name, *dtypes in kinds.itertuples()
+        if len({*dtypes}) > 1
     }
-    frames = [with_columns(each, {n: to(each[n]) for n, to in alike.items()}) for each in frames]
+    frames = [
+        with_columns(each, {n: convert(each[n]) for n, convert in converters.items()})
+        for each in frames
+    ]
     return pd.concat(frames, ignore_index=True, join="inner")
 
 
@@ -165,16 +175,16 @@ def locate_cell_errors(sheets: Sequence[Sheet]) -> Iterator[None]:
         raise
 
 
-def frame_to_sheet(frame: Frame, numbers: Collection[str]) -> Sheet:
-    """Wrap a user's data frame as a `Sheet`, parsing cells like "5 kg" in `numbers`."""
+def frame_to_sheet(frame: Frame, numeric_columns: Collection[str]) -> Sheet:
+    """Wrap a user's data frame as a `Sheet`, parsing cells like "5 kg" in `numeric_columns`."""
     frame = frame.rename(columns=str)
-    wanted = {name.casefold() for name in numbers}
+    wanted = {name.casefold() for name in numeric_columns}
     texts = [name for name, kind in frame.dtypes.items() if kind.kind == "O"]
-    read = {
+    parsed = {
         name: parse_text_column(frame[name], ".") for name in texts if name.casefold() in wanted
     }
-    units = {name: unit for name, (_, unit) in read.items() if unit}
-    frame = with_columns(frame, {name: read[name][0] for name in units})
+    units = {name: unit for name, (_, unit) in parsed.items() if unit}
+    frame = with_columns(frame, {name: parsed[name][0] for name in units})
     return Sheet(
         Path("the given rows"), frame, "", units, {}, {"decimal": "."}, lambda row: row + 1
     )

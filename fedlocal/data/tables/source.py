@@ -64,13 +64,17 @@ class Source:
     def rows(self) -> Rows:
         """Read the rows at `path`; public or stored preprocessing, if any, selects the columns."""
         roles = self.roles
-        known = self.public or self.stored
-        if known is not None:
-            goal = known.target if self.public is None else self.public.target_for(roles.target)
-            assert goal is not None
-            names = [goal.name, *(column.name for column in known.columns)]
-            notation = known.notation | roles.notation
-            target = goal.name if roles.target is None else roles.target
+        preprocessing = self.public or self.stored
+        if preprocessing is not None:
+            fixed_target = (
+                preprocessing.target
+                if self.public is None
+                else self.public.target_for(roles.target)
+            )
+            assert fixed_target is not None
+            names = [fixed_target.name, *(column.name for column in preprocessing.columns)]
+            notation = preprocessing.notation | roles.notation
+            target = fixed_target.name if roles.target is None else roles.target
             roles = replace(
                 roles,
                 target=target,
@@ -91,9 +95,13 @@ class Source:
         layouts = self.stored.layouts
         return [assign_client(one, layouts.get(one.path.name, {}).get("owner")) for one in sheets]
 
-    def _sheets(self, path: Path, roles: Roles, place: str = "") -> list[Sheet]:
-        """Read each file at `path`; `place` prefixes the keys of their stored layouts."""
-        named: dict[str, Any] = {"target": roles.target, "client": roles.client, "keep": roles.keep}
+    def _sheets(self, path: Path, roles: Roles, key_prefix: str = "") -> list[Sheet]:
+        """Read each file at `path`; `key_prefix` prefixes the keys of their stored layouts."""
+        role_options: dict[str, Any] = {
+            "target": roles.target,
+            "client": roles.client,
+            "keep": roles.keep,
+        }
         layouts = {} if self.stored is None else self.stored.layouts
         files = files_of(path)
         compare_parquet_classes([self.path, *sorted(self.path.glob("[!.]*.parquet")), *files])
@@ -101,9 +109,9 @@ class Source:
             read_sheet(
                 file,
                 **self.reading,
-                **named,
+                **role_options,
                 texts=roles.texts,
-                layout=layouts.get(place + file.name),
+                layout=layouts.get(key_prefix + file.name),
             )
             for file in files
         ]
@@ -116,23 +124,28 @@ class Source:
         if self.public is not None:
             self.public.target_for(rows.target)
             names = rows.frame.columns.tolist()
-            known = self.public.prepares(self.path, names, rows.inputs, self.indicators)
-            known = replace(known, left_out={**known.left_out, **rows.left_out})
+            preparation = self.public.prepares(self.path, names, rows.inputs, self.indicators)
+            preparation = replace(preparation, left_out={**preparation.left_out, **rows.left_out})
         else:
             notes = "; ".join(dict.fromkeys(filter(None, (sheet.notes for sheet in rows.sheets))))
             source = f"{self.path.name} ({notes})" if notes else self.path.name
-            known = self.stored or Preparation(Target(rows.target), (), {}, source)
-        notation = checked(self.path, rows, [each.name for each in known.columns] or rows.inputs)
+            preparation = self.stored or Preparation(Target(rows.target), (), {}, source)
+        notation = checked(
+            self.path, rows, [each.name for each in preparation.columns] or rows.inputs
+        )
         for name, unit in notation.units.items():
             resolve_unit(
-                name, {"the preparation": known.notation.units.get(name, ""), str(self.path): unit}
+                name,
+                {"the preparation": preparation.notation.units.get(name, ""), str(self.path): unit},
             )
         layouts = {sheet.path.name: sheet.layout for sheet in rows.sheets}
         group = None if rows.roles.group is None else str(rows.roles.group)
-        known = replace(known, notation=known.notation | notation, group=group, layouts=layouts)
+        preparation = replace(
+            preparation, notation=preparation.notation | notation, group=group, layouts=layouts
+        )
         if self.public is not None:
-            self.public.check(self.path, rows, known)
-        return Draft(rows, known, self.indicators, self.public is not None)
+            self.public.check(self.path, rows, preparation)
+        return Draft(rows, preparation, self.indicators, self.public is not None)
 
     def with_target(self, draft: Draft, column: Column) -> Draft:
         """Return a draft with the classes of this target column, or marked as a regression."""
@@ -148,36 +161,43 @@ class Source:
             The draft, updated with the test files' layouts and dropped rows; and the test rows.
         """
         rows = draft.rows
-        known = draft.known
+        preparation = draft.known
         roles = rows.roles
-        needed = [each.name for each in known.columns] or rows.inputs
+        needed = [each.name for each in preparation.columns] or rows.inputs
         needed = [*needed, rows.target]
-        others = [str(name) for name in (roles.client, roles.group) if name is not None]
-        sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *others[:1]]), TEST)
-        sheets = [match_column_case(sheet, [*needed, *others]) for sheet in sheets]
+        name_columns = [str(name) for name in (roles.client, roles.group) if name is not None]
+        sheets = self._sheets(path, replace(roles, texts=[*roles.texts, *name_columns[:1]]), TEST)
+        sheets = [match_column_case(sheet, [*needed, *name_columns]) for sheet in sheets]
         check_columns(sheets, needed, "the training examples have")
-        bare = replace(known, columns=())
-        sheets = [bare.adopted(sheet, *needed) for sheet in sheets]
+        without_inputs = replace(preparation, columns=())
+        sheets = [without_inputs.adopted(sheet, *needed) for sheet in sheets]
         resolve_column_units(sheets, needed)
         duplicates = describe_duplicate_files([*rows.sheets, *sheets])
         num_already_logged = len(describe_duplicate_files(rows.sheets))
         for line in duplicates[num_already_logged:]:
             log.warning("%s", line)
-        tests = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
-        tests = tests.only(tests.frame[rows.target].notna().to_numpy(), f"no {rows.target}")
-        tests = replace(tests, owners=find_test_client_ids(path, sheets, tests.frame, rows))
-        if roles.group in tests.frame:
-            check_groups_disjoint(path, tests.frame[roles.group], rows.frame[roles.group])
+        test_rows = Rows(sheets, joined(sheets), roles, rows.inputs, {}, None, rows.names)
+        test_rows = test_rows.only(
+            test_rows.frame[rows.target].notna().to_numpy(), f"no {rows.target}"
+        )
+        test_rows = replace(
+            test_rows, owners=find_test_client_ids(path, sheets, test_rows.frame, rows)
+        )
+        if roles.group in test_rows.frame:
+            check_groups_disjoint(path, test_rows.frame[roles.group], rows.frame[roles.group])
         elif roles.group is not None:
             log.warning(
                 "%s has no column %s; its groups are assumed to differ from the training groups",
                 path,
                 roles.group,
             )
-        lost = {f"{count} of {path.name}": why for count, why in tests.lost.items()}
-        layouts = {**known.layouts, **{TEST + sheet.path.name: sheet.layout for sheet in sheets}}
-        rows = replace(rows, lost={**rows.lost, **lost})
-        return replace(draft, rows=rows, known=replace(known, layouts=layouts)), tests
+        dropped = {f"{count} of {path.name}": why for count, why in test_rows.lost.items()}
+        layouts = {
+            **preparation.layouts,
+            **{TEST + sheet.path.name: sheet.layout for sheet in sheets},
+        }
+        rows = replace(rows, lost={**rows.lost, **dropped})
+        return replace(draft, rows=rows, known=replace(preparation, layouts=layouts)), test_rows
 
     def say_lost(self, rows: Rows) -> None:
         """With public preprocessing, which does not record dropped rows, log their number."""

@@ -30,16 +30,16 @@ def encode_group_column(column: Column) -> IntArray:
     import pandas as pd
 
     groups, values = pd.factorize(fold_case(column))
-    if merged := column.nunique() - len(values):
+    if num_merged := column.nunique() - len(values):
         log.warning(
             "%d values of %s differ from other values only in letter case, and are merged with"
             " them",
-            merged,
+            num_merged,
             column.name,
         )
-    if alone := int((groups < 0).sum()):
-        log.warning("%d rows have no %s, and each is a group of its own", alone, column.name)
-        groups[groups < 0] = len(values) + np.arange(alone)
+    if num_missing := int((groups < 0).sum()):
+        log.warning("%d rows have no %s, and each is a group of its own", num_missing, column.name)
+        groups[groups < 0] = len(values) + np.arange(num_missing)
     return pd.factorize(groups)[0].astype(np.int64)
 
 
@@ -64,13 +64,13 @@ def build_split_constraints(rows: Rows) -> Ties | None:
 
 
 def split_at_random(
-    labels: IntArray | None, owners: IntArray, ties: Ties | None, fraction: float, seed: int
+    labels: IntArray | None, client_ids: IntArray, ties: Ties | None, fraction: float, seed: int
 ) -> tuple[IntArray, IntArray]:
     """Split at random, stratified by class and client; each client keeps a training example.
 
     Args:
         labels: Class of each example, [n]; None if labels must not affect the split.
-        owners: Client of each example, [n].
+        client_ids: Client of each example, [n].
         ties: If given, whole groups are split in place of examples.
         fraction: Share to test on.
         seed: Seed of the split.
@@ -79,15 +79,17 @@ def split_at_random(
         The indices of the training examples, and those of the test examples.
     """
     if ties is not None:
-        each = None if labels is None else ties.rarest(labels)
-        train_groups, test_groups = split_at_random(each, ties.rarest(owners), None, fraction, seed)
+        group_labels = None if labels is None else ties.rarest(labels)
+        train_groups, test_groups = split_at_random(
+            group_labels, ties.rarest(client_ids), None, fraction, seed
+        )
         train, test = ties.examples(train_groups, test_groups)
         return train, test
     if labels is None:
-        return split_by_position(owners, len(owners), fraction, seed)
-    train, test = stratified_split(owners * (labels.max() + 1) + labels, fraction, seed)
-    lost = ~np.isin(owners[test], owners[train])
-    return np.sort(np.concatenate([train, test[lost]])), test[~lost]
+        return split_by_position(client_ids, len(client_ids), fraction, seed)
+    train, test = stratified_split(client_ids * (labels.max() + 1) + labels, fraction, seed)
+    is_untrained = ~np.isin(client_ids[test], client_ids[train])
+    return np.sort(np.concatenate([train, test[is_untrained]])), test[~is_untrained]
 
 
 def split_by_date(
@@ -110,26 +112,29 @@ def split_by_date(
     assert ties.times is not None
     check_test_fraction(fraction)
     column = rows.frame[rows.roles.split_by]
-    cut = ties.cut(fraction)
+    cutoff = ties.cut(fraction)
     if start is not None:
-        cut = parse_split_time(start, parse_time_column(rows.sheets, column.name)[1])
-    train = np.flatnonzero(ties.times < cut)
-    test = np.flatnonzero(ties.begins()[ties.groups] >= cut)
+        cutoff = parse_split_time(start, parse_time_column(rows.sheets, column.name)[1])
+    train = np.flatnonzero(ties.times < cutoff)
+    test = np.flatnonzero(ties.begins()[ties.groups] >= cutoff)
 
-    def span(some: IntArray) -> str:
+    def describe_period(indices: IntArray) -> str:
         assert ties.times is not None
-        ends = some[[ties.times[some].argmin(), ties.times[some].argmax()]]
+        ends = indices[[ties.times[indices].argmin(), ties.times[indices].argmax()]]
         return " to ".join(texts_of(column.iloc[ends]))
 
     if not len(train) or (not len(test) and (fraction or start is not None)):
-        who = "rows" if rows.roles.group is None else f"values of {rows.roles.group} that begin"
+        subject = "rows" if rows.roles.group is None else f"values of {rows.roles.group} that begin"
         raise ValueError(
-            f"split_by={column.name} leaves no {who} on one side of the split; the column has"
-            f" {span(np.arange(len(column)))}"
+            f"split_by={column.name} leaves no {subject} on one side of the split; the column has"
+            f" {describe_period(np.arange(len(column)))}"
         )
     if len(test):
         log.warning(
-            "split by %s: trained on %s, tested on %s", column.name, span(train), span(test)
+            "split by %s: trained on %s, tested on %s",
+            column.name,
+            describe_period(train),
+            describe_period(test),
         )
     return train, test
 
@@ -153,23 +158,25 @@ def find_test_client_ids(
         return None
     codes = encode_categories(column, rows.names)
     unknown: Column = column[codes < 0]
-    if len(others := texts_of(unknown.drop_duplicates().dropna())):
+    if len(unknown_names := texts_of(unknown.drop_duplicates().dropna())):
         log.warning(
             "%s: %d rows belong to clients without training examples, and are used to test the"
             " global model: %s",
             path,
             (codes < 0).sum(),
-            listed(others),
+            listed(unknown_names),
         )
     return np.where(codes < 0, len(rows.names), codes) if (codes >= 0).any() else None
 
 
-def check_groups_disjoint(path: Path, tested: Column, trained: Column) -> None:
+def check_groups_disjoint(path: Path, test_groups: Column, train_groups: Column) -> None:
     """Raise ValueError if a group has rows in a test file and among the training examples."""
-    values, known = (texts_of(fold_case(c.dropna().drop_duplicates())) for c in (tested, trained))
-    both = values[encode_categories(values, [*known.unique()]) >= 0]
-    if len(both):
+    values, known = (
+        texts_of(fold_case(c.dropna().drop_duplicates())) for c in (test_groups, train_groups)
+    )
+    overlap = values[encode_categories(values, [*known.unique()]) >= 0]
+    if len(overlap):
         raise ValueError(
-            f"{path}: {len(both)} values of {tested.name} are in the training examples, too"
-            f" ({listed(both)}); take their rows out of one table"
+            f"{path}: {len(overlap)} values of {test_groups.name} are in the training examples, too"
+            f" ({listed(overlap)}); take their rows out of one table"
         )

@@ -67,8 +67,10 @@ class Table:
         if self.client_ids is not None:
             rows = [np.flatnonzero(self.client_ids == k) for k in range(len(self.client_names))]
         groups = self.groups
-        ties = None if groups is None else Ties(np.concatenate([groups[own] for own in rows]))
-        pairs = [(self.x[own], y[own]) for own in rows]
+        ties = (
+            None if groups is None else Ties(np.concatenate([groups[indices] for indices in rows]))
+        )
+        pairs = [(self.x[indices], y[indices]) for indices in rows]
         return PreparedClients(pairs, self.preparation.learnt, ties)
 
 
@@ -116,12 +118,12 @@ def read_table(
     rows = source.rows()
     draft = source.with_target(source.draft(rows), rows.frame[rows.target])
     source.say_lost(rows)
-    made = draft.fitted(rows.frame, scaled=False)
+    fitted = draft.fitted(rows.frame, scaled=False)
     ties = build_split_constraints(rows)
     with locate_cell_errors(rows.sheets):
-        x = made.encoded(rows.frame)
-        y = made.target.encode(rows.frame[rows.target])
-    return Table(x, y, made, rows.owners, rows.names, None if ties is None else ties.groups)
+        x = fitted.encoded(rows.frame)
+        y = fitted.target.encode(rows.frame[rows.target])
+    return Table(x, y, fitted, rows.owners, rows.names, None if ties is None else ties.groups)
 
 
 def csv(
@@ -219,45 +221,45 @@ def csv(
     rows = draft.rows
     columns = [each.frame[rows.target] for each in (rows, tests) if each is not None]
     draft = source.with_target(draft, pd.concat(columns))
-    goal = draft.known.target
-    y = _targets(goal, rows)
+    fitted_target = draft.known.target
+    y = _targets(fitted_target, rows)
     ties = build_split_constraints(rows)
     if tests is not None:
         train = np.arange(len(y))
-        tested = np.arange(len(tests.frame))
+        test_indices = np.arange(len(tests.frame))
     elif ties is not None and ties.times is not None:
-        train, tested = split_by_date(rows, ties, test_fraction, test_from)
-        kept = np.isin(np.arange(len(y)), np.r_[train, tested])
-        lost = rows.only(kept, f"later rows of a {rows.roles.group} in the training set").lost
-        draft = replace(draft, rows=replace(rows, lost=lost))
+        train, test_indices = split_by_date(rows, ties, test_fraction, test_from)
+        is_used = np.isin(np.arange(len(y)), np.r_[train, test_indices])
+        dropped = rows.only(is_used, f"later rows of a {rows.roles.group} in the training set").lost
+        draft = replace(draft, rows=replace(rows, lost=dropped))
     else:
         if draft.public:
             labels = None
-        elif goal.classes:
+        elif fitted_target.classes:
             labels = y
         else:
             labels = np.zeros(len(y), np.int64)
-        owners = np.zeros(len(y), np.int64) if rows.owners is None else rows.owners
-        train, tested = split_at_random(labels, owners, ties, test_fraction, seed)
-        if ties is not None and test_fraction and not len(tested):
+        client_ids = np.zeros(len(y), np.int64) if rows.owners is None else rows.owners
+        train, test_indices = split_at_random(labels, client_ids, ties, test_fraction, seed)
+        if ties is not None and test_fraction and not len(test_indices):
             raise ValueError(
                 f"group={group} leaves no group to test on: each client needs its only group for"
                 " training"
             )
     source.say_lost(draft.rows)
-    _warn_of_untrained("classes", goal.classes or (), y[train])
-    other = tests or rows
+    _warn_of_untrained("classes", fitted_target.classes or (), y[train])
+    test_table = tests or rows
     if rows.owners is not None:
         _warn_of_untrained("clients", rows.names, rows.owners[train])
     data = Unprepared(
         "csv",
         encode_row_numbers(train),
         torch.from_numpy(y[train]),
-        encode_row_numbers(tested),
-        torch.from_numpy(_targets(goal, other)[tested]),
-        num_classes=None if goal.classes is None else len(goal.classes),
+        encode_row_numbers(test_indices),
+        torch.from_numpy(_targets(fitted_target, test_table)[test_indices]),
+        num_classes=None if fitted_target.classes is None else len(fitted_target.classes),
         client_ids=None if rows.owners is None else rows.owners[train],
-        test_client_ids=None if other.owners is None else other.owners[tested],
+        test_client_ids=None if test_table.owners is None else test_table.owners[test_indices],
         client_names=None if rows.owners is None else rows.names,
         # `prepared` adds the statistics.
         learnt=(),
@@ -292,8 +294,8 @@ def _targets(target: Target, rows: Rows) -> NDArray[Any]:
     return y if target.classes else y[:, None]
 
 
-def _warn_of_untrained(what: str, names: Sequence[str], trained: IntArray) -> None:
-    """Warn about the classes or clients in `names` whose index is not in `trained`."""
-    present = {*np.unique(trained).tolist()} if names else ()
+def _warn_of_untrained(noun: str, names: Sequence[str], train_ids: IntArray) -> None:
+    """Warn about the classes or clients in `names` whose index is not in `train_ids`."""
+    present = {*np.unique(train_ids).tolist()} if names else ()
     if lacking := [name for place, name in enumerate(names) if place not in present]:
-        log.warning("%s without a training example: %s", what, listed(lacking))
+        log.warning("%s without a training example: %s", noun, listed(lacking))

@@ -64,7 +64,7 @@ class Target:
             return Target(self.name, None, float(values[0]))
         return Target(self.name, None, float(values.mean()), float(values.std()))
 
-    def with_positive(self, given: object) -> "Target":
+    def with_positive(self, positive: object) -> "Target":
         """Return a binary target with this class as the positive one; None changes nothing.
 
         Raises:
@@ -75,14 +75,16 @@ class Target:
         """
         import pandas as pd
 
-        if given is None:
+        if positive is None:
             return self
         classes = self.classes or ()
-        place = encode_categories(pd.Series([given]), classes)[0] if len(classes) == 2 else -1
-        if place < 0:
-            has = f"the classes {listed(classes)}" if classes else "numbers"
-            raise ValueError(f"positive={given} must be one of two classes; {self.name} has {has}")
-        return replace(self, classes=(classes[1 - place], classes[place]))
+        index = encode_categories(pd.Series([positive]), classes)[0] if len(classes) == 2 else -1
+        if index < 0:
+            content = f"the classes {listed(classes)}" if classes else "numbers"
+            raise ValueError(
+                f"positive={positive} must be one of two classes; {self.name} has {content}"
+            )
+        return replace(self, classes=(classes[1 - index], classes[index]))
 
 
 def find_target(columns: Sequence[str]) -> str:
@@ -114,38 +116,38 @@ def fit_target(column: Column, task: str) -> Target:
     if task not in TASKS:
         raise ValueError(f"task must be one of {', '.join(TASKS)}, got {task!r}")
     name = str(column.name)
-    different = column.drop_duplicates()
-    if len(different) < 2:
+    distinct = column.drop_duplicates()
+    if len(distinct) < 2:
         raise ValueError(
             f"the target {name} has one value in all examples; target=COLUMN selects another column"
         )
     numeric = task == "auto" and column.dtype.kind in "if"
-    if task == "numbers" or (numeric and not _are_classes(different, len(column))):
+    if task == "numbers" or (numeric and not _are_classes(distinct, len(column))):
         return Target(name)
-    if task == "auto" and len(different) == len(column) > 2:
+    if task == "auto" and len(distinct) == len(column) > 2:
         raise ValueError(
             f"each example has a different value in the column {name}: is it the target?"
             " target=COLUMN selects another column, and task=classes treats the values as classes"
         )
-    classes = tuple(texts_of(different.sort_values()))
+    classes = tuple(texts_of(distinct.sort_values()))
     check_spelling_variants(name, classes)
     return Target(name, classes)
 
 
-def _are_classes(different: Column, rows: int) -> bool:
+def _are_classes(distinct: Column, num_rows: int) -> bool:
     """Return whether a numeric target's distinct values are few integers, and so class labels."""
-    values = numbers_of(different)
-    few = len(values) <= max(2, min(MOST_CLASSES, rows // 2))
+    values = numbers_of(distinct)
+    few = len(values) <= max(2, min(MOST_CLASSES, num_rows // 2))
     return few and bool((values == values.round()).all())
 
 
 def check_spelling_variants(column: str, texts: Collection[str]) -> None:
     """Raise ValueError where two texts differ in upper and lower case or a final period only."""
-    known: dict[str, str] = {}
+    spellings: dict[str, str] = {}
     for text in texts:
-        same = known.setdefault(text.lower().rstrip("."), text)
-        if same != text:
+        first_spelling = spellings.setdefault(text.lower().rstrip("."), text)
+        if first_spelling != text:
             raise ValueError(
-                f"the column {column} has {same} and {text}, which seem to be the same value; use"
-                " one spelling"
+                f"the column {column} has {first_spelling} and {text}, which seem to be the same"
+                " value; use one spelling"
             )

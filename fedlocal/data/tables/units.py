@@ -45,17 +45,17 @@ def parse_conversion(text: str) -> Conversion:
     ('fever', 'F', 'C', 0.5555555555555556)
     """
     columns, _, equations = text.rpartition(":")
-    found = [_EQUATION.fullmatch(each) for each in re.split("[,;]", equations)]
+    matches = [_EQUATION.fullmatch(each) for each in re.split("[,;]", equations)]
     try:
-        ((source, unit),) = {(each[2], each[4]) for each in found if each}
-        points = [(float(each[1]), float(each[3])) for each in found if each]
+        ((source, unit),) = {(each[2], each[4]) for each in matches if each}
+        points = [(float(each[1]), float(each[3])) for each in matches if each]
         (a, b), (c, d) = points if len(points) > 1 else [(0.0, 0.0), *points]
         factor = (d - b) / (c - a)
     except (ValueError, ZeroDivisionError):
         # The factor 0 fails the check below.
         source = unit = ""
         factor = a = b = 0
-    if not (columns and all(found) and factor > 0) or same(source, unit):
+    if not (columns and all(matches) and factor > 0) or same(source, unit):
         raise ValueError(
             f"units: cannot read {text!r}; write 'weight: 1 lb = 0.4536 kg', or with two points"
             " 'fever: 32 F = 0 C, 212 F = 100 C'"
@@ -87,25 +87,25 @@ def converted(sheet: Sheet, conversions: Sequence[str], columns: Collection[str]
     for rule in map(parse_conversion, conversions):
         for name in meant(columns, rule.columns):
             rules.setdefault(name, []).append(rule)
-    for name, own in rules.items():
+    for name, column_rules in rules.items():
         column = sheet.frame[name]
         parts = _group_by_unit(column, units.get(name, ""), sheet.layout.get("decimal"))
         values = np.full(len(column), np.nan)
-        reached = list[str]()
+        final_units = list[str]()
         for unit, (rows, numbers) in parts.items():
-            left = [*own]
-            while rule := next((rule for rule in left if same(rule.source, unit)), None):
-                left.remove(rule)
+            remaining = [*column_rules]
+            while rule := next((rule for rule in remaining if same(rule.source, unit)), None):
+                remaining.remove(rule)
                 numbers = rule.factor * numbers + rule.shift
                 unit = rule.unit
             values[rows] = numbers
-            reached.append(unit)
-        if reached and all(same(unit, reached[0]) for unit in reached):
+            final_units.append(unit)
+        if final_units and all(same(unit, final_units[0]) for unit in final_units):
             changed[name] = values
-            units[name] = reached[0]
-    odd = {name: cells for name, cells in sheet.odd.items() if name not in changed}
+            units[name] = final_units[0]
+    non_numeric = {name: cells for name, cells in sheet.odd.items() if name not in changed}
     units = {name: unit for name, unit in units.items() if unit}
-    return sheet._replace(frame=with_columns(sheet.frame, changed), units=units, odd=odd)
+    return sheet._replace(frame=with_columns(sheet.frame, changed), units=units, odd=non_numeric)
 
 
 def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
@@ -115,7 +115,7 @@ def has_unit(sheet: Sheet, rule: Conversion, columns: Collection[str]) -> bool:
     units = (
         _group_by_unit(sheet.frame[name], sheet.units.get(name, ""), decimal) for name in names
     )
-    return any(same(rule.source, unit) for own in units for unit in own)
+    return any(same(rule.source, unit) for column_units in units for unit in column_units)
 
 
 def _group_by_unit(column: Column, unit: str, decimal: str | None) -> dict[str, tuple[Any, Any]]:
@@ -143,15 +143,15 @@ def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
     """Return a warning for each text column whose cells are numbers in a few different units."""
     lines = []
     for name in columns:
-        some = sheet.frame[name].iloc[:: 1 + len(sheet.frame) // 1000].dropna().unique()
-        cells = [_CELL.fullmatch(str(cell)) for cell in some]
+        sample = sheet.frame[name].iloc[:: 1 + len(sheet.frame) // 1000].dropna().unique()
+        cells = [_CELL.fullmatch(str(cell)) for cell in sample]
         units = sorted({cell["before"] + cell["after"] for cell in cells if cell})
         # 1a and 2020Q1 are names.
-        named = not any(re.search(r"\d[^\W\d](\d|$)", str(cell)) for cell in some)
-        named = named and all(
+        are_units = not any(re.search(r"\d[^\W\d](\d|$)", str(cell)) for cell in sample)
+        are_units = are_units and all(
             re.fullmatch(r"([^\W\d]|[%\xb0$\u20ac\xa3\xa5])\S*|", u) for u in units
         )
-        if all(cells) and named and 1 < len(units) <= len(cells) / 2:
+        if all(cells) and are_units and 1 < len(units) <= len(cells) / 2:
             shown = listed([unit or "none" for unit in units])
             lines.append(
                 f"{name} is text, as it has the units {shown}; {_advice(name, *units[:2])}"
@@ -160,7 +160,7 @@ def describe_mixed_units(sheet: Sheet, columns: Collection[str]) -> list[str]:
 
 
 def resolve_unit(
-    name: str, units: Mapping[str, str], span: Callable[[str], Span | None] = lambda _: None
+    name: str, units: Mapping[str, str], get_range: Callable[[str], Span | None] = lambda _: None
 ) -> str:
     """Return the unit that all tables must share for a column; "" if no table states one.
 
@@ -168,26 +168,32 @@ def resolve_unit(
         name: Name of the column.
         units: The column's unit in each table where it has numbers, keyed by a name for messages;
             "" for none.
-        span: Returns the column's typical range in the table with a given name.
+        get_range: Returns the column's typical range in the table with a given name.
 
     Raises:
         ValueError: Two different units; or tables with and without a unit, with ranges that do not
             overlap.
     """
-    first, known = next(((table, unit) for table, unit in units.items() if unit), ("", ""))
+    first_table, first_unit = next(
+        ((table, unit) for table, unit in units.items() if unit), ("", "")
+    )
     for table, unit in sorted(units.items(), key=lambda each: not each[1]):
-        if same(unit, known):
+        if same(unit, first_unit):
             continue
-        own = None if unit else span(table)
+        value_range = None if unit else get_range(table)
         # One value in all rows is a code, in whatever unit.
-        gap = apart({table: own, first: span(first)}) if own and own[0] < own[1] else ""
+        gap = (
+            apart({table: value_range, first_table: get_range(first_table)})
+            if value_range and value_range[0] < value_range[1]
+            else ""
+        )
         if unit or gap:
-            has = f"is in {unit}" if unit else "has no unit"
+            statement = f"is in {unit}" if unit else "has no unit"
             raise ValueError(
-                f"{name} {has} in {table}, and is in {known} in {first}{f' ({gap})' * bool(gap)};"
-                f" {_advice(name, unit, known)}"
+                f"{name} {statement} in {table}, and is in {first_unit} in"
+                f" {first_table}{f' ({gap})' * bool(gap)}; {_advice(name, unit, first_unit)}"
             )
-    return known
+    return first_unit
 
 
 def _advice(name: str, source: str, unit: str) -> str:

@@ -34,8 +34,8 @@ def convert_arff_to_csv(path: Path, file: BinaryIO) -> tuple[bytes, int] | None:
     text = io.StringIO()
     quote = '"' if any(re.search(r'(^|,)\s*"', line) for line in rows) else "'"
     cells = csv.reader(rows, quotechar=quote, escapechar="\\", skipinitialspace=True)
-    bare = [re.sub(r"\\(.)", r"\1", name.strip("'\"")) for name in names]
-    csv.writer(text, lineterminator="\n").writerows([bare, *cells])
+    unquoted_names = [re.sub(r"\\(.)", r"\1", name.strip("'\"")) for name in names]
+    csv.writer(text, lineterminator="\n").writerows([unquoted_names, *cells])
     return text.getvalue().encode("latin-1"), start - 1
 
 
@@ -43,8 +43,8 @@ def _lines(file: BinaryIO, size: int = -1) -> list[str]:
     """Read the lines in the first `size` bytes as Latin-1, transcoding wide encodings to UTF-8."""
     file.seek(0)
     content = file.read(size)
-    mark, encoding = find_encoding(content)
-    content = content[mark:]
+    bom_length, encoding = find_encoding(content)
+    content = content[bom_length:]
     if encoding != "utf-8":
         content = content.decode(encoding, "replace").encode()
     # Latin-1 preserves every byte; the CSV reader later tells UTF-8 from cp1252.

@@ -141,14 +141,14 @@ def parse_text_column(column: Any, decimal: str | None) -> tuple[Any, str]:
 
     codes, values = pd.factorize(column)
     cells = [*map(clean_text, values.tolist())]
-    bare, unit = _strip_shared_unit(cells)
-    numbers = _parse_numbers(bare, decimal)
+    unitless, unit = _strip_shared_unit(cells)
+    numbers = _parse_numbers(unitless, decimal)
     if numbers is None:
         return _build_text_column(cells, codes, column), ""
     # The appended entry is for code -1, a missing cell.
     complete = None not in numbers and (codes >= 0).all()
-    found = np.array(numbers) if complete else np.array([*numbers, None], float)
-    return pd.Series(found[codes], column.index), unit
+    parsed = np.array(numbers) if complete else np.array([*numbers, None], float)
+    return pd.Series(parsed[codes], column.index), unit
 
 
 def as_text(column: Any) -> Any:
@@ -156,20 +156,20 @@ def as_text(column: Any) -> Any:
     import pandas as pd
 
     codes, values = pd.factorize(column)
-    different = values.tolist()
+    distinct = values.tolist()
     if column.dtype.kind == "f":
         # A whole number is the same text as integer and as float.
-        different = [int(value) if value.is_integer() else value for value in different]
-    return _build_text_column([*map(clean_text, different)], codes, column)
+        distinct = [int(value) if value.is_integer() else value for value in distinct]
+    return _build_text_column([*map(clean_text, distinct)], codes, column)
 
 
 def _build_text_column(cells: list[str], codes: Any, column: Any) -> Any:
     """Build the text column `cells[codes]` with the index of `column`; code -1 is missing."""
     import pandas as pd
 
-    meant = merge_width_variants(cells)
+    merged = merge_width_variants(cells)
     # The appended entry is for code -1, a missing cell.
-    text = pd.Series([cell or None for cell in (*meant, "")], dtype=pd.Series(["text"]).dtype)
+    text = pd.Series([cell or None for cell in (*merged, "")], dtype=pd.Series(["text"]).dtype)
     return pd.Series(text.array.take(codes), column.index, copy=False)
 
 
@@ -204,13 +204,15 @@ def _strip_shared_unit(cells: list[str]) -> tuple[list[str], str]:
     present = [*filterfalse(is_missing, cells)]
     if not present or not (match := _WITH_UNIT.fullmatch(present[0])):
         return cells, ""
-    before = match["before"]
-    after = match["after"].strip()
-    month = _MONTHS.fullmatch(after.rstrip(".").lower())
-    alike = all(cell.startswith(before) and cell.endswith(after) for cell in present)
-    if not before + after or month or not alike:
+    prefix = match["before"]
+    suffix = match["after"].strip()
+    month = _MONTHS.fullmatch(suffix.rstrip(".").lower())
+    is_shared = all(cell.startswith(prefix) and cell.endswith(suffix) for cell in present)
+    if not prefix + suffix or month or not is_shared:
         return cells, ""
-    return [cell.removeprefix(before).removesuffix(after).strip() for cell in cells], before + after
+    return [
+        cell.removeprefix(prefix).removesuffix(suffix).strip() for cell in cells
+    ], prefix + suffix
 
 
 def _parse_numbers(cells: list[str], decimal: str | None) -> list[Any] | None:
@@ -243,5 +245,5 @@ def _value(cell: str, decimal: str) -> float | int | None:
     if not (match := _NUMBERS[decimal].fullmatch(cell)):
         return None
     rest = match["rest"]
-    whole = re.sub(r"[^\d+-]", "", cell[: len(cell) - len(rest)])
-    return float(whole + rest.replace(",", ".")) if rest else int(whole)
+    integer_part = re.sub(r"[^\d+-]", "", cell[: len(cell) - len(rest)])
+    return float(integer_part + rest.replace(",", ".")) if rest else int(integer_part)

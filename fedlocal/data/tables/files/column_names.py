@@ -27,22 +27,26 @@ def columns(source: Source, layout: Layout, frame: Any) -> tuple[Any, dict[int, 
     Raises:
         ValueError: A row has too few or too many cells, or the file is truncated.
     """
-    width = next((place + 1 for place in frame.columns[::-1] if frame[place].count()), 1)
+    width = next((position + 1 for position in frame.columns[::-1] if frame[position].count()), 1)
     names = layout.names or [f"column {k + 1}" for k in range(min(width, layout.usual))]
-    beyond = layout.names and width == len(names) + 1 and names[-1]
-    if beyond and not frame[width - 1].hasnans and _is_index_column(frame[0]):
+    has_extra_column = layout.names and width == len(names) + 1 and names[-1]
+    if has_extra_column and not frame[width - 1].hasnans and _is_index_column(frame[0]):
         # R writes no name for the index column.
         names = ["", *names]
     elif width > len(names):
         check_row_widths(source, layout, len(names))
-    called = {place: name for place, name in enumerate(names) if name}
-    width = max(width, max(called, default=0) + 1)
+    name_by_position = {position: name for position, name in enumerate(names) if name}
+    width = max(width, max(name_by_position, default=0) + 1)
     if frame[width - 1].hasnans and not has_equal_row_widths(source, layout, width):
         check_row_widths(source, layout, width)
     check_not_truncated(source, layout, frame[width - 1])
-    gaps = [place for place in range(width) if place not in called and not frame[place].count()]
-    note = counted(len(gaps), "empty column", "left out")
-    return frame.drop(columns=[*gaps, *frame.columns[width:]]), called, note
+    empty_columns = [
+        position
+        for position in range(width)
+        if position not in name_by_position and not frame[position].count()
+    ]
+    note = counted(len(empty_columns), "empty column", "left out")
+    return frame.drop(columns=[*empty_columns, *frame.columns[width:]]), name_by_position, note
 
 
 def _is_index_column(first: Any) -> bool:
@@ -56,19 +60,19 @@ def _is_index_column(first: Any) -> bool:
     return first.dtype != "float64" and first.is_unique
 
 
-def unique(given: Iterable[str]) -> list[str]:
+def unique(raw_names: Iterable[str]) -> list[str]:
     """Normalize column names to single-line NFC, and number empty and duplicate names."""
-    plain = (" ".join(unicodedata.normalize("NFC", name).split()) for name in given)
-    names = [name or f"column {place}" for place, name in enumerate(plain, start=1)]
+    normalized = (" ".join(unicodedata.normalize("NFC", name).split()) for name in raw_names)
+    names = [name or f"column {position}" for position, name in enumerate(normalized, start=1)]
     taken = set(names)
     seen = set[str]()
     counts = Counter[str]()
-    for place, name in enumerate(names):
-        while name in seen and names[place] in taken:
+    for position, name in enumerate(names):
+        while name in seen and names[position] in taken:
             counts[name] += 1
-            names[place] = f"{name}.{counts[name]}"
+            names[position] = f"{name}.{counts[name]}"
         seen.add(name)
-        taken.add(names[place])
+        taken.add(names[position])
     return names
 
 
@@ -80,20 +84,28 @@ def places_of(names: list[str], *wanted: str | int | None, patterns: bool = Fals
         wanted: Names or 1-based numbers. A name without an exact match is matched ignoring case.
         patterns: Whether a wanted name may be a glob pattern.
     """
-    exact = {name: place for place, name in enumerate(names)}
+    exact = {name: position for position, name in enumerate(names)}
     folded: dict[str, list[int]] = {}
-    for name, place in exact.items() if any(wanted) else ():
-        folded.setdefault(name.casefold(), []).append(place)
+    for name, position in exact.items() if any(wanted) else ():
+        folded.setdefault(name.casefold(), []).append(position)
 
     def find(each: str | int) -> list[int]:
         if not isinstance(each, str):
             return [each - 1] * (1 <= each <= len(names))
-        same = [exact[each]] if each in exact else []
-        alike = folded.get(each.casefold(), [])
+        matches = [exact[each]] if each in exact else []
+        case_matches = folded.get(each.casefold(), [])
         if patterns and re.search(r"[*?[]", each):
-            same += [place for name, place in exact.items() if fnmatchcase(name, each)]
-            lower = (its for name, its in folded.items() if fnmatchcase(name, each.casefold()))
-            return same or alike or [place for its in lower for place in its]
-        return same or alike * (len(alike) == 1)
+            matches += [position for name, position in exact.items() if fnmatchcase(name, each)]
+            pattern_matches = (
+                positions
+                for name, positions in folded.items()
+                if fnmatchcase(name, each.casefold())
+            )
+            return (
+                matches
+                or case_matches
+                or [position for positions in pattern_matches for position in positions]
+            )
+        return matches or case_matches * (len(case_matches) == 1)
 
-    return {place for each in wanted if each is not None for place in find(each)}
+    return {position for each in wanted if each is not None for position in find(each)}

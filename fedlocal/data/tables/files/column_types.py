@@ -17,14 +17,14 @@ _FORMS = {
 }
 
 
-def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple[Any, Units]:
+def typed(path: Path, frame: Any, decimal: str | None, text_columns: set[str]) -> tuple[Any, Units]:
     """Convert each column to float64, int64, bool or text, whichever fits its cells.
 
     Args:
         path: The file, for error messages.
         frame: The parsed table.
         decimal: The file's decimal separator, or None if it is unknown.
-        texts: Columns that stay text.
+        text_columns: Columns that stay text.
 
     Returns:
         The converted frame, and the unit of each column whose cells state one.
@@ -32,24 +32,24 @@ def typed(path: Path, frame: Any, decimal: str | None, texts: set[str]) -> tuple
     import numpy as np
     import pandas as pd
 
-    plain = {*map(np.dtype, ("float64", "int64", "bool"))}
-    changed = {}
+    final_dtypes = {*map(np.dtype, ("float64", "int64", "bool"))}
+    converted = {}
     units = {}
-    for name, kind in frame.dtypes.to_dict().items():
-        if name in texts:
-            changed[name] = as_text(frame[name])
-        elif kind in plain:
+    for name, dtype in frame.dtypes.to_dict().items():
+        if name in text_columns:
+            converted[name] = as_text(frame[name])
+        elif dtype in final_dtypes:
             continue
-        elif kind.kind == "b" or not pd.api.types.is_numeric_dtype(kind):
+        elif dtype.kind == "b" or not pd.api.types.is_numeric_dtype(dtype):
             try:
-                changed[name], units[name] = parse_text_column(frame[name], decimal)
+                converted[name], units[name] = parse_text_column(frame[name], decimal)
             except ValueError as error:
                 raise FileRefused(f"{path}, column {name}: {error}") from None
-        elif kind.kind in "iu" and not frame[name].hasnans:
-            changed[name] = frame[name].astype("int64" if kind != "uint64" else "str")
+        elif dtype.kind in "iu" and not frame[name].hasnans:
+            converted[name] = frame[name].astype("int64" if dtype != "uint64" else "str")
         else:
-            changed[name] = frame[name].astype("float64")
-    frame = _replace_columns(frame, [pd.DataFrame(changed, copy=False)] if changed else [])
+            converted[name] = frame[name].astype("float64")
+    frame = _replace_columns(frame, [pd.DataFrame(converted, copy=False)] if converted else [])
     return frame, {name: unit for name, unit in units.items() if unit}
 
 
@@ -58,8 +58,8 @@ def iterate_float_blocks(frame: Any) -> Iterator[tuple[Any, Any]]:
     floats = frame.select_dtypes("float64")
     step = 1 + (1 << 20) // (len(frame) + 1)
     for start in range(0, floats.shape[1] if len(frame) else 0, step):
-        some = floats.iloc[:, start : start + step]
-        yield some.columns, some.to_numpy()
+        block = floats.iloc[:, start : start + step]
+        yield block.columns, block.to_numpy()
 
 
 def cast_integral_floats(frame: Any) -> Any:
@@ -69,15 +69,17 @@ def cast_integral_floats(frame: Any) -> Any:
     """
     import pandas as pd
 
-    def whole(values: Any) -> Any:
+    def is_integral(values: Any) -> Any:
         return ((values.round() == values) & (abs(values) < LARGEST)).all(axis=0)
 
-    found = []
+    integer_blocks = []
     for names, values in iterate_float_blocks(frame):
         # Check the first rows first, to skip fractional columns quickly.
-        if whole(values[:100]).any() and (are := whole(values)).any():
-            found.append(pd.DataFrame(values[:, are].astype("int64"), frame.index, names[are]))
-    return _replace_columns(frame, found)
+        if is_integral(values[:100]).any() and (mask := is_integral(values)).any():
+            integer_blocks.append(
+                pd.DataFrame(values[:, mask].astype("int64"), frame.index, names[mask])
+            )
+    return _replace_columns(frame, integer_blocks)
 
 
 def _replace_columns(frame: Any, parts: list[Any]) -> Any:
@@ -91,20 +93,21 @@ def _replace_columns(frame: Any, parts: list[Any]) -> Any:
 
 
 def describe_non_numeric(
-    frame: Any, decimal: str, lines: Callable[[list[int]], list[int]]
+    frame: Any, decimal: str, find_lines: Callable[[list[int]], list[int]]
 ) -> dict[str, str]:
     """Map each almost numeric text column to a message about its non-numeric cells.
 
-    `lines` converts row indices to line numbers in the file.
+    `find_lines` converts row indices to line numbers in the file.
     """
-    found = {
-        name: odd
+    cells_by_column = {
+        name: cells
         for name, column in frame.items()
-        if len(odd := _find_non_numeric(column, decimal))
+        if len(cells := _find_non_numeric(column, decimal))
     }
-    first = lines([odd.index[0] for odd in found.values()])
+    first_lines = find_lines([cells.index[0] for cells in cells_by_column.values()])
     return {
-        name: _describe_cells(found[name], line) for name, line in zip(found, first, strict=True)
+        name: _describe_cells(cells_by_column[name], line)
+        for name, line in zip(cells_by_column, first_lines, strict=True)
     }
 
 
@@ -115,12 +118,12 @@ def _find_non_numeric(column: Any, decimal: str) -> Any:
     cells are number-like, such as `<5`.
     """
     # Check the first rows first, to skip text columns quickly.
-    for some in ((present := column.dropna()).head(1000), present):
-        others = [cell for cell in some.unique() if not is_number(cell, decimal)]
-        odd = some[some.isin(others)]
-        if 2 * len(odd) > len(some) and not all(map(_advice, others)):
-            return odd.head(0)
-    return odd
+    for sample in ((present := column.dropna()).head(1000), present):
+        words = [cell for cell in sample.unique() if not is_number(cell, decimal)]
+        non_numeric = sample[sample.isin(words)]
+        if 2 * len(non_numeric) > len(sample) and not all(map(_advice, words)):
+            return non_numeric.head(0)
+    return non_numeric
 
 
 def _advice(cell: str) -> str:
@@ -128,12 +131,12 @@ def _advice(cell: str) -> str:
     return next((advice for form, advice in _FORMS.items() if re.fullmatch(form, cell)), "")
 
 
-def _describe_cells(odd: Any, line: int) -> str:
+def _describe_cells(cells: Any, line: int) -> str:
     """Describe a column's first non-numeric cell, found in `line`, and suggest a fix."""
-    cell = odd.iloc[0]
+    cell = cells.iloc[0]
     advice = "correct it or leave it empty"
     if re.fullmatch(r"""[^\d"'\\\n]{1,40}""", cell):
         word = cell if cell.isalpha() and cell.isascii() else f'"{cell}"'
         advice = f"if it means a missing value, set 'dataset.missing=[{word}]'"
-    more = f" and {len(odd) - 1} more" * (len(odd) > 1)
+    more = f" and {len(cells) - 1} more" * (len(cells) > 1)
     return f"{cell[:40]!r} in line {line}{more} ({_advice(cell) or advice})"

@@ -40,8 +40,8 @@ def lines_of(source: Source, layout: Layout, rows: Collection[int]) -> list[int]
     """Return each row's first line number in the file; `rows` count non-blank rows from 0."""
     with open_table_body(source, layout) as text:
         starts = (row.line for row in split(text, layout.separator) if row.cells)
-        found = [*islice(starts, max(rows, default=-1) + 1)]
-    return [source.line(layout.lines + found[row]) for row in rows]
+        first_lines = [*islice(starts, max(rows, default=-1) + 1)]
+    return [source.line(layout.lines + first_lines[row]) for row in rows]
 
 
 def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
@@ -53,24 +53,24 @@ def has_equal_row_widths(source: Source, layout: Layout, width: int) -> bool:
 
     if layout.separator == " " or layout.encoding.startswith(("utf-16", "utf-32")):
         return False
-    usual = max(width, layout.usual) - 1
+    expected = max(width, layout.usual) - 1
     pending = 0
     quoted = False
-    end = ord("\n")
-    for part in parts_of(source, layout):
-        signs = np.frombuffer(part, np.uint8)
+    last_byte = ord("\n")
+    for block in parts_of(source, layout):
+        byte_values = np.frombuffer(block, np.uint8)
         outside = True
-        if quoted or b'"' in part:
-            inside = np.logical_xor.accumulate(signs == ord('"')) ^ quoted
+        if quoted or b'"' in block:
+            inside = np.logical_xor.accumulate(byte_values == ord('"')) ^ quoted
             outside = ~inside
             quoted = bool(inside[-1])
-        places = np.flatnonzero((signs == ord(layout.separator)) & outside)
-        before = np.searchsorted(places, np.flatnonzero((signs == ord("\n")) & outside))
-        if (np.diff(before, prepend=-pending) != usual).any():
+        separators = np.flatnonzero((byte_values == ord(layout.separator)) & outside)
+        before = np.searchsorted(separators, np.flatnonzero((byte_values == ord("\n")) & outside))
+        if (np.diff(before, prepend=-pending) != expected).any():
             return False
-        pending = len(places) - before[-1] if len(before) else pending + len(places)
-        end = part[-1]
-    return pending == (0 if end == ord("\n") else usual)
+        pending = len(separators) - before[-1] if len(before) else pending + len(separators)
+        last_byte = block[-1]
+    return pending == (0 if last_byte == ord("\n") else expected)
 
 
 def check_row_widths(source: Source, layout: Layout, width: int) -> None:
@@ -80,24 +80,24 @@ def check_row_widths(source: Source, layout: Layout, width: int) -> None:
     below the table is accepted as a footnote.
     """
 
-    def refused(row: Row, others: int, advice: str) -> FileRefused:
-        count = f"{len(row.cells)} cell{'s' * (len(row.cells) > 1)}, and {others} in other lines"
+    def make_error(row: Row, expected: int, advice: str) -> FileRefused:
+        count = f"{len(row.cells)} cell{'s' * (len(row.cells) > 1)}, and {expected} in other lines"
         return source.refused(layout.lines + row.line, f"{count}; {advice}")
 
-    usual = max(width, layout.usual)
-    short = None
+    typical_width = max(width, layout.usual)
+    short_row = None
     with open_table_body(source, layout) as text:
         rows = split(text, layout.separator)
         for row in rows:
             if any(row.cells[width:]) or len(row.cells) > layout.width + 1:
-                raise refused(row, width, "quote cells that hold the separator")
-            if not short and len(row.cells) < usual and "".join(row.cells).strip():
-                short = row
-            if short and row.filled > 1:
-                is_last = short is row and next(rows, None) is None
-                raise refused(short, usual, _CUT_OFF * is_last + _SHORT)
-    if short and (usual == 2 or is_number(short.cells[0], layout.decimal or ".")):
-        raise refused(short, usual, _CUT_OFF + _SHORT)
+                raise make_error(row, width, "quote cells that hold the separator")
+            if not short_row and len(row.cells) < typical_width and "".join(row.cells).strip():
+                short_row = row
+            if short_row and row.filled > 1:
+                is_last = short_row is row and next(rows, None) is None
+                raise make_error(short_row, typical_width, _CUT_OFF * is_last + _SHORT)
+    if short_row and (typical_width == 2 or is_number(short_row.cells[0], layout.decimal or ".")):
+        raise make_error(short_row, typical_width, _CUT_OFF + _SHORT)
 
 
 def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
@@ -107,13 +107,13 @@ def check_not_truncated(source: Source, layout: Layout, column: Any) -> None:
     """
     last = column.iloc[-1]
     others = column.iloc[:-1]
-    if not isinstance(last, str) or any((some == last).any() for some in (others[:1000], others)):
+    if not isinstance(last, str) or any((cells == last).any() for cells in (others[:1000], others)):
         return
-    alike = others[others.str.startswith(last, na=False)]
+    completions = others[others.str.startswith(last, na=False)]
     source.file.seek(-2, io.SEEK_END)
-    if len(alike) and not re.search(rb"[\r\n]", source.file.read()):
+    if len(completions) and not re.search(rb"[\r\n]", source.file.read()):
         line = lines_of(source, layout, [len(others)])[0]
-        cause = f"ends in {last!r}, and others in {alike.iloc[0]!r}"
+        cause = f"ends in {last!r}, and others in {completions.iloc[0]!r}"
         raise FileRefused(f"{source.path}, line {line}: {cause}; {_CUT_OFF}end the line")
 
 

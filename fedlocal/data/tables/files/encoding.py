@@ -38,7 +38,7 @@ _KINDS = {
 _CONTROLS = re.compile(r"[\x01-\x08\x0e-\x19\x1b-\x1f]")
 
 
-def read_text_sample(path: Path, file: BinaryIO, given: str | None) -> tuple[int, str, str]:
+def read_text_sample(path: Path, file: BinaryIO, user_encoding: str | None) -> tuple[int, str, str]:
     """Return the length of the byte order mark, the encoding, and the start of the text.
 
     Raises:
@@ -46,16 +46,20 @@ def read_text_sample(path: Path, file: BinaryIO, given: str | None) -> tuple[int
     """
     file.seek(0)
     sample = file.read(SAMPLE_BYTES)
-    mark, encoding = find_encoding(sample, given)
+    bom_length, encoding = find_encoding(sample, user_encoding)
     # Latin-1 decodes any byte.
-    text = sample[mark:].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
+    text = sample[bom_length:].decode("latin-1" if encoding == "utf-8" else encoding, "replace")
     raw = sample.decode("latin-1")
-    kinds = [kind for form, kind in _KINDS.items() if re.match(form, text) or re.match(form, raw)]
+    kinds = [
+        kind
+        for pattern, kind in _KINDS.items()
+        if re.match(pattern, text) or re.match(pattern, raw)
+    ]
     if 100 * len(_CONTROLS.findall(text)) > len(text):
         kinds.append("binary data; save it as CSV in the program that wrote it")
     if kinds:
         raise FileRefused(f"{path}: not a table but {kinds[0]}")
-    return mark, encoding, text
+    return bom_length, encoding, text
 
 
 def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
@@ -65,30 +69,32 @@ def check_cp1252_fallback(path: Path, file: BinaryIO, encoding: str) -> None:
     or for which another encoding than UTF-8 was tried, is always rejected.
     """
     file.seek(0)
-    where = 0
-    shown = b""
-    telling = False
-    plainly = encoding == "utf-8"
+    reported_number = 0
+    reported_line = b""
+    has_counterexample = False
+    is_cp1252 = encoding == "utf-8"
     for number, line in enumerate(file, start=1):
         if line.isascii():
             continue
         if _decodes(line, encoding):
-            plainly = False
+            is_cp1252 = False
             continue
-        western = not _OTHER.search(line.decode("cp1252", "replace")) and _decodes(line, "cp1252")
-        plainly = plainly and western
+        is_western = not _OTHER.search(line.decode("cp1252", "replace")) and _decodes(
+            line, "cp1252"
+        )
+        is_cp1252 = is_cp1252 and is_western
         # A word that reads well in cp1252 does not show that others do not.
-        if not where or not (western or telling):
-            where = number
-            shown = line
-            telling = not western
-    if not where:
+        if not reported_number or not (is_western or has_counterexample):
+            reported_number = number
+            reported_line = line
+            has_counterexample = not is_western
+    if not reported_number:
         raise FileRefused(f"{path}: not {encoding}; save the file as UTF-8")
-    if not plainly:
+    if not is_cp1252:
         raise FileRefused(
-            f"{path}, line {where}: not {encoding}; save the file as UTF-8, or set the encoding"
-            " that decodes it correctly (on the command line dataset.encoding=...):"
-            f" {_describe_decodings(shown)}"
+            f"{path}, line {reported_number}: not {encoding}; save the file as UTF-8, or set the"
+            " encoding that decodes it correctly (on the command line dataset.encoding=...):"
+            f" {_describe_decodings(reported_line)}"
         )
 
 
@@ -99,15 +105,15 @@ def _describe_decodings(line: bytes) -> str:
     "Grš§e with encoding='cp1252', Größe with encoding='mac_roman', Grљ§e with encoding='cp1251'"
     """
     words = [word for word in re.split(rb"[\s,;|\"]+", line) if not word.isascii()]
-    odd = [word for word in words if _OTHER.search(word.decode("cp1252", "replace"))]
-    word = (odd or words)[0]
+    garbled = [word for word in words if _OTHER.search(word.decode("cp1252", "replace"))]
+    word = (garbled or words)[0]
     # Texts without spaces may be long.
     first = max(0, next(place for place, byte in enumerate(word) if byte > 127) - 15)
     word = word[first : first + 30]
-    shown: dict[str, str] = {}
+    encoding_by_text: dict[str, str] = {}
     for encoding in filter(partial(_decodes, word), _LIKELY):
-        shown.setdefault(word.decode(encoding), encoding)
-    return ", ".join(f"{text} with encoding={name!r}" for text, name in shown.items())
+        encoding_by_text.setdefault(word.decode(encoding), encoding)
+    return ", ".join(f"{text} with encoding={name!r}" for text, name in encoding_by_text.items())
 
 
 def _decodes(line: bytes, encoding: str) -> bool:

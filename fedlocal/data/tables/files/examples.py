@@ -36,9 +36,9 @@ def is_total(cell: str) -> bool:
     return cell.rstrip(" :").lower() in TOTALS
 
 
-def counted(count: int, noun: str, rest: str) -> str:
+def counted(count: int, noun: str, suffix: str) -> str:
     """Return a note such as `2 lines left out`, pluralizing the noun; "" if the count is 0."""
-    return f"{count} {noun}{'s' * (count > 1)} {rest}" * (count > 0)
+    return f"{count} {noun}{'s' * (count > 1)} {suffix}" * (count > 0)
 
 
 def drop_empty_rows(frame: Any) -> Any:
@@ -64,30 +64,30 @@ def _drop_repeated_headers(frame: Any, names: Mapping[int, str]) -> Any:
     return frame.drop(index=rows) if len(rows) else frame
 
 
-def examples(frame: Any, names: dict[int, str], given: Choices) -> tuple[Any, Choices, list[str]]:
+def examples(frame: Any, names: dict[int, str], options: Choices) -> tuple[Any, Choices, list[str]]:
     """Drop repeated headers, empty rows, and trailing footnotes and rows of totals.
 
     Args:
         frame: The parsed rows, with columns labeled by position.
         names: The header's column names by position.
-        given: Has `decimal`. The numbers of footnotes, `below`, and of rows of totals, `totals`,
+        options: Has `decimal`. The numbers of footnotes, `below`, and of rows of totals, `totals`,
             are guessed if they are absent.
 
     Returns:
         The remaining rows, the counts `below` and `totals`, and log notes on the dropped rows.
     """
-    others = _drop_repeated_headers(frame, names)
-    rows = drop_empty_rows(others)
-    ends = {"below": list[str](), "totals": list[str]()}
-    repeated = len(frame) - len(others)
-    empty = len(others) - len(rows)
-    for (kind, found), guess in zip(ends.items(), (_is_note, _is_totals), strict=True):
-        while len(rows) > 1 and len(found) != given.get(kind):
-            if kind not in given and not guess(rows, given["decimal"] or "."):
+    body = _drop_repeated_headers(frame, names)
+    rows = drop_empty_rows(body)
+    trailing = {"below": list[str](), "totals": list[str]()}
+    repeated = len(frame) - len(body)
+    empty = len(body) - len(rows)
+    for (kind, labels), guess in zip(trailing.items(), (_is_note, _is_totals), strict=True):
+        while len(rows) > 1 and len(labels) != options.get(kind):
+            if kind not in options and not guess(rows, options["decimal"] or "."):
                 break
-            found.append(clean_text(rows.iloc[-1].dropna().iloc[0])[:40])
+            labels.append(clean_text(rows.iloc[-1].dropna().iloc[0])[:40])
             rows = rows.iloc[:-1]
-    below, totals = ends.values()
+    below, totals = trailing.values()
     notes = [
         f"repeated names left out ({repeated} lines)" * (repeated > 0),
         counted(empty, "row", "without values left out"),
@@ -111,11 +111,19 @@ def _is_totals(frame: Any, decimal: str) -> bool:
     """
     last = frame.iloc[-1]
     others = frame.iloc[:-1]
-    place = last.first_valid_index()
-    name = last[place]
-    if not isinstance(name, str) or not is_total(name.strip()) or (others[place] == name).any():
+    label_column = last.first_valid_index()
+    label = last[label_column]
+    if (
+        not isinstance(label, str)
+        or not is_total(label.strip())
+        or (others[label_column] == label).any()
+    ):
         return False
     # Several such rows may follow one another.
-    others = others[[not is_total(str(cell).strip()) for cell in others[place]]]
-    numbers = all(is_number(cell.strip(), decimal) for cell in others[place].dropna())
-    return not others.empty and (numbers or others.loc[:, last.isna()].notna().all().any())
+    others = others[[not is_total(str(cell).strip()) for cell in others[label_column]]]
+    is_numeric_column = all(
+        is_number(cell.strip(), decimal) for cell in others[label_column].dropna()
+    )
+    return not others.empty and (
+        is_numeric_column or others.loc[:, last.isna()].notna().all().any()
+    )

@@ -95,76 +95,89 @@ def read_sheet(
         ValueError: No table, a damaged one, one that does not fit into memory, or an ambiguity that
             one of the arguments must resolve.
     """
-    said = {"header": header, "encoding": encoding, "decimal": decimal}
-    given = {**(layout or {}), **{key: value for key, value in said.items() if value is not None}}
-    if given.get("decimal") not in (None, ".", ","):
-        raise ValueError(f"decimal is '.' or ',', got {given['decimal']!r}")
+    overrides = {"header": header, "encoding": encoding, "decimal": decimal}
+    options = {
+        **(layout or {}),
+        **{key: value for key, value in overrides.items() if value is not None},
+    }
+    if options.get("decimal") not in (None, ".", ","):
+        raise ValueError(f"decimal is '.' or ',', got {options['decimal']!r}")
     try:
-        codecs.lookup(given.get("encoding", "utf-8"))
+        codecs.lookup(options.get("encoding", "utf-8"))
     except LookupError:
-        raise ValueError(f"there is no encoding {given['encoding']!r}; try 'cp1252'") from None
+        raise ValueError(f"there is no encoding {options['encoding']!r}; try 'cp1252'") from None
     path = Path(path)
-    given = given | {"texts": texts, "target": target, "client": client}
+    options = options | {"texts": texts, "target": target, "client": client}
     with explain_memory_errors(path):
         if read_magic_bytes(path) == b"PAR1":
-            return _read_parquet_sheet(path, given)
-        with unpacked(path, given.get("sheet")) as source:
-            return _text(source, {**given, **source.fixed, "keep": keep})
+            return _read_parquet_sheet(path, options)
+        with unpacked(path, options.get("sheet")) as source:
+            return _text(source, {**options, **source.fixed, "keep": keep})
 
 
-def warn_of_non_numeric(path: Path, odd: Mapping[str, str]) -> None:
+def warn_of_non_numeric(path: Path, non_numeric: Mapping[str, str]) -> None:
     """Warn about columns that are read as text because of a few non-numeric cells.
 
-    `odd` maps each such column to a description of those cells.
+    `non_numeric` maps each such column to a description of those cells.
     """
-    told = [f"column {name} is text because of {why}" for name, why in odd.items()]
-    if told:
-        more = f"; {len(told) - 5} more columns are also text" * (len(told) > 5)
-        log.warning("%s: %s%s", path, "; ".join(told[:5]), more)
+    messages = [f"column {name} is text because of {why}" for name, why in non_numeric.items()]
+    if messages:
+        more = f"; {len(messages) - 5} more columns are also text" * (len(messages) > 5)
+        log.warning("%s: %s%s", path, "; ".join(messages[:5]), more)
 
 
-def _read_parquet_sheet(path: Path, given: Choices) -> Sheet:
+def _read_parquet_sheet(path: Path, options: Choices) -> Sheet:
     frame = read_parquet(path)
     frame.columns = names = unique(map(str, frame.columns))
-    clients = [names[place] for place in places_of(names, given["client"])]
-    codes = {name for name in clients if has_numeric_collisions(as_text(frame[name]))}
+    clients = [names[place] for place in places_of(names, options["client"])]
+    text_columns = {name for name in clients if has_numeric_collisions(as_text(frame[name]))}
     line = range(1, len(frame) + 1).__getitem__
     sheet = Sheet(path, frame, "", {}, {}, {"decimal": "."}, line)
-    sheet = _typed(sheet, given, codes, partial(map, line))
+    sheet = _typed(sheet, options, text_columns, partial(map, line))
     return sheet._replace(frame=cast_integral_floats(sheet.frame))
 
 
-def _text(source: Source, given: Choices) -> Sheet:
+def _text(source: Source, options: Choices) -> Sheet:
     """Read a text table, falling back to cp1252 if decoding fails."""
-    mark, encoding, text = read_text_sample(source.path, source.file, given.get("encoding"))
+    bom_length, encoding, text = read_text_sample(source.path, source.file, options.get("encoding"))
     try:
         try:
-            return _build_sheet(source, find_layout(source, mark, encoding, given), given)
+            return _build_sheet(source, find_layout(source, bom_length, encoding, options), options)
         except UnicodeDecodeError:
             check_cp1252_fallback(source.path, source.file, encoding)
-            return _build_sheet(source, find_layout(source, mark, "cp1252", given), given)
+            return _build_sheet(source, find_layout(source, bom_length, "cp1252", options), options)
     except FileRefused:
         if is_prose(text):
             raise FileRefused(f"{source.path}: not a table but running text") from None
         raise
 
 
-def _build_sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
+def _build_sheet(source: Source, layout: Layout, options: Choices) -> Sheet:
     """Parse a text table of known layout, drop non-data rows, and infer the column types."""
-    frame, codes = _parse_rows(source, layout, given)
-    frame, called, gaps = columns(source, layout, frame)
-    frame, ends, rows = examples(frame, called if layout.names else {}, {**given, **layout.chosen})
-    places = frame.columns.tolist()
-    frame.columns = names = unique(called.get(place, "") for place in places)
-    name_of = dict(zip(places, names, strict=True))
+    frame, text_positions = _parse_rows(source, layout, options)
+    frame, header_names, column_note = columns(source, layout, frame)
+    frame, trailing_counts, row_notes = examples(
+        frame, header_names if layout.names else {}, {**options, **layout.chosen}
+    )
+    positions = frame.columns.tolist()
+    frame.columns = names = unique(header_names.get(place, "") for place in positions)
+    name_of = dict(zip(positions, names, strict=True))
     units = {name_of[k]: unit for k, unit in enumerate(layout.units) if unit and k in name_of}
-    sheet = Sheet(source.path, frame, "", units, {}, {**source.fixed, **layout.chosen, **ends}, int)
-    sheet = _typed(sheet, given, {name_of[k] for k in codes}, partial(lines_of, source, layout))
+    sheet = Sheet(
+        source.path, frame, "", units, {}, {**source.fixed, **layout.chosen, **trailing_counts}, int
+    )
+    sheet = _typed(
+        sheet, options, {name_of[k] for k in text_positions}, partial(lines_of, source, layout)
+    )
     # Signs for missing numbers, such as a dash, are known only now.
     frame = drop_empty_rows(sheet.frame)
-    dashes = counted(len(sheet.frame) - len(frame), "row", "of missing values left out")
-    notes = ", ".join(filter(None, [source.note, *layout.notes, gaps, *rows, dashes, sheet.notes]))
-    line = partial(_line, source.path, given.get("sheet"), layout, frame.index)
+    missing_note = counted(len(sheet.frame) - len(frame), "row", "of missing values left out")
+    notes = ", ".join(
+        filter(
+            None, [source.note, *layout.notes, column_note, *row_notes, missing_note, sheet.notes]
+        )
+    )
+    line = partial(_line, source.path, options.get("sheet"), layout, frame.index)
     return sheet._replace(
         frame=cast_integral_floats(frame.reset_index(drop=True)),
         notes=notes,
@@ -173,7 +186,7 @@ def _build_sheet(source: Source, layout: Layout, given: Choices) -> Sheet:
     )
 
 
-def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, list[int]]:
+def _parse_rows(source: Source, layout: Layout, options: Choices) -> tuple[Any, list[int]]:
     """Parse all rows, treating the cells of the class and client columns as names.
 
     Returns:
@@ -183,38 +196,42 @@ def _parse_rows(source: Source, layout: Layout, given: Choices) -> tuple[Any, li
     names = unique([""] * layout.shifted + (layout.names or [""] * layout.width))
     find = partial(places_of, names)
     # A target of numbers is left to pandas.
-    named = find(given["client"]) | (find(given["target"]) & {*layout.texts})
-    frame = parse(source, layout, named)
-    codes = []
-    for place in sorted(named):
+    name_positions = find(options["client"]) | (find(options["target"]) & {*layout.texts})
+    frame = parse(source, layout, name_positions)
+    text_positions = []
+    for position in sorted(name_positions):
         cells = mask_missing_names(
-            source.path, names[place], frame[place], place in find(*given["keep"])
+            source.path, names[position], frame[position], position in find(*options["keep"])
         )
         if has_numeric_collisions(cells):
-            codes.append(place)
-        stays_text = place in {*codes, *find(*given["texts"])}
-        frame[place] = cells if stays_text else parse_if_numeric(cells)
-    return frame, codes
+            text_positions.append(position)
+        stays_text = position in {*text_positions, *find(*options["texts"])}
+        frame[position] = cells if stays_text else parse_if_numeric(cells)
+    return frame, text_positions
 
 
-def _typed(sheet: Sheet, given: Choices, codes: set[str], lines: Any) -> Sheet:
+def _typed(sheet: Sheet, options: Choices, text_columns: set[str], find_lines: Any) -> Sheet:
     """Return the sheet with inferred column types, units and messages on non-numeric cells.
 
     Args:
         sheet: The parsed table.
-        given: Has `texts`, the names or patterns of columns that stay text.
-        codes: Further columns that stay text.
-        lines: Maps row indices to line numbers in the file.
+        options: Has `texts`, the names or patterns of columns that stay text.
+        text_columns: Further columns that stay text.
+        find_lines: Maps row indices to line numbers in the file.
     """
     names = sheet.frame.columns.tolist()
     decimal = sheet.layout["decimal"]
-    kept = codes | {names[place] for place in places_of(names, *given["texts"], patterns=True)}
-    frame, units = typed(sheet.path, sheet.frame, decimal, kept)
-    words = frame.select_dtypes(exclude=["number", "bool"])
+    forced_text = text_columns | {
+        names[place] for place in places_of(names, *options["texts"], patterns=True)
+    }
+    frame, units = typed(sheet.path, sheet.frame, decimal, forced_text)
+    text_frame = frame.select_dtypes(exclude=["number", "bool"])
     notes = ", ".join(f"{name} in {unit}" for name, unit in units.items())
-    units = {name: unit for name, unit in sheet.units.items() if name not in words} | units
-    odd = describe_non_numeric(words.drop(columns=[*kept]), decimal or ".", lines)
-    return sheet._replace(frame=frame, notes=notes, units=units, odd=odd)
+    units = {name: unit for name, unit in sheet.units.items() if name not in text_frame} | units
+    non_numeric = describe_non_numeric(
+        text_frame.drop(columns=[*forced_text]), decimal or ".", find_lines
+    )
+    return sheet._replace(frame=frame, notes=notes, units=units, odd=non_numeric)
 
 
 def _line(path: Path, sheet: str | None, layout: Layout, rows: Any, row: int) -> int:

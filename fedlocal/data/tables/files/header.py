@@ -14,18 +14,18 @@ VALUE = re.compile(r"\d([-./])\d+\1\d|\d:\d\d|^[<>\u2264\u2265]|^\([\d.,]{2,}\)$
 BRACKETS = re.compile(r"\[([^][]*)\]|\(([^()]*)\)")
 
 
-def find_header(source: Source, rows: list[Row], given: Choices) -> tuple[int, Row, bool, bool]:
-    """Locate the header among a file's first rows, unless `given` already specifies it.
+def find_header(source: Source, rows: list[Row], options: Choices) -> tuple[int, Row, bool, bool]:
+    """Locate the header among a file's first rows, unless `options` already specifies it.
 
     Returns:
         The number of title rows above the table, the table's first row, whether that row is a
         header, and whether a row of units follows it.
     """
-    header = given.get("header")
-    titles = sum(row.line <= given.get("above", 0) for row in rows[:-1])
-    if "above" not in given and header is not False:
-        titles = _count_titles(rows)
-    first, *below = rows[titles:]
+    header = options.get("header")
+    num_titles = sum(row.line <= options.get("above", 0) for row in rows[:-1])
+    if "above" not in options and header is not False:
+        num_titles = _count_titles(rows)
+    first, *below = rows[num_titles:]
     if first.cells[0].startswith("#"):
         # numpy.savetxt writes the names as a comment.
         name = first.cells[0].lstrip("# ")
@@ -33,34 +33,34 @@ def find_header(source: Source, rows: list[Row], given: Choices) -> tuple[int, R
     below = _select_example_rows(first, below)
     if header is None and (header := _has_header(first, below)) is None:
         doubt = f"cannot tell whether this line is the header or an example ({first})"
-        on_line = "on the command line dataset.header=true or dataset.header=false"
-        raise source.refused(first.line, f"{doubt}; set header=True or header=False ({on_line})")
-    if titles and not header:
+        cli_hint = "on the command line dataset.header=true or dataset.header=false"
+        raise source.refused(first.line, f"{doubt}; set header=True or header=False ({cli_hint})")
+    if num_titles and not header:
         cause = f"not a row of the table ({rows[0]}), and no header follows"
         raise source.refused(
             rows[0].line, f"{cause}; delete it, or write the column names below it"
         )
-    if (units := header and given.get("units")) is None:
+    if (units := header and options.get("units")) is None:
         units = _has_units(below) and below[0].cells != first.cells
-    return titles, first, bool(header), bool(units)
+    return num_titles, first, bool(header), bool(units)
 
 
 def _count_titles(rows: list[Row]) -> int:
     """Count the title rows above the table; they fill at most half of its columns."""
     width = usual(rows)
-    for place, row in enumerate(rows):
-        if not row.cells[-1] and _has_full_header(rows[place + 1 :], width):
-            return place + 1
+    for index, row in enumerate(rows):
+        if not row.cells[-1] and _has_full_header(rows[index + 1 :], width):
+            return index + 1
         if (
             not row.cells[0]
             and row.filled == width - 1
-            and not _has_full_header(rows[place + 1 :], width)
+            and not _has_full_header(rows[index + 1 :], width)
         ):
             # R and pandas leave the first name out.
-            return place
-        text = any(cell and not is_numeric(cell) for cell in row.some)
-        if not text or 2 * row.filled > width or width == 1:
-            return place
+            return index
+        has_text = any(cell and not is_numeric(cell) for cell in row.some)
+        if not has_text or 2 * row.filled > width or width == 1:
+            return index
     return 0
 
 
@@ -86,29 +86,37 @@ def _select_example_rows(first: Row, rows: list[Row]) -> list[Row]:
 def _has_header(row: Row, rows: list[Row]) -> bool | None:
     """Return whether a row is a header, judging by the cells below it; None if in doubt."""
     first = row.some
-    count = _count(row.cells)
-    texts = not any(map(is_numeric, row.some))
-    below = [each.some for each in rows[_has_units(rows) :] if each.some != first or not texts]
-    names = 0
-    examples = 0
-    certain = 0
-    for place, cell in enumerate(first):
-        column = _present(below, place)
+    num_numbered = _count(row.cells)
+    is_all_text = not any(map(is_numeric, row.some))
+    below = [
+        each.some for each in rows[_has_units(rows) :] if each.some != first or not is_all_text
+    ]
+    header_votes = 0
+    data_votes = 0
+    strong_votes = 0
+    for position, cell in enumerate(first):
+        column = _present(below, position)
         if is_numeric(cell) or cell == "?":
-            examples += count <= 4
-            names += count > 4
+            data_votes += num_numbered <= 4
+            header_votes += num_numbered > 4
         elif column and not is_missing(cell):
-            numbers = sum(map(is_numeric, column)) / len(column)
-            certain += numbers == 1
-            examples += numbers < MOSTLY and cell in column
+            numeric_share = sum(map(is_numeric, column)) / len(column)
+            strong_votes += numeric_share == 1
+            data_votes += numeric_share < MOSTLY and cell in column
             # A name is text above numbers, or a new value above a few repeated values.
-            few = len(set(column)) <= len(column) / 2
-            names += numbers >= MOSTLY or (cell not in column and few)
+            has_few_values = len(set(column)) <= len(column) / 2
+            header_votes += numeric_share >= MOSTLY or (cell not in column and has_few_values)
     # As pandas writes an array with a named column beside it. A name may also be a value.
-    if (certain and (count > 1 or (texts and certain >= examples))) or not (rows or examples):
+    if (
+        strong_votes and (num_numbered > 1 or (is_all_text and strong_votes >= data_votes))
+    ) or not (rows or data_votes):
         return True
     # A short run of consecutive numbers may also be an example.
-    return None if 1 < count <= 4 or bool(names) == bool(examples) else names > 0
+    return (
+        None
+        if 1 < num_numbered <= 4 or bool(header_votes) == bool(data_votes)
+        else header_votes > 0
+    )
 
 
 def _has_units(rows: list[Row]) -> bool:
@@ -123,12 +131,16 @@ def _has_units(rows: list[Row]) -> bool:
     columns = [(cell, _present(below, place)) for place, cell in enumerate(first)]
     units = [cell for cell, column in columns if column and all(map(is_numeric, column))]
     known = [cell for cell in units if not is_missing(cell)]
-    if not known or any(map(VALUE.search, known)) or any(cell in its for cell, its in columns):
+    if (
+        not known
+        or any(map(VALUE.search, known))
+        or any(cell in values for cell, values in columns)
+    ):
         return False
     bracketed = all(is_missing(cell) or BRACKETS.fullmatch(cell) for cell in first)
     # Where a cell is empty, a value may be missing; but not all others of an example.
-    alone = len(first) > 2 and sum(map(bool, first)) == len(known)
-    return bracketed or alone or (len(units) > 1 and len(known) > ("" in units))
+    has_only_units = len(first) > 2 and sum(map(bool, first)) == len(known)
+    return bracketed or has_only_units or (len(units) > 1 and len(known) > ("" in units))
 
 
 def parse_unit(cell: str) -> str:
@@ -137,9 +149,13 @@ def parse_unit(cell: str) -> str:
     return "" if is_missing(bare) else bare
 
 
-def _present(rows: list[list[str]], place: int) -> list[str]:
-    """Return the non-missing cells of the column at index `place`."""
-    return [cells[place] for cells in rows if place < len(cells) and not is_missing(cells[place])]
+def _present(rows: list[list[str]], position: int) -> list[str]:
+    """Return the non-missing cells of the column at index `position`."""
+    return [
+        cells[position]
+        for cells in rows
+        if position < len(cells) and not is_missing(cells[position])
+    ]
 
 
 def _count(cells: list[str]) -> int:

@@ -62,77 +62,81 @@ class Layout(NamedTuple):
     notes: list[str]
 
 
-def find_layout(source: Source, mark: int, encoding: str, given: Choices) -> Layout:
-    """Infer a text table's layout from its first lines; entries of `given` take precedence.
+def find_layout(source: Source, bom_length: int, encoding: str, options: Choices) -> Layout:
+    """Infer a text table's layout from its first lines; entries of `options` take precedence.
 
-    `mark` is the length of the file's byte order mark.
+    `bom_length` is the length of the file's byte order mark.
 
     Raises:
         ValueError: An empty file, or an ambiguity that the user must resolve.
     """
-    lines, whole = _read_first_lines(source.file, mark, encoding)
+    lines, is_whole_file = _read_first_lines(source.file, bom_length, encoding)
     _check_width(source, lines)
     # Excel understands such a first line.
     declared = re.fullmatch(r'"?sep=(.)"?\s*', lines[0], re.IGNORECASE) if lines else None
-    shown = ["\n", *lines[1:]] if declared else lines
-    separator = given.get("separator") or (declared[1] if declared else find_separator(shown))
-    rows = split_stripped_rows(shown, separator)
-    if not whole:
+    table_lines = ["\n", *lines[1:]] if declared else lines
+    separator = options.get("separator") or (
+        declared[1] if declared else find_separator(table_lines)
+    )
+    rows = split_stripped_rows(table_lines, separator)
+    if not is_whole_file:
         # The sample may end in the middle of a row.
         rows = rows[:-1]
     rows = [row for row in rows if any(row.cells)]
     if not rows:
         raise FileRefused(f"{source.path}: holds no table")
-    titles, first, header, units = find_header(source, rows, given)
-    if not (examples := rows[titles + header + units :]):
+    num_titles, first, header, units = find_header(source, rows, options)
+    if not (examples := rows[num_titles + header + units :]):
         raise FileRefused(f"{source.path}: no examples below the header {first}")
-    decimal = given["decimal"] if "decimal" in given else _detect_decimal_sign(examples, separator)
-    last = rows[titles + units]
-    before = last.last if header else first.line - 1
-    signs: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
+    decimal = (
+        options["decimal"] if "decimal" in options else _detect_decimal_sign(examples, separator)
+    )
+    last = rows[num_titles + units]
+    skipped_lines = last.last if header else first.line - 1
+    dialect: dict[str, Any] = {"encoding": encoding, "separator": separator, "decimal": decimal}
     return Layout(
-        **signs,
-        start=mark + len("".join(lines[:before]).encode(encoding)),
-        lines=before,
+        **dialect,
+        start=bom_length + len("".join(lines[:skipped_lines]).encode(encoding)),
+        lines=skipped_lines,
         names=first.cells if header else None,
         shifted=header and any(examples[0].cells[len(first.cells) :]),
         units=[*map(parse_unit, last.cells)] if units else [],
-        width=max(len(row.cells) for row in (first, *rows[titles + header :])),
+        width=max(len(row.cells) for row in (first, *rows[num_titles + header :])),
         usual=usual(examples),
         texts=_find_text_columns(examples),
-        chosen=signs | {"above": first.line - 1, "header": header, "units": units},
+        chosen=dialect | {"above": first.line - 1, "header": header, "units": units},
         notes=[
             f"encoding {encoding}" * (encoding != "utf-8"),
             f"separated by {SEPARATORS.get(separator, separator)}" * (separator != ","),
             "decimal commas" * (decimal == ","),
-            counted(titles, "line", "above the header left out"),
+            counted(num_titles, "line", "above the header left out"),
             f"line {source.line(last.line)} ({last}) left out" * units,
             "no header" * (not header),
         ],
     )
 
 
-def _read_first_lines(file: BinaryIO, mark: int, encoding: str) -> tuple[list[str], bool]:
+def _read_first_lines(file: BinaryIO, bom_length: int, encoding: str) -> tuple[list[str], bool]:
     """Read a sample of leading lines; also return whether it covers the whole file."""
-    file.seek(mark)
+    file.seek(bom_length)
     sample = b""
-    whole = False
-    while not whole and (len(sample) < SAMPLE or max(map(sample.count, b"\r\n")) < LINES):
+    is_whole_file = False
+    while not is_whole_file and (len(sample) < SAMPLE or max(map(sample.count, b"\r\n")) < LINES):
         part = file.read(max(SAMPLE, len(sample)))
         sample = sample + part
-        whole = not part
-    text = codecs.getincrementaldecoder(encoding)().decode(sample, final=whole)
+        is_whole_file = not part
+    text = codecs.getincrementaldecoder(encoding)().decode(sample, final=is_whole_file)
     lines = io.StringIO(text, newline="").readlines()
-    return lines[:MOST_LINES], whole and len(lines) <= MOST_LINES
+    return lines[:MOST_LINES], is_whole_file and len(lines) <= MOST_LINES
 
 
 def _check_width(source: Source, lines: list[str]) -> None:
     """Refuse a line with more than `MAX_COLUMNS` cells, before any of them becomes a column."""
     for number, line in enumerate(lines, start=1):
-        bare = re.sub(r'"[^"]*"', "", line) if len(line) >= MAX_COLUMNS else ""
-        separators = max(map(bare.count, ",;\t|"))
+        unquoted = re.sub(r'"[^"]*"', "", line) if len(line) >= MAX_COLUMNS else ""
+        separators = max(map(unquoted.count, ",;\t|"))
         # Next to another separator, spaces may lie within the cells.
-        words = () if separators else re.finditer(r"\S+", bare)
+        words = () if separators else re.finditer(r"\S+", unquoted)
         if separators >= MAX_COLUMNS or any(islice(words, MAX_COLUMNS, None)):
             raise FileRefused(
                 f"{source.path}, line {number}: more than {MAX_COLUMNS:,} columns, which is the"

@@ -9,26 +9,26 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def mask_missing_names(path: Path, name: str, column: Any, kept: bool) -> Any:
+def mask_missing_names(path: Path, name: str, column: Any, keep_words: bool) -> Any:
     """Return a column with words such as NA as missing values, and warn about these words.
 
     R writes NA for a missing label, and others write None for a class: only a user knows.
-    If `kept` is true, the column is returned unchanged.
+    If `keep_words` is true, the column is returned unchanged.
     """
-    words = column.isin(MISSING)
-    if kept or not words.any():
+    is_missing_word = column.isin(MISSING)
+    if keep_words or not is_missing_word.any():
         return column
     log.warning(
         "%s, column %s: %s in %d rows counts as missing; if it is a name, set keep=%s (on the"
         " command line 'dataset.keep=[%s]')",
         path,
         name,
-        " and ".join(sorted(column[words].unique())),
-        words.sum(),
+        " and ".join(sorted(column[is_missing_word].unique())),
+        is_missing_word.sum(),
         name,
         name,
     )
-    return column.mask(words)
+    return column.mask(is_missing_word)
 
 
 def parse_if_numeric(column: Any) -> Any:
@@ -50,5 +50,5 @@ def has_numeric_collisions(column: Any) -> bool:
 
     1.0 and 1 do not count as distinct: programs write 1.0 once a column has had a missing cell.
     """
-    different = column.drop_duplicates().dropna().str.replace(r"\.0*$", "", regex=True)
-    return bool(parse_if_numeric(different.drop_duplicates()).duplicated().any())
+    distinct = column.drop_duplicates().dropna().str.replace(r"\.0*$", "", regex=True)
+    return bool(parse_if_numeric(distinct.drop_duplicates()).duplicated().any())

@@ -86,11 +86,11 @@ def unpacked(path: Path, sheet: str | None) -> Iterator[Source]:
 
 def _text(path: Path, file: Any) -> Source:
     """Wrap an open text file as a `Source`, converting ARFF to CSV."""
-    if (found := convert_arff_to_csv(path, file)) is None:
+    if (converted := convert_arff_to_csv(path, file)) is None:
         return Source(path, file)
-    text, above = found
+    text, line_offset = converted
     fixed = {"separator": ",", "header": True, "above": 0, "units": False, "below": 0, "totals": 0}
-    return Source(path, io.BytesIO(text), "ARFF", fixed, lambda line: line + above)
+    return Source(path, io.BytesIO(text), "ARFF", fixed, lambda line: line + line_offset)
 
 
 def read_parquet(path: Path) -> Any:

@@ -28,44 +28,51 @@ WIDE = 1000
 AT_ONCE = 1 << 28
 
 
-def parse(source: Source, layout: Layout, named: Collection[int]) -> Any:
+def parse(source: Source, layout: Layout, verbatim_positions: Collection[int]) -> Any:
     """Parse the examples, with one more column than the sample has, to detect longer rows.
 
-    Columns are labeled by position. The cells of the columns at `named` stay as
+    Columns are labeled by position. The cells of the columns at `verbatim_positions` stay as
     they are written, even `NA`.
     """
     import pandas as pd
 
     size = 0
-    spaces = False
-    quotes = False
+    has_spaces = False
+    has_quotes = False
     for part in parts_of(source, layout):
         size = size + len(part)
-        spaces = spaces or b" " in part
-        quotes = quotes or b'"' in part
-    wide = layout.width > WIDE
-    in_parts = layout.width <= WIDE or size > AT_ONCE
+        has_spaces = has_spaces or b" " in part
+        has_quotes = has_quotes or b'"' in part
+    is_wide = layout.width > WIDE
+    in_chunks = layout.width <= WIDE or size > AT_ONCE
     # Skipping spaces takes a third more time.
-    options: dict[str, Any] = {"skipinitialspace": spaces, "na_values": MISSING}
-    if wide:
+    options: dict[str, Any] = {"skipinitialspace": has_spaces, "na_values": MISSING}
+    if is_wide:
         # A prefix on each cell keeps pandas from treating words such as NA as missing.
-        options["converters"] = dict.fromkeys(named, "'{}".format)
-    elif named:
-        words = {place: ("", *MISSING) for place in range(layout.width + 1)}
-        options |= {"na_values": words | dict.fromkeys(named, ("",)), "keep_default_na": False}
-    texts = [k for k in (*layout.texts, *named) if in_parts and not (wide and k in named)]
+        options["converters"] = dict.fromkeys(verbatim_positions, "'{}".format)
+    elif verbatim_positions:
+        na_values = {place: ("", *MISSING) for place in range(layout.width + 1)}
+        options |= {
+            "na_values": na_values | dict.fromkeys(verbatim_positions, ("",)),
+            "keep_default_na": False,
+        }
+    texts = [
+        k
+        for k in (*layout.texts, *verbatim_positions)
+        if in_chunks and not (is_wide and k in verbatim_positions)
+    ]
     try:
-        frame = _read(source, layout, texts, low_memory=in_parts, **options)
+        frame = _read(source, layout, texts, low_memory=in_chunks, **options)
     except pd.errors.DtypeWarning:
         # The type of a column differs between the parts of the file.
         frame = _read(source, layout, texts, low_memory=False, **options)
     large = (places[_largest(values) >= LARGEST] for places, values in iterate_float_blocks(frame))
     if rounded := [place for places in large for place in places if _is_rounded(frame[place])]:
         frame = _read(source, layout, [*texts, *rounded], low_memory=False, **options)
-    for place in named if wide else ():
+    for place in verbatim_positions if is_wide else ():
         frame[place] = frame[place].str[1:].mask(frame[place] == "'")
     cells = (column for _, column in frame.select_dtypes(exclude=["number", "bool"]).items())
-    if quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
+    if has_quotes and any(each.astype(str).str.contains("\n", regex=False).any() for each in cells):
         check_quotes(source, layout)
     return frame
 

@@ -80,7 +80,7 @@ def find_separator(lines: list[str]) -> str:
         each: split_stripped_rows(lines, each) if each in present else [] for each in SEPARATORS
     }
     # A title above the table may have as many words as it has columns.
-    rows = {each: some[10:] if len(some) > 20 else some for each, some in rows.items()}
+    rows = {each: sample[10:] if len(sample) > 20 else sample for each, sample in rows.items()}
     regularity = {each: _score_regularity(rows[each]) for each in SEPARATORS}
     best = max(SEPARATORS, key=lambda each: regularity[each])
     if best == " ":

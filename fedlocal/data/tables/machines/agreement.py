@@ -65,16 +65,16 @@ def read_outline(text: str) -> dict[str, Any]:
     Raises:
         ValueError: The text is not an outline.
     """
-    told = json.loads(text or "{}")
-    texts = ("classes", "columns", "learnt") if isinstance(told, dict) else ()
+    facts = json.loads(text or "{}")
+    list_keys = ("classes", "columns", "learnt") if isinstance(facts, dict) else ()
     # A malformed part adds a 0, which fails the final check for strings.
-    names = [name for key in texts for name in told.get(key, [])] if texts else [0]
-    units = told.get("units", {}) if texts else None
-    tested = (told.get("tested") or 0) if texts else 0
+    names = [name for key in list_keys for name in facts.get(key, [])] if list_keys else [0]
+    units = facts.get("units", {}) if list_keys else None
+    tested = (facts.get("tested") or 0) if list_keys else 0
     names += [*units.values()] if isinstance(units, dict) and isinstance(tested, int) else [0]
     if not all(isinstance(name, str) for name in names):
         raise ValueError(f"no outline of columns and classes: {text[:80]}")
-    return told
+    return facts
 
 
 class _Machine(NamedTuple):
@@ -121,8 +121,10 @@ def check_machines_agree(outlines: Mapping[str, str]) -> None:
     """
     machines = [_read_machine(*named) for named in outlines.items()]
     units = {one.name: one.facts.get("units", {}) for one in machines}
-    for name in {name: None for own in units.values() for name in own}:
-        resolve_unit(name, {machine: own.get(name, "") for machine, own in units.items()})
+    for name in {name: None for column_units in units.values() for name in column_units}:
+        resolve_unit(
+            name, {machine: column_units.get(name, "") for machine, column_units in units.items()}
+        )
     for check in (_check_scaling, _check_classes, _check_columns):
         for earlier in machines[:-1]:
             check(earlier, machines[-1])
@@ -199,19 +201,22 @@ def warn_of_differences(outlines: Mapping[str, str]) -> None:
 
 def _describe_other_classes(one: _Machine, other: _Machine) -> str:
     """Return a warning if two machines name or number their classes differently; else ""."""
-    found = find_difference(one.numbering, other.numbering)
-    return found and f"{found}; labels are joined by number, so both must mean the same class"
+    difference = find_difference(one.numbering, other.numbering)
+    return (
+        difference
+        and f"{difference}; labels are joined by number, so both must mean the same class"
+    )
 
 
 def _describe_other_columns(one: _Machine, other: _Machine) -> str:
     """Return a warning if two machines have different column names; else ""."""
     for kind, first, second in _pair_columns(one, other):
         if _are_different(first, second):
-            found = _name_columns(one, other) or (
+            difference = _name_columns(one, other) or (
                 f"{one.name} and {other.name} have different names for their {kind} columns, which"
                 f" {_DOCTOR} at each site"
             )
-            return f"{found}; the columns are matched by position"
+            return f"{difference}; the columns are matched by position"
     return ""
 
 

@@ -25,18 +25,18 @@ from fedlocal.data.tables.preparation import Preparation
 Parts = Mapping[str, Mapping[str, Any]]
 
 
-def collect_categories(parts: Parts) -> set[str]:
+def collect_categories(descriptions: Parts) -> set[str]:
     """Return the text values of a column that any machine's description lists."""
-    return {text for part in parts.values() for text in part.get("values", ())}
+    return {text for column in descriptions.values() for text in column.get("values", ())}
 
 
 def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
     """Return warnings about disjoint ranges, texts that some machines lack, and rare classes."""
     ranges = dict[str, str]()
-    lone = dict[str, list[str]]()
+    unshared = dict[str, list[str]]()
     for name, parts in columns.items():
         ranges[name] = apart({file: part.get("usual") for file, part in parts.items()})
-        lone |= {
+        unshared |= {
             f"{name} = {text}": files for text, files in _find_unshared_categories(parts).items()
         }
     rare = [
@@ -47,42 +47,44 @@ def describe_differences(columns: Mapping[str, Parts]) -> list[str]:
         for file, part in parts.items()
         if part["kind"] == CLASSES and part["unnamed"]
     ]
-    return [*rare, *describe_mismatches(ranges, lone), *_explain_withheld(columns)]
+    return [*rare, *describe_mismatches(ranges, unshared), *_explain_withheld(columns)]
 
 
 def _find_unshared_categories(parts: Parts) -> dict[str, list[str]]:
     """Map each category that some machine may spell differently to the machines that list it."""
-    named = {file: part for file, part in parts.items() if "values" in part}
+    categorical = {file: part for file, part in parts.items() if "values" in part}
     texts = collect_categories(parts)
     # Descriptions have no frequencies, and among many categories some are absent by chance.
-    may_be_rare = len(texts) > FEW and all(part["kind"] != CLASSES for part in named.values())
-    lone = dict[str, list[str]]()
+    may_be_rare = len(texts) > FEW and all(part["kind"] != CLASSES for part in categorical.values())
+    unshared = dict[str, list[str]]()
     for text in sorted(texts):
-        holders = [file for file, part in named.items() if text in part["values"]]
-        others = [part for file, part in named.items() if file not in holders]
+        holders = [file for file, part in categorical.items() if text in part["values"]]
+        others = [part for file, part in categorical.items() if file not in holders]
         # A machine with rare texts may have it among them.
         if not any(len(holders) == 1 or not part["unnamed"] for part in others):
             continue
-        known = collect_categories({file: named[file] for file in holders})
+        known = collect_categories({file: categorical[file] for file in holders})
         if (
             not may_be_rare
             or any(_has_substitute(part, known) for part in others)
             or any(are_similar_spellings(text, other) for other in texts - {text})
         ):
-            lone[text] = holders
-    return lone
+            unshared[text] = holders
+    return unshared
 
 
-def _has_substitute(part: Mapping[str, Any], known: set[str]) -> bool:
-    """Return whether a machine seems to use another word for one of the `known`.
+def _has_substitute(description: Mapping[str, Any], known_categories: set[str]) -> bool:
+    """Return whether a machine seems to use another word for one of the `known_categories`.
 
-    `part` is that machine's description of the column.
+    `description` is that machine's description of the column.
     """
-    own = set(part["values"])
-    if own <= known:
+    categories = set(description["values"])
+    if categories <= known_categories:
         return False
     # Rare texts explain a few differences between the lists.
-    return not part["unnamed"] or 2 * len(own & known) <= min(len(own), len(known))
+    return not description["unnamed"] or 2 * len(categories & known_categories) <= min(
+        len(categories), len(known_categories)
+    )
 
 
 def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
@@ -100,24 +102,24 @@ def _explain_withheld(columns: Mapping[str, Parts]) -> list[str]:
     return [line] if named else []
 
 
-def overview_of_all(descriptions: Parts, made: Preparation) -> Overview:
+def overview_of_all(descriptions: Parts, preparation: Preparation) -> Overview:
     """Build per-machine counts of rows, classes and missing values from the table descriptions."""
-    told = [*descriptions.values()]
-    target = made.target
-    rows = np.array([each["rows"] for each in told])
-    goals = [each["target"] for each in told]
+    tables = [*descriptions.values()]
+    target = preparation.target
+    rows = np.array([each["rows"] for each in tables])
+    target_stats = [each["target"] for each in tables]
     counts: dict[tuple[str, str], Any] = {ROWS: rows}
-    if made.group is not None:
-        counts[COUNT, GROUPS + made.group] = [e.get("groups") or e["rows"] for e in told]
-    if all("mean" in goal and not is_withheld(goal) for goal in goals):
-        counts[SUM, f"mean of {target.name}"] = rows * [goal["mean"] for goal in goals]
-    elif target.classes and all("counts" in goal for goal in goals):
-        sizes = [dict(zip(goal["values"], goal["counts"], strict=True)) for goal in goals]
-        for place, line in label_class_rows(target).items():
-            counts[CLASS, line] = [each.get(target.classes[place], 0) for each in sizes]
-    known = [{part["name"].casefold(): part["known"] for part in e["columns"]} for e in told]
-    for column in made.columns:
-        if (gaps := rows - [each[column.name.casefold()] for each in known]).any():
-            counts[MISSING, f"{column.name} missing"] = gaps
+    if preparation.group is not None:
+        counts[COUNT, GROUPS + preparation.group] = [e.get("groups") or e["rows"] for e in tables]
+    if all("mean" in stats and not is_withheld(stats) for stats in target_stats):
+        counts[SUM, f"mean of {target.name}"] = rows * [stats["mean"] for stats in target_stats]
+    elif target.classes and all("counts" in stats for stats in target_stats):
+        sizes = [dict(zip(stats["values"], stats["counts"], strict=True)) for stats in target_stats]
+        for place, label in label_class_rows(target).items():
+            counts[CLASS, label] = [each.get(target.classes[place], 0) for each in sizes]
+    known = [{part["name"].casefold(): part["known"] for part in e["columns"]} for e in tables]
+    for column in preparation.columns:
+        if (num_missing := rows - [each[column.name.casefold()] for each in known]).any():
+            counts[MISSING, f"{column.name} missing"] = num_missing
     names = [re.sub(r"\.json$", "", file) for file in descriptions]
     return Overview(names, {key: np.r_[sum(each), each] for key, each in counts.items()}, target)

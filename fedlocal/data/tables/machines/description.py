@@ -48,12 +48,12 @@ TOLD = {
 WITHHELD = "withheld"
 
 
-def describe(path: str | Path, *given: Any, **named: Any) -> dict[str, Any]:
+def describe(path: str | Path, *args: Any, **kwargs: Any) -> dict[str, Any]:
     """Return a table's summary statistics, for the coordinator of a deployment.
 
     The arguments are those of `described`.
     """
-    return described(path, *given, **named)[0]
+    return described(path, *args, **kwargs)[0]
 
 
 def described(
@@ -87,31 +87,33 @@ def described(
         path, roles, lambda r: [read_with_header_hint(path, expected, target=r.target, keep=keep)]
     )
     frame = rows.frame
-    goal = rows.frame[rows.target]
+    target_column = rows.frame[rows.target]
     ties = build_split_constraints(rows)
-    unsure = [name for name in rows.inputs if name not in rows.roles.keep]
+    candidates = [name for name in rows.inputs if name not in rows.roles.keep]
     left_out = rows.left_out | {
-        name: why for name in unsure if (why := _explain_private_column(frame[name]))
+        name: why for name in candidates if (why := _explain_private_column(frame[name]))
     }
     inputs = [name for name in rows.inputs if name not in left_out]
     # Where a person has several rows, `least` counts persons.
-    who = pd.Series(np.arange(len(frame)) if ties is None else ties.groups, frame.index)
+    person_ids = pd.Series(np.arange(len(frame)) if ties is None else ties.groups, frame.index)
     notation = checked(path, rows, inputs)
     with locate_cell_errors(rows.sheets):
         # A machine may hold one class only.
-        one = goal.nunique() < 2 and task != "numbers"
-        if one:
-            here = Target(rows.target, (*texts_of(goal[:1]),))
+        has_one_class = target_column.nunique() < 2 and task != "numbers"
+        if has_one_class:
+            local_target = Target(rows.target, (*texts_of(target_column[:1]),))
         else:
-            here = fit_target(goal, task).with_positive(positive)
-        found = {
+            local_target = fit_target(target_column, task).with_positive(positive)
+        description = {
             "format": FORMAT,
             "about": "statistics of a table, for `fedlocal-deploy describe`; it holds no rows, and"
             f" no text that fewer than {least} {'rows' if ties is None else 'groups'} have",
             "source": path.name,
             "rows": len(frame),
-            "target": _describe_column(goal, who, least, here.classes is not None),
-            "columns": [_describe_column(frame[name], who, least) for name in inputs],
+            "target": _describe_column(
+                target_column, person_ids, least, local_target.classes is not None
+            ),
+            "columns": [_describe_column(frame[name], person_ids, least) for name in inputs],
             "left_out": {**rows.lost, **left_out},
             "notation": vars(notation),
             "group": rows.roles.group,
@@ -119,7 +121,7 @@ def described(
             "positive": positive,
             "indicators": indicators,
         }
-    return found, build_local_overview(frame, here, inputs, rows.roles.group)
+    return description, build_local_overview(frame, local_target, inputs, rows.roles.group)
 
 
 def _explain_private_column(column: Column) -> str:
@@ -129,60 +131,64 @@ def _explain_private_column(column: Column) -> str:
     if pd.api.types.is_numeric_dtype(column):
         return ""
     name = str(column.name)
-    different = column.nunique()
-    if different == len(column) > 2:
+    num_distinct = column.nunique()
+    if num_distinct == len(column) > 2:
         return "has a different text in each row"
-    if different > MOST_CATEGORIES:
-        return f"{different} different texts"
+    if num_distinct > MOST_CATEGORIES:
+        return f"{num_distinct} different texts"
     return "may identify persons" if PERSONS.fullmatch(name) or ID.fullmatch(name) else ""
 
 
 def _describe_column(
-    column: Column, who: Column, least: int, classes: bool = False
+    column: Column, person_ids: Column, min_persons: int, is_class_target: bool = False
 ) -> dict[str, Any]:
     """Return a column's shareable statistics, withholding any that could expose a few persons.
 
-    If fewer than `least` persons differ from the most common value, only that value is
+    If fewer than `min_persons` persons differ from the most common value, only that value is
     described. A constant column gets the same description, or withholding would show that somebody
     differs.
 
     Args:
         column: The column's cells.
-        who: The person, or group, of each row.
-        least: Minimum number of persons behind any reported value.
-        classes: Whether the column is a classification target.
+        person_ids: The person, or group, of each row.
+        min_persons: Minimum number of persons behind any reported value.
+        is_class_target: Whether the column is a classification target.
     """
     known = column.dropna()
-    holders = who[column.notna()]
+    holders = person_ids[column.notna()]
     is_common = _mark_most_common(known, holders)
-    if least <= 1 or holders[~is_common].nunique() >= least:
-        return _compute_statistics(column, who, least, classes)
-    if not classes and holders[is_common].nunique() < least:
+    if min_persons <= 1 or holders[~is_common].nunique() >= min_persons:
+        return _compute_statistics(column, person_ids, min_persons, is_class_target)
+    if not is_class_target and holders[is_common].nunique() < min_persons:
         count = len(column) if 2 * len(known) > len(column) else 0
         return {"name": str(column.name), "known": count, "kind": FEW}
     # Where few persons lack the common value, the number of missing values would count them.
-    rows = who if who.drop(known.index[is_common]).nunique() < least else holders
+    rows = (
+        person_ids if person_ids.drop(known.index[is_common]).nunique() < min_persons else holders
+    )
     constant = known[is_common].iloc[:1].repeat(len(rows)).set_axis(rows.index)
-    about = _compute_statistics(constant, rows, least, classes)
-    about.pop("counts", None)
-    if holders[is_common].nunique() < least:
-        about |= {"values": [], "unnamed": 1}
-    return about | {WITHHELD: True}
+    description = _compute_statistics(constant, rows, min_persons, is_class_target)
+    description.pop("counts", None)
+    if holders[is_common].nunique() < min_persons:
+        description |= {"values": [], "unnamed": 1}
+    return description | {WITHHELD: True}
 
 
-def _mark_most_common(known: Column, who: Column) -> NDArray[np.bool_]:
+def _mark_most_common(values: Column, person_ids: Column) -> NDArray[np.bool_]:
     """Return a mask of the rows that have the most common value, counted by persons.
 
     A person counts for a value only if all of that person's rows have it.
     """
     import pandas as pd
 
-    codes = known.factorize()[0]
-    ends = pd.Series(codes).groupby(who.to_numpy()).agg(["min", "max"]).to_numpy()
+    codes = values.factorize()[0]
+    ends = pd.Series(codes).groupby(person_ids.to_numpy()).agg(["min", "max"]).to_numpy()
     return codes == np.bincount(ends[ends[:, 0] == ends[:, 1], 0], minlength=1).argmax()
 
 
-def _compute_statistics(column: Column, who: Column, least: int, classes: bool) -> dict[str, Any]:
+def _compute_statistics(
+    column: Column, person_ids: Column, min_persons: int, is_class_target: bool
+) -> dict[str, Any]:
     """Return a column's numeric statistics, or the categories that enough persons share.
 
     The arguments are those of `_describe_column`.
@@ -190,38 +196,46 @@ def _compute_statistics(column: Column, who: Column, least: int, classes: bool) 
     from pandas.api.types import is_bool_dtype, is_integer_dtype, is_numeric_dtype
 
     known = column.dropna()
-    who = who[column.notna()]
-    about: dict[str, Any] = {"name": str(column.name), "known": len(known)}
-    if not classes and known.empty:
-        return {**about, "kind": FEW}
-    if classes or not is_numeric_dtype(column):
+    person_ids = person_ids[column.notna()]
+    description: dict[str, Any] = {"name": str(column.name), "known": len(known)}
+    if not is_class_target and known.empty:
+        return {**description, "kind": FEW}
+    if is_class_target or not is_numeric_dtype(column):
         counts = texts_of(known).value_counts()
-        holders = who.groupby(texts_of(known)).nunique()
-        values = sorted(map(str, holders.index[holders >= least]))
-        others = len(counts) - len(values)
-        about |= {"kind": CLASSES if classes else TEXTS, "values": values, "unnamed": others}
+        holders = person_ids.groupby(texts_of(known)).nunique()
+        values = sorted(map(str, holders.index[holders >= min_persons]))
+        num_unlisted = len(counts) - len(values)
+        description |= {
+            "kind": CLASSES if is_class_target else TEXTS,
+            "values": values,
+            "unnamed": num_unlisted,
+        }
         # Counts would reveal the size of an unlisted class by subtraction.
-        return about | ({"counts": counts[values].tolist()} if classes and not others else {})
+        return description | (
+            {"counts": counts[values].tolist()} if is_class_target and not num_unlisted else {}
+        )
     values = numbers_of(known)
     constant = bool((values == values[0]).all())
-    whole = is_integer_dtype(column) and len(column) >= MANY
+    may_be_identifier = is_integer_dtype(column) and len(column) >= MANY
     return {
-        **about,
+        **description,
         "kind": NUMBERS,
         # Rounding errors can give a constant column a nonzero standard deviation.
         "mean": float(values[0] if constant else values.mean()),
         "std": 0.0 if constant else float(values.std()),
         "median": float(np.median(values)),
         "truth": is_bool_dtype(column),
-        "unique": bool(whole and column.is_unique),
+        "unique": bool(may_be_identifier and column.is_unique),
         # With ten rows or more, the range omits the smallest and the largest row.
-        "usual": compute_typical_range(values) if who.nunique() >= 2 * max(least, LEAST) else None,
+        "usual": compute_typical_range(values)
+        if person_ids.nunique() >= 2 * max(min_persons, LEAST)
+        else None,
     }
 
 
-def is_withheld(part: Mapping[str, Any]) -> bool:
+def is_withheld(description: Mapping[str, Any]) -> bool:
     """Return whether the description of a column lacks its statistics."""
-    return part["kind"] == FEW or part.get(WITHHELD, False)
+    return description["kind"] == FEW or description.get(WITHHELD, False)
 
 
 def lines(description: Mapping[str, Any]) -> list[str]:
@@ -231,16 +245,20 @@ def lines(description: Mapping[str, Any]) -> list[str]:
         f"{part['name']} ({', '.join(part['values'])})" for part in parts if part.get("values")
     ]
     rare = [f"{part['name']} ({part['unnamed']})" for part in parts if part.get("unnamed")]
-    said = {
+    names_by_heading = {
         "the description lists these text values; review them before you send it": texts,
         "text values and classes with too few rows, which the description does not list": rare,
         "statistics withheld, as fewer than --least rows differ from the most common value": [
             part["name"] for part in parts if is_withheld(part)
         ],
     } | Notation.of(**description["notation"]).lines()
-    about = f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
-    told = [f"{what}: {', '.join(names)}" for what, names in said.items() if names]
-    return [about, *told, *describe_left_out(description["left_out"])]
+    headline = (
+        f"{description['source']}: {description['rows']} rows, the target is {parts[0]['name']}"
+    )
+    details = [
+        f"{heading}: {', '.join(names)}" for heading, names in names_by_heading.items() if names
+    ]
+    return [headline, *details, *describe_left_out(description["left_out"])]
 
 
 def read_description(path: Path) -> dict[str, Any]:

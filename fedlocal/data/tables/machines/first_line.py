@@ -10,30 +10,30 @@ from fedlocal.data.tables.files.frames import Sheet, read_sheet
 from fedlocal.utils.reading import FileRefused
 
 
-def read_with_header_hint(path: Path, expected: Collection[str], **named: Any) -> Sheet:
+def read_with_header_hint(path: Path, expected: Collection[str], **read_options: Any) -> Sheet:
     """Read a table, using expected column names to detect a header such as `0, 1, 2, y`.
 
     Args:
         path: The file.
         expected: Lowercase column names; any of them marks the first line as a header.
-        named: Arguments of `read_sheet`.
+        read_options: Arguments of `read_sheet`.
 
     Raises:
         ValueError: See `read_sheet`.
     """
     try:
-        found: Sheet | FileRefused = read_sheet(path, **named)
-        first = {str(cell).lower() for cell in found.frame.iloc[0]}
-        if found.frame.columns[0] != "column 1" or first.isdisjoint(expected):
-            return found
+        first_attempt: Sheet | FileRefused = read_sheet(path, **read_options)
+        first = {str(cell).lower() for cell in first_attempt.frame.iloc[0]}
+        if first_attempt.frame.columns[0] != "column 1" or first.isdisjoint(expected):
+            return first_attempt
     except FileRefused as error:
-        found = error
-    sheet = read_sheet(path, header=True, **named)
+        first_attempt = error
+    sheet = read_sheet(path, header=True, **read_options)
     if _is_header(sheet.frame, expected):
         return sheet
-    if isinstance(found, FileRefused):
-        raise found
-    return found
+    if isinstance(first_attempt, FileRefused):
+        raise first_attempt
+    return first_attempt
 
 
 def _is_header(frame: Frame, expected: Collection[str]) -> bool:

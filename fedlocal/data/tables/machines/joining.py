@@ -47,41 +47,45 @@ def join(
     Raises:
         ValueError: A column that a machine lacks, or has as another kind or in another unit.
     """
-    told = descriptions.values()
-    goal, columns = _columns(descriptions)
+    tables = descriptions.values()
+    target_name, columns = _columns(descriptions)
     for (one, first), (other, second) in combinations(descriptions.items(), 2):
         if first == second:
             log.warning("%s and %s are the same; their rows are counted twice", one, other)
-    left_out = {name: why for each in told for name, why in each["left_out"].items()}
+    left_out = {name: why for each in tables for name, why in each["left_out"].items()}
     left_out |= dict.fromkeys(find_columns([*columns], drop, "drop"), "listed in --drop")
-    gone = {name.casefold() for name in left_out} - {goal.casefold()}
-    columns = {name: parts for name, parts in columns.items() if name.casefold() not in gone}
+    excluded = {name.casefold() for name in left_out} - {target_name.casefold()}
+    columns = {name: parts for name, parts in columns.items() if name.casefold() not in excluded}
     for name, parts in columns.items():
         for file in descriptions.keys() - parts.keys():
-            near = did_you_mean(name, [other for other in columns if file in columns[other]])
+            suggestion = did_you_mean(name, [other for other in columns if file in columns[other]])
             raise ValueError(
-                f"{file}: there is no column {name}{near}, which {next(iter(parts))} has; rename"
-                f" one, or leave it out with --drop {name!r}"
+                f"{file}: there is no column {name}{suggestion}, which {next(iter(parts))} has;"
+                f" rename one, or leave it out with --drop {name!r}"
             )
     notation = _merge_notations(descriptions, columns)
     for line in describe_differences(columns):
         log.warning("%s", line)
     if positive is None:
-        positive = _merge_setting("positive", (each.get("positive") for each in told))
-    target = _merge_target(goal, columns.pop(goal)).with_positive(positive)
-    rows = sum(each["rows"] for each in told)
+        positive = _merge_setting("positive", (each.get("positive") for each in tables))
+    target = _merge_target(target_name, columns.pop(target_name)).with_positive(positive)
+    rows = sum(each["rows"] for each in tables)
     fitted = {name: _merge_column(name, parts, rows) for name, parts in columns.items()}
-    inputs, left_out = select_fitted_inputs(fitted, goal, left_out)
-    marks = indicators or any(each.get("indicators") for each in told)
+    inputs, left_out = select_fitted_inputs(fitted, target_name, left_out)
+    add_indicators = indicators or any(each.get("indicators") for each in tables)
     return Preparation(
         target,
         inputs,
         left_out,
-        ", ".join(dict.fromkeys(each["source"] for each in told)),
+        ", ".join(dict.fromkeys(each["source"] for each in tables)),
         list_fitted_statistics(target, inputs),
         notation,
-        tuple(each.name for each in inputs if marks and isinstance(each, Number) and each.missing),
-        _merge_setting("group", (each.get("group") for each in told)),
+        tuple(
+            each.name
+            for each in inputs
+            if add_indicators and isinstance(each, Number) and each.missing
+        ),
+        _merge_setting("group", (each.get("group") for each in tables)),
     )
 
 
@@ -93,33 +97,35 @@ def _columns(descriptions: Parts) -> tuple[str, dict[str, dict[str, Any]]]:
         in the first description that has them.
     """
     columns = dict[str, dict[str, Any]]()
-    goals = dict[str, str]()
-    for file, each in descriptions.items():
-        parts: dict[str, Any] = {one["name"]: one for one in (each["target"], *each["columns"])}
+    file_by_target = dict[str, str]()
+    for file, description in descriptions.items():
+        parts: dict[str, Any] = {
+            one["name"]: one for one in (description["target"], *description["columns"])
+        }
         names = match_ignoring_case(parts, columns)
         if names:
-            taken = listed([f"{name} for {other}" for name, other in names.items()])
+            renamed = listed([f"{name} for {other}" for name, other in names.items()])
             log.warning(
                 "%s: columns with the expected names in another letter case are used: %s",
                 file,
-                taken,
+                renamed,
             )
         for name, part in parts.items():
             columns.setdefault(names.get(name, name), {})[file] = part
-        goal: str = each["target"]["name"]
-        goals.setdefault(names.get(goal, goal), file)
-    goal, *others = goals
+        target_name: str = description["target"]["name"]
+        file_by_target.setdefault(names.get(target_name, target_name), file)
+    target_name, *others = file_by_target
     if others:
         raise ValueError(
-            f"{goals[others[0]]}: the target is {others[0]}, and {goal} in {goals[goal]}; describe"
-            " both tables with the same --target"
+            f"{file_by_target[others[0]]}: the target is {others[0]}, and {target_name} in"
+            f" {file_by_target[target_name]}; describe both tables with the same --target"
         )
-    return goal, columns
+    return target_name, columns
 
 
-def _merge_setting(setting: str, given: Iterable[str | None]) -> str | None:
+def _merge_setting(setting: str, machine_values: Iterable[str | None]) -> str | None:
     """Return the value of a setting, on which all descriptions that set it must agree."""
-    values = {value.casefold(): value for value in given if value is not None}
+    values = {value.casefold(): value for value in machine_values if value is not None}
     if len(values) > 1:
         raise ValueError(
             f"describe all tables with the same --{setting}, not {listed(values.values())}"
@@ -129,8 +135,10 @@ def _merge_setting(setting: str, given: Iterable[str | None]) -> str | None:
 
 def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notation:
     """Unite all machines' missing-value codes and conversions; check that their units agree."""
-    own = {file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()}
-    if len({frozenset(each.missing) for each in own.values()}) > 1:
+    notations = {
+        file: Notation.of(**each.get("notation", {})) for file, each in descriptions.items()
+    }
+    if len({frozenset(each.missing) for each in notations.values()}) > 1:
         log.warning(
             "the descriptions differ in --missing; every missing-value code is applied on all"
             " machines, and the statistics are wrong if a table has a code that its description"
@@ -139,9 +147,15 @@ def _merge_notations(descriptions: Parts, columns: Mapping[str, Parts]) -> Notat
     units = {}
     for name, parts in columns.items():
         numbers = {file: part for file, part in parts.items() if part["kind"] == NUMBERS}
-        written = {file: own[file].units.get(part["name"], "") for file, part in numbers.items()}
-        units[name] = resolve_unit(name, written, lambda file, of=numbers: of[file].get("usual"))
-    return replace(reduce(or_, own.values()), units={k: unit for k, unit in units.items() if unit})
+        unit_by_file = {
+            file: notations[file].units.get(part["name"], "") for file, part in numbers.items()
+        }
+        units[name] = resolve_unit(
+            name, unit_by_file, lambda file, of=numbers: of[file].get("usual")
+        )
+    return replace(
+        reduce(or_, notations.values()), units={k: unit for k, unit in units.items() if unit}
+    )
 
 
 def _kind(name: str, parts: Parts) -> str:
@@ -177,28 +191,31 @@ def _merge_target(name: str, parts: Parts) -> Target:
             f" {listed(classes) or 'none'}; --least 1 also lists classes with few rows"
         )
     check_spelling_variants(name, sorted(classes))
-    named = [(file, set(part["values"])) for file, part in parts.items() if len(part["values"]) > 1]
-    for file, own in named[1:]:
-        if own.isdisjoint(named[0][1]):
+    class_sets = [
+        (file, set(part["values"])) for file, part in parts.items() if len(part["values"]) > 1
+    ]
+    for file, file_classes in class_sets[1:]:
+        if file_classes.isdisjoint(class_sets[0][1]):
             raise ValueError(
-                f"{file}: the target {name} has {listed(sorted(own))}, and"
-                f" {listed(sorted(named[0][1]))} in {named[0][0]}; use the same spelling in both"
+                f"{file}: the target {name} has {listed(sorted(file_classes))}, and"
+                f" {listed(sorted(class_sets[0][1]))} in {class_sets[0][0]}; use the same spelling"
+                f" in both"
             )
-    numbers = all(re.fullmatch(r"-?\d+(\.\d+)?", value) for value in classes)
-    return Target(name, tuple(sorted(classes, key=float if numbers else str)))
+    are_numeric = all(re.fullmatch(r"-?\d+(\.\d+)?", value) for value in classes)
+    return Target(name, tuple(sorted(classes, key=float if are_numeric else str)))
 
 
-def _merge_column(name: str, parts: Parts, rows: int) -> Fitted:
+def _merge_column(name: str, parts: Parts, num_rows: int) -> Fitted:
     """Merge a column's descriptions into a preprocessing rule, or a reason to exclude it."""
     kind = _kind(name, parts)
-    missing = rows - sum(part["known"] for part in parts.values())
+    missing = num_rows - sum(part["known"] for part in parts.values())
     if kind == TEXTS:
         texts = sorted(collect_categories(parts))
         check_spelling_variants(name, texts)
-        others = sum(part.get("unnamed", 0) for part in parts.values())
+        num_unlisted = sum(part.get("unnamed", 0) for part in parts.values())
         if not 0 < len(texts) <= MOST_CATEGORIES:
-            return f"{len(texts) + others} different texts"
-        if len(texts) == 1 and not missing and not others:
+            return f"{len(texts) + num_unlisted} different texts"
+        if len(texts) == 1 and not missing and not num_unlisted:
             return "one value"
         return Category(name, (*texts, *([None] if missing else [])))
     if not kind:
@@ -206,13 +223,13 @@ def _merge_column(name: str, parts: Parts, rows: int) -> Fitted:
     mean, std, median = _pool_statistics(parts)
     if not std and not missing:
         return "one value"
-    known = [part for part in parts.values() if part["kind"] == NUMBERS]
-    if all(part["truth"] for part in known):
+    numeric_parts = [part for part in parts.values() if part["kind"] == NUMBERS]
+    if all(part["truth"] for part in numeric_parts):
         return Number(name, fill=0.0)
-    unique = all(part["unique"] for part in known)
-    ends = [end for part in known for end in part.get("usual") or ()]
-    usual = [min(ends), max(ends)] if len(ends) == 2 * len(known) else None
-    return Number(name, median, mean, std or 1.0, missing, unique=unique, usual=usual)
+    unique = all(part["unique"] for part in numeric_parts)
+    ends = [end for part in numeric_parts for end in part.get("usual") or ()]
+    typical_range = [min(ends), max(ends)] if len(ends) == 2 * len(numeric_parts) else None
+    return Number(name, median, mean, std or 1.0, missing, unique=unique, usual=typical_range)
 
 
 def _pool_statistics(parts: Parts) -> tuple[float, float, float]:
