@@ -81,9 +81,9 @@ class _Matcher:
     """
 
     def __init__(self, sweep: DictConfig, compose: Composer) -> None:
-        written: Any = OmegaConf.to_container(sweep)
-        self._is_variable = has_per_strategy_reference(written)
-        self._of_recipe = [*flatten({PER_STRATEGY: written.get(PER_STRATEGY)})]
+        unresolved: Any = OmegaConf.to_container(sweep)
+        self._is_variable = has_per_strategy_reference(unresolved)
+        self._of_recipe = [*flatten({PER_STRATEGY: unresolved.get(PER_STRATEGY)})]
         self._compose = compose
         self._describe = cache(self._describe_job)
         self.lines = dict[str, None]()
@@ -96,30 +96,37 @@ class _Matcher:
             baseline: Overrides of the baseline with plain SGD; the first is `strategy=NAME`.
         """
         name = baseline[0].partition("=")[2]
-        method = self._describe((*job,))
+        job_training = self._describe((*job,))
         prefix = f"{PER_STRATEGY}.{name}."
         keys = [*self._of_recipe, *map(override_key, job)]
-        own = {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
-        is_tuned = any(key == "lr" or key.split(".")[0] in ("inner", "strategy") for key in own)
-        shared = _list_shared_overrides(job, None if is_tuned else method)
+        explicit_keys = {key.removeprefix(prefix) for key in keys if key.startswith(prefix)}
+        is_tuned = any(
+            key == "lr" or key.split(".")[0] in ("inner", "strategy") for key in explicit_keys
+        )
+        shared = _list_shared_overrides(job, None if is_tuned else job_training)
         overrides = [baseline[0], *(one for one in job if one in baseline[1:] or one in shared)]
-        if method is None or (found := self._describe((*overrides,))) is None:
+        if job_training is None or (baseline_training := self._describe((*overrides,))) is None:
             return overrides
-        self._note_differences(method, is_tuned)
-        if kept := [key for key in _list_conditions(found.cfg) if key not in own]:
+        self._note_differences(job_training, is_tuned)
+        if conditions := [
+            key for key in _list_conditions(baseline_training.cfg) if key not in explicit_keys
+        ]:
             self.lines[
-                f"the baseline {name} also runs with the {', '.join(kept)} that a config file sets;"
+                f"the baseline {name} also runs with the {', '.join(conditions)} that a config file sets;"
                 " settings on the command line apply only to the methods"
             ] = None
-        optimizer = match_optimizer(method, found)
+        optimizer = match_optimizer(job_training, baseline_training)
         if is_tuned and optimizer:
             self.lines[
                 f"{name} has its own settings in {PER_STRATEGY}, so its optimizer differs from that"
-                f" of strategy={method.cfg.hydra.runtime.choices.strategy} in"
+                f" of strategy={job_training.cfg.hydra.runtime.choices.strategy} in"
                 f" {', '.join(key for key in optimizer if key != 'lr')}"
             ] = None
-        settings = ({} if is_tuned else optimizer) | match_rounds(method, found)
-        return [*overrides, *self._write(settings, own, prefix, method.optimizer.get("inner"))]
+        settings = ({} if is_tuned else optimizer) | match_rounds(job_training, baseline_training)
+        return [
+            *overrides,
+            *self._write(settings, explicit_keys, prefix, job_training.optimizer.get("inner")),
+        ]
 
     def _describe_job(self, job: tuple[str, ...]) -> Training | None:
         """Return the optimizer and length of a job's training; None if the job is invalid."""
@@ -132,35 +139,37 @@ class _Matcher:
             # The job reports its own error.
             return None
 
-    def _note_differences(self, method: Training, is_tuned: bool) -> None:
+    def _note_differences(self, training: Training, is_tuned: bool) -> None:
         """Record a message if baselines cannot match a job's optimizer or number of local steps.
 
         `is_tuned` says whether `per_strategy` gives the baseline its optimizer settings.
         """
-        who = f"strategy={method.cfg.hydra.runtime.choices.strategy}"
-        if not method.optimizer and not is_tuned:
+        name = f"strategy={training.cfg.hydra.runtime.choices.strategy}"
+        if not training.optimizer and not is_tuned:
             self.lines[
-                f"the baselines of {who} use SGD, because no option of inner= is its client"
+                f"the baselines of {name} use SGD, because no option of inner= is its client"
                 f" optimizer; +{PER_STRATEGY}.pooled.KEY=VALUE changes a baseline"
             ] = None
-        if method.steps is None:
+        if training.steps is None:
             self.lines[
-                f"{who} may take another number of local steps than its baselines, because its"
+                f"{name} may take another number of local steps than its baselines, because its"
                 " rounds have no fixed length; compare the column local_steps"
             ] = None
 
-    def _write(self, settings: Settings, own: Collection[str], prefix: str, inner: Any) -> Job:
+    def _write(
+        self, settings: Settings, explicit_keys: Collection[str], prefix: str, optimizer_option: Any
+    ) -> Job:
         """Format settings as `per_strategy` overrides, which reports do not treat as conditions.
 
         Args:
             settings: The values to give the baseline, by key.
-            own: Keys to skip, because the user or recipe sets them for this baseline.
+            explicit_keys: Keys to skip, because the user or recipe sets them for this baseline.
             prefix: "per_strategy.NAME." for the baseline.
-            inner: The chosen option of the client optimizer, such as "adamw".
+            optimizer_option: The chosen option of the client optimizer, such as "adamw".
         """
         overrides = list[str]()
-        for key in (key for key in settings if key not in own):
-            is_new = key.startswith("inner.") and key not in _OFFERED.get(inner, ())
+        for key in (key for key in settings if key not in explicit_keys):
+            is_new = key.startswith("inner.") and key not in _OFFERED.get(optimizer_option, ())
             if is_new:
                 start = "++"
             elif self._is_variable:
@@ -171,15 +180,15 @@ class _Matcher:
         return overrides
 
 
-def _list_shared_overrides(job: Job, method: Training | None) -> list[str]:
+def _list_shared_overrides(job: Job, training: Training | None) -> list[str]:
     """Return the optimizer overrides of a job that its baselines can take unchanged."""
-    values = {} if method is None else method.optimizer | {"strategy.lr": method.lr}
+    values = {} if training is None else training.optimizer | {"strategy.lr": training.lr}
 
     def is_shared(key: str) -> bool:
         if is_optimizer_key(key):
             return True
         # The momentum of some methods is that of their server.
-        return method is not None and key in values and values[key] == _select(method.cfg, key)
+        return training is not None and key in values and values[key] == _select(training.cfg, key)
 
     return [one for one in job if is_shared(override_key(one))]
 

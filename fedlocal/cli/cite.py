@@ -62,45 +62,47 @@ def targets() -> dict[str, str]:
     """Map the name of each citable strategy, aggregation rule, attack and loss to its target."""
     conf = _folder("conf")
     paths = [path for g in GROUPS for path in sorted((conf / g).glob("*.yaml"))]
-    found = {}
+    target_by_option = {}
     for name, path in {path.stem: path for path in paths}.items():
         text = read_text(path)
         if target := re.search(r"^ *_target_: (\S+)", text, re.M):
-            found[name] = target[1]
+            target_by_option[name] = target[1]
         elif path.parent.name == "strategy":
             # Another strategy with other settings, whose paper is its own.
-            found[name] = f"strategies.{name}"
-    return {name: target for name, target in found.items() if name not in NO_METHOD}
+            target_by_option[name] = f"strategies.{name}"
+    return {name: target for name, target in target_by_option.items() if name not in NO_METHOD}
 
 
 def _find_option_entries(name: str) -> list[str]:
     """Return the BibTeX entries of an option or of "fedlocal"; raise ValueError without any."""
     if name == "fedlocal":
         return [build_fedlocal_citation()]
-    known = targets()
-    if name not in known:
+    options = targets()
+    if name not in options:
         raise ValueError(
-            f"there is no strategy {name!r}{did_you_mean(name, known)}; fedlocal-cite without a"
+            f"there is no strategy {name!r}{did_you_mean(name, options)}; fedlocal-cite without a"
             " name lists all"
         )
-    found = _find_target_entries(known[name])
-    if not found:
-        package, _, function = known[name].partition(".")
+    entries = _find_target_entries(options[name])
+    if not entries:
+        package, _, function = options[name].partition(".")
         raise ValueError(
             f"{name} has no entry in {package}/references.bib; add one with the line"
             f" strategies = {{{function}}}, or see the first lines of its file"
         )
-    return found
+    return entries
 
 
 def _find_target_entries(target: str) -> list[str]:
     """Return the BibTeX entries for the dotted path of a function or class."""
-    package, *inside, name = target.split(".")
+    package, *subpackages, name = target.split(".")
     folder = _folder(package)
     # In the folder of the target's module, or in one around it.
-    around = [folder.joinpath(*inside[:depth]) for depth in range(len(inside), -1, -1)]
-    found = {path: _read(path) for path in around}
-    return [text for entries in found.values() for names, text in entries if name in names]
+    folders = [folder.joinpath(*subpackages[:depth]) for depth in range(len(subpackages), -1, -1)]
+    entries_by_folder = {path: _read(path) for path in folders}
+    return [
+        text for entries in entries_by_folder.values() for names, text in entries if name in names
+    ]
 
 
 @cache

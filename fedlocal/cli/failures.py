@@ -67,8 +67,10 @@ def handle_job_failure(conf: Any, error: Exception) -> int:
     if is_out_of_memory(error):
         remove_unused_folder(Path(conf.runtime.output_dir), sweep)
         # Before the rounds nothing else is large.
-        large = ["the data, the model or the graph of the clients is too large"]
-        reason = "; ".join([f"not enough memory: {format_error_line(error)}", *(notes or large)])
+        default_notes = ["the data, the model or the graph of the clients is too large"]
+        reason = "; ".join(
+            [f"not enough memory: {format_error_line(error)}", *(notes or default_notes)]
+        )
     elif isinstance(error, ConfigError):
         remove_unused_folder(Path(conf.runtime.output_dir), sweep)
         code = 2
@@ -117,8 +119,8 @@ def record_failed_job(
     sweep: str, number: int, overrides: Sequence[str], code: int, reason: str
 ) -> None:
     """Print why a job of a sweep has no result, and list the job in the sweep's folder."""
-    own = format_varying_settings(sweep, overrides)
-    line = visible(f"job {number}{f' ({own})' if own else ''}: {reason}")
+    varying = format_varying_settings(sweep, overrides)
+    line = visible(f"job {number}{f' ({varying})' if varying else ''}: {reason}")
     print_notice(line)
     (Path(sweep) / FAILED).touch(inherit_mode(Path(sweep) / SWEEP) or 0o666)
     with (Path(sweep) / FAILED).open("a", encoding="utf-8") as file:
@@ -143,10 +145,10 @@ def collect_exit_codes(sweep: Path) -> list[int]:
     return [int(code) for code, *_ in lines]
 
 
-def remove_unused_folder(folder: Path, kept: Path | None = None) -> None:
-    """Remove the folder of a job that never started, and its empty parents below `kept`."""
+def remove_unused_folder(folder: Path, stop_at: Path | None = None) -> None:
+    """Remove the folder of a job that never started, and its empty parents below `stop_at`."""
     folder = folder.absolute()
-    here = Path.cwd()
+    cwd = Path.cwd()
     if not folder.is_dir() or any(path.name not in RECORDS for path in folder.iterdir()):
         return
     for record in folder.iterdir():
@@ -155,7 +157,7 @@ def remove_unused_folder(folder: Path, kept: Path | None = None) -> None:
         else:
             record.unlink()
     # Never the working directory, nor a folder outside it that the user may have made.
-    for path in (folder, *(path for path in folder.parents if here in path.parents)):
-        if path == here or (kept and path.resolve() == kept.resolve()) or any(path.iterdir()):
+    for path in (folder, *(path for path in folder.parents if cwd in path.parents)):
+        if path == cwd or (stop_at and path.resolve() == stop_at.resolve()) or any(path.iterdir()):
             break
         path.rmdir()

@@ -58,8 +58,8 @@ MANY = 200_000
 
 def prepare_guarded_job(
     cfg: DictConfig,
-    codes: list[int],
-    held: list[int] | None = None,
+    exit_codes: list[int],
+    deferred_signals: list[int] | None = None,
     stacked: bool = False,
     inherited: WarningLog = COMMAND_WARNINGS,
 ) -> Callable[[], float | None]:
@@ -69,25 +69,25 @@ def prepare_guarded_job(
 
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
-        codes: List to which the exit code of a failed job is appended.
-        held: Deferred signals of jobs that run together; None if the job defers them itself.
+        exit_codes: List to which the exit code of a failed job is appended.
+        deferred_signals: Deferred signals of jobs that run together; None if the job defers them itself.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
         inherited: The command's warnings, for a job in a process that is not forked.
     """
     conf = HydraConfig.get()
     collected = WarningLog(inherited.messages | get_config_warnings(conf))
 
-    def result_of(step: Callable[[], Any]) -> Any:
+    def run_guarded(step: Callable[[], Any]) -> Any:
         try:
             with collect_warnings(collected, is_private(cfg)):
                 return step()
         except Exception as error:
-            codes.append(handle_job_failure(conf, error))
+            exit_codes.append(handle_job_failure(conf, error))
             _store_build_warnings(Path(conf.runtime.output_dir), collected)
             return None
 
-    run = result_of(partial(prepare_job, cfg, held, stacked))
-    return partial(result_of, run) if run else lambda: None
+    run = run_guarded(partial(prepare_job, cfg, deferred_signals, stacked))
+    return partial(run_guarded, run) if run else lambda: None
 
 
 def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
@@ -97,13 +97,13 @@ def _store_build_warnings(folder: Path, collected: WarningLog) -> None:
 
 
 def prepare_job(
-    cfg: DictConfig, held: list[int] | None, stacked: bool
+    cfg: DictConfig, deferred_signals: list[int] | None, stacked: bool
 ) -> Callable[[], float | None]:
     """Check one job; return a function that runs it and returns the goal's last metric value.
 
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
-        held: Deferred signals of jobs that run together; None if the job defers them itself.
+        deferred_signals: Deferred signals of jobs that run together; None if the job defers them itself.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
     """
     # Before the slow imports: Hydra has just written its records.
@@ -144,15 +144,17 @@ def prepare_job(
         job = join_stack(job, description["config"], folder.name)
     if job.engine is not None:
         # Other processes compose the configuration again, and find the kept settings themselves.
-        folders = build_searchpath_override(HydraConfig.get().runtime.config_sources)
-        own: Any = OmegaConf.to_container(HydraConfig.get().overrides.hydra, resolve=False)
+        searchpath = build_searchpath_override(HydraConfig.get().runtime.config_sources)
+        hydra_overrides: Any = OmegaConf.to_container(
+            HydraConfig.get().overrides.hydra, resolve=False
+        )
         description["overrides"] = [
             *description["overrides"],
             *_find_partition_override(cfg),
-            *folders,
-            *(one for one in own if one.startswith(USE_STORED)),
+            *searchpath,
+            *(one for one in hydra_overrides if one.startswith(USE_STORED)),
         ]
-    return partial(_run, job, folder, description, _get_sweep_name(), held)
+    return partial(_run, job, folder, description, _get_sweep_name(), deferred_signals)
 
 
 def _hide_records(cfg: DictConfig) -> None:
@@ -173,14 +175,18 @@ def _build_job(cfg: DictConfig, folder: Path) -> "Job":
         _join_slurm_tasks()
     is_shared = count_ranks() > 1 and is_distributed(cfg)
     before: Any = OmegaConf.to_container(cfg, resolve=False) if is_shared else {}
-    reading = None
+    reading_file = None
     if not get_rank():
         keep_settings(cfg, _resolve_job_overrides(cfg), folder)
         keep_split(cfg, folder)
         if isinstance(cfg.K, int) and cfg.K >= MANY and _get_sweep_name() is None:
             print_notice(f"preparing {cfg.K:,} clients")
-        reading = stored_reading(cfg, _resolve_job_overrides(cfg), folder)
-    with share_settings(cfg, before, reading) if is_shared else nullcontext(reading) as stored:
+        reading_file = stored_reading(cfg, _resolve_job_overrides(cfg), folder)
+    with (
+        share_settings(cfg, before, reading_file)
+        if is_shared
+        else nullcontext(reading_file) as stored
+    ):
         return build(cfg, stored)
 
 
@@ -204,7 +210,7 @@ def _run(
     folder: Path,
     description: dict[str, Any],
     sweep: str | None,
-    held: list[int] | None,
+    deferred_signals: list[int] | None,
 ) -> float | None:
     """Run a job and print its result; return the final value of the search metric."""
     from fedlocal.cli.job_output import print_result, print_setup
@@ -218,7 +224,11 @@ def _run(
     if job.engine is not None:
         history = job.engine.run_job(job, folder, description, sweep)
     else:
-        with defer_signals() if held is None else nullcontext(held) as signals:
+        with (
+            defer_signals()
+            if deferred_signals is None
+            else nullcontext(deferred_signals) as signals
+        ):
             history = run_job(job, folder, description, sweep, signals)
     was_finished = finished_at == read_modification_time(folder / SUMMARY)
     name = print_result(job, folder, description, sweep, history, was_finished)
@@ -242,9 +252,9 @@ def add_import_path(folder: str) -> None:
 def _read_composition(cfg: DictConfig) -> Composed:
     """Return the current Hydra job's configuration with its overrides and group choices."""
     conf = HydraConfig.get()
-    given: Any = OmegaConf.to_container(conf.overrides.task)
+    overrides: Any = OmegaConf.to_container(conf.overrides.task)
     return Composed(
-        cfg, interpolate_overrides(given, cfg), select_group_choices(conf.runtime.choices)
+        cfg, interpolate_overrides(overrides, cfg), select_group_choices(conf.runtime.choices)
     )
 
 

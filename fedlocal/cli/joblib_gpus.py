@@ -20,9 +20,9 @@ def assign_joblib_gpu(launcher: DictConfig, device: str) -> None:
         return
     from joblib import cpu_count
 
-    given = launcher.n_jobs
-    at_once = given if given > 0 else max(1, cpu_count() + 1 + given)
-    os.environ[MEMORY_SHARE] = str(1 / at_once)
+    n_jobs = launcher.n_jobs
+    num_workers = n_jobs if n_jobs > 0 else max(1, cpu_count() + 1 + n_jobs)
+    os.environ[MEMORY_SHARE] = str(1 / num_workers)
     if count := count_visible_gpus():
-        share = GpuPool([1.0] * count, at_once).shares[(int(worker[1]) - 1) % at_once]
+        share = GpuPool([1.0] * count, num_workers).shares[(int(worker[1]) - 1) % num_workers]
         os.environ.update(share.to_environment())

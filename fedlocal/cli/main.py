@@ -61,8 +61,8 @@ def main() -> None:
     """
     ignore_stdio_errors()
     extend_hydra()
-    codes = [0]
-    typed = sys.argv[1:]
+    exit_codes = [0]
+    command_line = sys.argv[1:]
     SweepReport.folder = None
     COMMAND_WARNINGS.clear()
     logging.getLogger(SEARCH).addFilter(is_unreported_failure)
@@ -70,8 +70,8 @@ def main() -> None:
     @hydra.main(version_base="1.3", config_path="pkg://fedlocal.conf", config_name="config")
     def app(cfg: DictConfig) -> float | None:
         if not get_rank():
-            record_run_folder(typed, HydraConfig.get().runtime.output_dir)
-        return prepare_guarded_job(cfg, codes, inherited=COMMAND_WARNINGS)()
+            record_run_folder(command_line, HydraConfig.get().runtime.output_dir)
+        return prepare_guarded_job(cfg, exit_codes, inherited=COMMAND_WARNINGS)()
 
     # Otherwise Hydra prints an abridged traceback and exits with 1.
     os.environ["HYDRA_FULL_ERROR"] = "1"
@@ -79,7 +79,9 @@ def main() -> None:
     try:
         add_import_path(os.getcwd())
         check_spelling(sys.argv[1:])
-        given = [quote_numeric_names(one) for one in ranks.enter_context(resume_on_ranks(typed))]
+        given = [
+            quote_numeric_names(one) for one in ranks.enter_context(resume_on_ranks(command_line))
+        ]
         with collect_warnings(COMMAND_WARNINGS):
             arguments = defer_key_lookup_to_jobs(
                 allow_shared_keys(enable_baseline_sweep(select_legacy_recipes(given)))
@@ -91,18 +93,18 @@ def main() -> None:
             arguments += ["hydra.run.dir=.", "hydra.output_subdir=null"]
         else:
             with collect_warnings(COMMAND_WARNINGS):
-                arguments = reuse_folder_on_restart(typed, arguments)
+                arguments = reuse_folder_on_restart(command_line, arguments)
         # Hydra's parser accepts a flag only before or after all overrides.
         sys.argv[1:] = sorted(arguments, key=lambda given: given not in ("-m", "--multirun"))
         with NOTICES.once_each(), allow_lazy_help(), shorten_warnings():
             app()
     except REFUSED as error:
-        codes.append(refuse(error))
+        exit_codes.append(refuse(error))
     except Interrupted as stop:
-        place = SweepReport.folder or stop.folder
+        folder = SweepReport.folder or stop.folder
         if not get_rank():
             print_notice(
-                f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={place}')}"
+                f"interrupted {stop}; resume with fedlocal {shlex.quote(f'resume={folder}')}"
             )
         sys.exit(stop.code)
     except KeyboardInterrupt:
@@ -113,8 +115,8 @@ def main() -> None:
         if SweepReport.folder is not None:
             if SweepReport.untold:
                 show_failed_jobs(SweepReport.folder / FAILED)
-            codes += collect_exit_codes(SweepReport.folder)
+            exit_codes += collect_exit_codes(SweepReport.folder)
             remove_unused_folder(SweepReport.folder)
-    if any(codes):
-        sys.exit(min(code for code in codes if code))
+    if any(exit_codes):
+        sys.exit(min(code for code in exit_codes if code))
     skip_teardown()

@@ -29,21 +29,21 @@ def build_fedlocal_citation(home: Path = HOME, installed: Distribution | None = 
         options = "--always", "--abbrev=40", "--exclude=*", "--dirty= with changes"
         commit = run_git(home, "describe", *options).strip()
         file = home / "CITATION.cff"
-        about = file.read_text(encoding="utf-8") if file.is_file() else None
+        citation_text = file.read_text(encoding="utf-8") if file.is_file() else None
     else:
         origin = json.loads(installed.read_text("direct_url.json") or "{}")
         commit = origin.get("vcs_info", {}).get("commit_id", "")
-        about = installed.read_text("extra_metadata/CITATION.cff")
-    address = _address(about or "{}")
+        citation_text = installed.read_text("extra_metadata/CITATION.cff")
+    address = _address(citation_text or "{}")
     return PROJECT.format(
         version=__version__ + (commit and f", commit {commit}"),
         url=address and f"\n  url = {{{address}}},",
     )
 
 
-def _address(citation_file: str) -> str:
+def _address(citation_text: str) -> str:
     """Return the project's URL from the text of CITATION.cff; "" if it has none."""
     import yaml
 
-    about = yaml.safe_load(citation_file)
-    return about.get("repository-code") or about.get("url") or ""
+    citation = yaml.safe_load(citation_text)
+    return citation.get("repository-code") or citation.get("url") or ""

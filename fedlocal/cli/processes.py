@@ -48,14 +48,17 @@ class _Running(NamedTuple):
 
 
 def run_in_processes(
-    jobs: Sequence[Job[T]], at_once: int, lost: Callable[[int, int], T], assigns_gpus: bool = True
+    jobs: Sequence[Job[T]],
+    num_parallel: int,
+    on_killed: Callable[[int, int], T],
+    assigns_gpus: bool = True,
 ) -> list[T]:
     """Return the results of the jobs, each of which runs in a process of its own.
 
     Args:
         jobs: The jobs, which begin in this order.
-        at_once: Number of parallel jobs, each with its share of the cores and of a GPU's memory.
-        lost: Returns the result of a job whose process was killed, given its index and exit code.
+        num_parallel: Number of parallel jobs, each with its share of the cores and of a GPU's memory.
+        on_killed: Returns the result of a job whose process was killed, given its index and exit code.
         assigns_gpus: Whether each job gets the least busy GPU, for a `device` without an index.
 
     Raises:
@@ -64,14 +67,14 @@ def run_in_processes(
     waiting = deque(range(len(jobs)))
     results = dict[int, T]()
     running = dict[Connection, _Running]()
-    with defer_signals() as held:
-        gpus = _find_gpus(min(at_once, len(jobs))) if assigns_gpus else None
+    with defer_signals() as deferred_signals:
+        gpus = _find_gpus(min(num_parallel, len(jobs))) if assigns_gpus else None
         try:
             while running or waiting:
-                while waiting and len(running) < at_once:
+                while waiting and len(running) < num_parallel:
                     index = waiting.popleft()
                     gpu = gpus and gpus.choose(one.gpu for one in running.values() if one.gpu)
-                    pipe, process = _start(partial(_run_with_share, jobs[index], at_once, gpu))
+                    pipe, process = _start(partial(_run_with_share, jobs[index], num_parallel, gpu))
                     running[pipe] = _Running(index, process, gpu)
                 ready = wait([*running], SECONDS)
                 for pipe in [one for one in running if one in ready]:
@@ -80,9 +83,9 @@ def run_in_processes(
                         results[index] = pipe.recv()
                     except EOFError:
                         process.join()
-                        if not held:
-                            results[index] = lost(index, process.exitcode)
-                if held:
+                        if not deferred_signals:
+                            results[index] = on_killed(index, process.exitcode)
+                if deferred_signals:
                     waiting.clear()
                     for one in running.values():
                         one.process.terminate()
@@ -90,14 +93,14 @@ def run_in_processes(
             # After a second signal.
             for one in running.values():
                 one.process.kill()
-    if held:
+    if deferred_signals:
         done = f"with {len(results)} of {len(jobs)} processes finished"
-        raise Interrupted(done, None, held[0])
+        raise Interrupted(done, None, deferred_signals[0])
     return [results[index] for index in range(len(jobs))]
 
 
-def _find_gpus(at_once: int) -> GpuPool | None:
-    """Return a pool of the machine's GPUs for `at_once` parallel jobs; None without GPUs.
+def _find_gpus(num_parallel: int) -> GpuPool | None:
+    """Return a pool of the machine's GPUs for `num_parallel` parallel jobs; None without GPUs.
 
     A child process queries them, because this process must not initialize the GPU driver.
     """
@@ -109,46 +112,48 @@ def _find_gpus(at_once: int) -> GpuPool | None:
         free = []
     # Its memory on the GPUs is free once it has ended.
     process.join()
-    return GpuPool(free, at_once) if free else None
+    return GpuPool(free, num_parallel) if free else None
 
 
-def _measure_gpus(held: list[int]) -> list[float]:
+def _measure_gpus(deferred_signals: list[int]) -> list[float]:
     """Return the free memory of each GPU; the argument exists only to fit the type `Job`."""
     with warnings.catch_warnings(action="ignore"):
         return measure_free_memory()
 
 
-def _run_with_share(job: Job[T], at_once: int, gpu: GpuShare | None, held: list[int]) -> T:
-    """Run one of `at_once` parallel jobs with its share of the CPU cores and GPU memory."""
-    share_cores(at_once)
+def _run_with_share(
+    job: Job[T], num_parallel: int, gpu: GpuShare | None, deferred_signals: list[int]
+) -> T:
+    """Run one of `num_parallel` parallel jobs with its share of the CPU cores and GPU memory."""
+    share_cores(num_parallel)
     # If `device` has an index, all jobs may be on that GPU.
-    os.environ[MEMORY_SHARE] = str(1 / at_once)
+    os.environ[MEMORY_SHARE] = str(1 / num_parallel)
     os.environ.update(gpu.to_environment() if gpu else {})
-    return job(held)
+    return job(deferred_signals)
 
 
 def _start(job: Job[Any]) -> tuple[Connection, Any]:
     """Start a job; return the pipe that gets its result, and its process."""
     context = get_context("fork")
-    here, there = context.Pipe(duplex=False)
-    process = context.Process(target=_work, args=(job, there))
+    receiver, sender = context.Pipe(duplex=False)
+    process = context.Process(target=_work, args=(job, sender))
     process.start()
     # Else there would be no end of file when the process dies.
-    there.close()
-    return here, process
+    sender.close()
+    return receiver, process
 
 
 def _work(job: Job[Any], pipe: Connection) -> None:
     """Run a job and send its result, unless a signal ends it."""
     Thread(target=_end_with_parent, daemon=True).start()
-    held: list[int] = []
+    deferred_signals: list[int] = []
     for number in SIGNALS:
         # A terminal and a cluster's scheduler may signal all processes, and the parent once more.
-        signal.signal(number, lambda number, frame: held.append(number))
+        signal.signal(number, lambda number, frame: deferred_signals.append(number))
     # Several progress bars would overwrite one another.
     os.environ["TTY_COMPATIBLE"] = "0"
     try:
-        pipe.send(job(held))
+        pipe.send(job(deferred_signals))
     except Interrupted as stop:
         sys.exit(stop.code)
 

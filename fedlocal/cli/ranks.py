@@ -37,35 +37,35 @@ def is_distributed(cfg: Any) -> bool:
 
 
 @contextmanager
-def resume_on_ranks(typed: list[str]) -> Iterator[list[str]]:
+def resume_on_ranks(command_line: list[str]) -> Iterator[list[str]]:
     """Yield the command's arguments with `resume=DIR` expanded from the folder on rank 0.
 
     A run with `runtime=distributed` that is resumed without a launcher has one rank.
     """
-    given = [argument for argument in typed if argument.startswith(KEY)]
-    if not given:
-        yield typed
+    resume_arguments = [argument for argument in command_line if argument.startswith(KEY)]
+    if not resume_arguments:
+        yield command_line
         return
-    folder = Path(given[-1].removeprefix(KEY))
+    folder = Path(resume_arguments[-1].removeprefix(KEY))
     tasks = find_tasks()
-    is_shared = _has_distributed_run(folder)
+    is_distributed_run = _has_distributed_run(folder)
     has_run = (folder / HYDRA_RECORDS).is_dir() or (folder / SWEEP).is_file()
-    asks_first = not has_run and (tasks.rank if tasks else get_rank()) > 0
-    if is_shared or asks_first:
+    needs_rank_zero = not has_run and (tasks.rank if tasks else get_rank()) > 0
+    if is_distributed_run or needs_rank_zero:
         export_torchrun_variables()
-    if (is_shared or asks_first) and count_ranks() > 1:
-        yield _share_arguments(typed, is_guess=asks_first and tasks is not None)
-    elif is_shared and RANK not in os.environ:
+    if (is_distributed_run or needs_rank_zero) and count_ranks() > 1:
+        yield _share_arguments(command_line, is_guess=needs_rank_zero and tasks is not None)
+    elif is_distributed_run and RANK not in os.environ:
         print_notice("the run resumes in one process; torchrun or srun starts several")
-        alone = {RANK: "0", SIZE: "1", TASKS: "alone"}
-        os.environ.update(alone)
+        single_rank_env = {RANK: "0", SIZE: "1", TASKS: "alone"}
+        os.environ.update(single_rank_env)
         try:
-            yield expand_resume_argument(typed)
+            yield expand_resume_argument(command_line)
         finally:
-            for name in alone:
+            for name in single_rank_env:
                 del os.environ[name]
     else:
-        yield expand_resume_argument(typed)
+        yield expand_resume_argument(command_line)
 
 
 def _has_distributed_run(folder: Path) -> bool:
@@ -75,13 +75,13 @@ def _has_distributed_run(folder: Path) -> bool:
     return False
 
 
-def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
+def _share_arguments(command_line: list[str], is_guess: bool) -> list[str]:
     """Expand `resume=DIR` on rank 0, and return the resulting arguments on every rank.
 
     Each rank also changes to the working directory of rank 0, if it exists on its host.
 
     Args:
-        typed: The arguments on this rank's command line.
+        command_line: The arguments on this rank's command line.
         is_guess: Whether this task lacks the run's folder and may be an independent run.
             It then uses a shorter timeout, and reports the missing folder if it cannot connect.
     """
@@ -92,34 +92,36 @@ def _share_arguments(typed: list[str], is_guess: bool) -> list[str]:
         connect(GUESS_SECONDS if is_guess else TIMEOUT_SECONDS)
     except ValueError:
         if is_guess:
-            expand_resume_argument(typed)
+            expand_resume_argument(command_line)
         raise
     arguments = list[str]()
     refusal = ""
     if get_rank() == 0:
         try:
-            arguments = expand_resume_argument(typed)
+            arguments = expand_resume_argument(command_line)
         except (ConfigError, ValueError, OSError) as error:
             refusal = format_error_line(error)
-    arguments, place, refusal = from_first((arguments, os.getcwd(), refusal))
+    arguments, cwd, refusal = from_first((arguments, os.getcwd(), refusal))
     if refusal:
         raise ConfigError(refusal)
-    if Path(place).is_dir():
-        os.chdir(place)
+    if Path(cwd).is_dir():
+        os.chdir(cwd)
     # For example a folder for `spill` on this host.
-    return arguments + [one for one in typed if not one.startswith(KEY) and one not in arguments]
+    return arguments + [
+        one for one in command_line if not one.startswith(KEY) and one not in arguments
+    ]
 
 
 @contextmanager
 def share_settings(
-    cfg: DictConfig, before: Mapping[str, Any], reading: Path | None
+    cfg: DictConfig, before: Mapping[str, Any], reading_file: Path | None
 ) -> Iterator[Path | None]:
     """Broadcast the settings that rank 0 restored from the run's folder to all ranks.
 
     Args:
         cfg: This rank's configuration; changed in place. Its other settings stay, such as paths.
         before: The unresolved configuration before `keep_settings`.
-        reading: On rank 0, the file that records how a resumed run read its table, if any.
+        reading_file: On rank 0, the file that records how a resumed run read its table, if any.
 
     Yields:
         That file on rank 0, and a temporary copy of it on the other ranks.
@@ -133,12 +135,12 @@ def share_settings(
     except ValueError as error:
         raise ConfigError(str(error)) from error
     after: Any = OmegaConf.to_container(cfg, resolve=False)
-    before, after, content = from_first((before, after, reading and reading.read_bytes()))
+    before, after, content = from_first((before, after, reading_file and reading_file.read_bytes()))
     if get_rank():
         with open_dict(cfg):
             _apply_config_changes(cfg, before, after)
     if get_rank() == 0 or content is None:
-        yield reading
+        yield reading_file
         return
     with TemporaryDirectory(prefix="fedlocal-") as folder:
         (copy := Path(folder, "reading.json")).write_bytes(content)

@@ -11,19 +11,19 @@ from fedlocal.utils.run_warnings import print_warning
 KEY = "hydra.run.dir="
 
 
-def record_run_folder(typed: Sequence[str], folder: str) -> None:
+def record_run_folder(command_line: Sequence[str], folder: str) -> None:
     """Record the run folder for the command's next start, if torchrun may restart it."""
-    if (note := _locate_restart_record(typed)) is not None:
-        note.write_bytes(os.fsencode(folder))
+    if (record := _locate_restart_record(command_line)) is not None:
+        record.write_bytes(os.fsencode(folder))
 
 
-def reuse_folder_on_restart(typed: Sequence[str], arguments: list[str]) -> list[str]:
+def reuse_folder_on_restart(command_line: Sequence[str], arguments: list[str]) -> list[str]:
     """Return the arguments for Hydra; after a restart they name the previous run folder."""
     if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         return arguments
     others = [one for one in arguments if not one.startswith(KEY)]
-    if (note := _locate_restart_record(typed)) is not None and note.is_file():
-        return [*others, KEY + quote_for_hydra(os.fsdecode(note.read_bytes()))]
+    if (record := _locate_restart_record(command_line)) is not None and record.is_file():
+        return [*others, KEY + quote_for_hydra(os.fsdecode(record.read_bytes()))]
     if others == arguments:
         print_warning(
             "torchrun has restarted the job, and the earlier run folder is unknown: the run"
@@ -32,12 +32,12 @@ def reuse_folder_on_restart(typed: Sequence[str], arguments: list[str]) -> list[
     return arguments
 
 
-def _locate_restart_record(typed: Sequence[str]) -> Path | None:
+def _locate_restart_record(command_line: Sequence[str]) -> Path | None:
     """Return the file in torchrun's logs that records the run folder; None without restarts."""
     # LOGS/attempt_N/RANK/error.json, where LOGS is new for each torchrun.
-    above = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parents
-    restarts = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
-    if not restarts or len(above) < 3 or not above[1].name.startswith("attempt_"):
+    parents = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parents
+    can_restart = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
+    if not can_restart or len(parents) < 3 or not parents[1].name.startswith("attempt_"):
         return None
     # A script under torchrun may give several commands.
-    return above[2] / f"fedlocal-{sha256(ascii([*typed]).encode()).hexdigest()}"
+    return parents[2] / f"fedlocal-{sha256(ascii([*command_line]).encode()).hexdigest()}"

@@ -35,30 +35,30 @@ def expand_resume_argument(arguments: list[str]) -> list[str]:
     Raises:
         ConfigError: DIR holds no run and no sweep, or an argument would change the run.
     """
-    given = [argument for argument in arguments if argument.startswith(KEY)]
-    if not given:
+    resumes = [argument for argument in arguments if argument.startswith(KEY)]
+    if not resumes:
         return arguments
-    added = [argument for argument in arguments if argument not in given]
-    folder = Path(given[-1].removeprefix(KEY)).absolute()
+    added = [argument for argument in arguments if argument not in resumes]
+    folder = Path(resumes[-1].removeprefix(KEY)).absolute()
     if (folder / ORIGIN).is_file() and any(map(ALIAS.search, added)):
         added = Aliases(flatten(load_origin(folder).config)).resolve_overrides(added)
     for argument in added:
         _check(argument, folder)
     if (folder / SWEEP).is_file():
-        began = _read_sweep_arguments(folder)
+        original = _read_sweep_arguments(folder)
     elif (folder / HYDRA_RECORDS).is_dir():
-        began = _run(folder)
+        original = _run(folder)
     else:
         raise ConfigError(
-            f"{given[-1]}: there is no run and no sweep of fedlocal in this folder; give a folder"
+            f"{resumes[-1]}: there is no run and no sweep of fedlocal in this folder; give a folder"
             f" that has .hydra/ or {SWEEP} in it"
         )
     # A new length of the run replaces the former one.
     if any(override_key(argument) in LENGTH for argument in added):
-        began = [argument for argument in began if override_key(argument) not in LENGTH]
-    if moved := [argument for argument in added if _is_gpu_override(argument)]:
-        began = _drop_gpu_overrides(began, moved[-1])
-    return began + added
+        original = [argument for argument in original if override_key(argument) not in LENGTH]
+    if gpu_overrides := [argument for argument in added if _is_gpu_override(argument)]:
+        original = _drop_gpu_overrides(original, gpu_overrides[-1])
+    return original + added
 
 
 def _is_gpu_override(argument: str) -> bool:
@@ -67,19 +67,19 @@ def _is_gpu_override(argument: str) -> bool:
     return is_gpu_selection(override_key(argument), value) and "," not in argument
 
 
-def _drop_gpu_overrides(began: list[str], given: str) -> list[str]:
-    """Remove `device` from a run's original arguments, so that `given` replaces it.
+def _drop_gpu_overrides(original: list[str], new_device: str) -> list[str]:
+    """Remove `device` from a run's original arguments, so that `new_device` replaces it.
 
     Raises:
         ConfigError: The original arguments chose the CPU, or swept over devices.
     """
-    for argument in began:
+    for argument in original:
         if override_key(argument) == "device" and not _is_gpu_override(argument):
             raise ConfigError(
-                f"{given} would change the resumed run (it has {argument}); a run can only move"
+                f"{new_device} would change the resumed run (it has {argument}); a run can only move"
                 " from one GPU to another"
             )
-    return [argument for argument in began if not _is_gpu_override(argument)]
+    return [argument for argument in original if not _is_gpu_override(argument)]
 
 
 def _check(argument: str, folder: Path) -> None:
@@ -88,33 +88,35 @@ def _check(argument: str, folder: Path) -> None:
     if (is_free_key(key) or _is_gpu_override(argument)) and not argument.startswith("-"):
         return
     config = load_origin(folder).config if (folder / ORIGIN).is_file() else {}
-    before = OmegaConf.select(OmegaConf.create(config), key)
-    if before is not None and before == OmegaConf.select(OmegaConf.from_dotlist([argument]), key):
+    stored_value = OmegaConf.select(OmegaConf.create(config), key)
+    if stored_value is not None and stored_value == OmegaConf.select(
+        OmegaConf.from_dotlist([argument]), key
+    ):
         # Settings that follow from the length, such as switch_round, keep their value this way.
         return
-    was = "" if before is None else f" (it has {key}={before})"
+    detail = "" if stored_value is None else f" (it has {key}={stored_value})"
     raise ConfigError(
-        f"{argument} would change the resumed run{was}; besides resume= only"
+        f"{argument} would change the resumed run{detail}; besides resume= only"
         f" {', '.join(FREE)} and the device of another GPU may be given"
     )
 
 
 def _run(folder: Path) -> list[str]:
     """Return the arguments that started a single run, and change to its working directory."""
-    overrides, own = _restore_recorded_command(folder / HYDRA_RECORDS / "hydra.yaml")
+    overrides, hydra_overrides = _restore_recorded_command(folder / HYDRA_RECORDS / "hydra.yaml")
     # There is none if the run was stopped before its first round.
     if (folder / ORIGIN).is_file():
-        began = load_origin(folder)
+        origin = load_origin(folder)
         # The configuration has the values of references, and so no group of the user's.
-        users = find_user_groups(began.config)
-        overrides = [namespace_user_keys(one, users) for one in began.overrides]
-    return [*overrides, *own, f"hydra.run.dir={quote_for_hydra(folder)}"]
+        user_groups = find_user_groups(origin.config)
+        overrides = [namespace_user_keys(one, user_groups) for one in origin.overrides]
+    return [*overrides, *hydra_overrides, f"hydra.run.dir={quote_for_hydra(folder)}"]
 
 
 def _read_sweep_arguments(folder: Path) -> list[str]:
     """Return the arguments that started a sweep, and change to its working directory."""
-    task, own = _restore_recorded_command(folder / SWEEP)
-    return ["-m", *task, *own, f"hydra.sweep.dir={quote_for_hydra(folder)}"]
+    task, hydra_overrides = _restore_recorded_command(folder / SWEEP)
+    return ["-m", *task, *hydra_overrides, f"hydra.sweep.dir={quote_for_hydra(folder)}"]
 
 
 def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
@@ -128,16 +130,16 @@ def _restore_recorded_command(path: Path) -> tuple[list[str], list[str]]:
     ):
         record: Any = OmegaConf.to_container(OmegaConf.load(path))
         check_format(path, record["hydra"].get("callbacks", {}).get("table", {}).get("format", 0))
-        given = record["hydra"]["overrides"]
-        place = Path(record["hydra"]["runtime"]["cwd"])
-        task, own = ([str(one) for one in given[key]] for key in ("task", "hydra"))
-        if place.is_dir():
-            os.chdir(place)
-        folders = build_searchpath_override(record["hydra"]["runtime"]["config_sources"])
-    kept = [one for one in own if not one.startswith(PLACES)]
-    if any(one.startswith(USE_STORED) for one in own):
+        overrides = record["hydra"]["overrides"]
+        cwd = Path(record["hydra"]["runtime"]["cwd"])
+        task, hydra_overrides = ([str(one) for one in overrides[key]] for key in ("task", "hydra"))
+        if cwd.is_dir():
+            os.chdir(cwd)
+        searchpath = build_searchpath_override(record["hydra"]["runtime"]["config_sources"])
+    kept = [one for one in hydra_overrides if not one.startswith(PLACES)]
+    if any(one.startswith(USE_STORED) for one in hydra_overrides):
         # The sweep may have moved.
         parents = [path.parent] if path.name == SWEEP else path.parents
         copies = (folder / STORED_CONF for folder in parents)
         kept += [USE_STORED + quote_for_hydra(copy) for copy in copies if copy.is_file()][:1]
-    return task, [*kept, *folders]
+    return task, [*kept, *searchpath]

@@ -66,13 +66,13 @@ def train_stacked(jobs: Sequence[Callable[[], T]]) -> list[T]:
         Interrupted: A signal arrived, and all jobs have finished their rounds.
     """
 
-    def ended(job: Callable[[], T]) -> T | Interrupted:
+    def catch_interrupt(job: Callable[[], T]) -> T | Interrupted:
         try:
             return job()
         except Interrupted as stop:
             return stop
 
-    results = run_in_lockstep([partial(ended, job) for job in jobs], SweepBatcher().train)
+    results = run_in_lockstep([partial(catch_interrupt, job) for job in jobs], SweepBatcher().train)
     for result in results:
         if isinstance(result, Interrupted):
             raise result

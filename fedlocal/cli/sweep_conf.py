@@ -38,11 +38,13 @@ class SweepConf(Callback):
 
 def _restore_grid(config: DictConfig) -> None:
     """Recompose the sweep's grid and shared settings, in place, from its copy of conf/."""
-    given: Any = OmegaConf.to_container(config.hydra.overrides, resolve=False)
+    overrides: Any = OmegaConf.to_container(config.hydra.overrides, resolve=False)
     loader = GlobalHydra.instance().config_loader()
     stored: Any = OmegaConf.to_container(
         loader.load_configuration(
-            config.hydra.job.config_name, [*given["task"], *given["hydra"]], RunMode.MULTIRUN
+            config.hydra.job.config_name,
+            [*overrides["task"], *overrides["hydra"]],
+            RunMode.MULTIRUN,
         )
     )
     if "params" in (sweeper := stored.pop("hydra")["sweeper"]):

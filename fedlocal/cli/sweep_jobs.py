@@ -63,31 +63,33 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
         sweep: Folder of the sweep, which may hold runs.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
     """
-    earlier = dict(_read_run_origins(sweep))
-    is_legacy = bool(earlier and find_legacy_version(sweep))
-    places = _match_jobs_to_folders(jobs, earlier, compose, is_legacy)
-    copies, lines = _find_duplicate_jobs(jobs, places, compose)
-    taken = {*earlier, *range(len(jobs))}
+    origins = dict(_read_run_origins(sweep))
+    is_legacy = bool(origins and find_legacy_version(sweep))
+    folder_by_job = _match_jobs_to_folders(jobs, origins, compose, is_legacy)
+    duplicates, lines = _find_duplicate_jobs(jobs, folder_by_job, compose)
+    taken = {*origins, *range(len(jobs))}
     free = (number for number in count() if number not in taken)
-    numbers: dict[int, Job] = {}
-    for at, job in enumerate(jobs):
-        if at in copies:
+    job_by_folder: dict[int, Job] = {}
+    for index, job in enumerate(jobs):
+        if index in duplicates:
             continue
-        if at in places:
-            numbers[places[at]] = job
-        elif at in earlier:
-            numbers[next(free)] = job
+        if index in folder_by_job:
+            job_by_folder[folder_by_job[index]] = job
+        elif index in origins:
+            job_by_folder[next(free)] = job
         else:
-            numbers[at] = job
-    for at, number in places.items():
-        numbers[number] = _keep_stored_values(jobs[at], earlier[number])
-    if earlier:
-        there = sum((sweep / str(number) / SUMMARY).exists() for number in places.values())
-        lines.append(f"{there} of {len(numbers)} runs are in {sweep} already")
-    if others := [number for number in earlier if number not in numbers]:
+            job_by_folder[index] = job
+    for index, number in folder_by_job.items():
+        job_by_folder[number] = _keep_stored_values(jobs[index], origins[number])
+    if origins:
+        num_finished = sum(
+            (sweep / str(number) / SUMMARY).exists() for number in folder_by_job.values()
+        )
+        lines.append(f"{num_finished} of {len(job_by_folder)} runs are in {sweep} already")
+    if others := [number for number in origins if number not in job_by_folder]:
         shared = set.intersection(*map(set, jobs))
         names = [
-            f"{number} ({' '.join(one for one in earlier[number].overrides if one not in shared)})"
+            f"{number} ({' '.join(one for one in origins[number].overrides if one not in shared)})"
             for number in others[:NAMED]
         ]
         more = f" and {len(others) - NAMED} more" * (len(others) > NAMED)
@@ -95,7 +97,7 @@ def placed(jobs: Sequence[Job], sweep: Path, compose: Composer) -> Placed:
             "other runs remain in the folder and are included in the report:"
             f" {', '.join(names)}{more}"
         )
-    return Placed(numbers, lines)
+    return Placed(job_by_folder, lines)
 
 
 def list_kept_overrides(sweep: Path, is_numbered: bool) -> Iterator[str]:
@@ -151,54 +153,57 @@ def _read_run_origins(sweep: Path) -> Iterator[tuple[int, Origin]]:
 
 
 def _match_jobs_to_folders(
-    jobs: Sequence[Job], earlier: dict[int, Origin], compose: Composer, is_former: bool
+    jobs: Sequence[Job], origins: dict[int, Origin], compose: Composer, is_legacy: bool
 ) -> dict[int, int]:
     """Map job indices to existing folders, matched on all settings, or else on all but length.
 
     Args:
         jobs: Overrides of each job.
-        earlier: Provenance records of the existing runs, by folder number.
+        origins: Provenance records of the existing runs, by folder number.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
-        is_former: Whether the sweep began before 0.5, so that the data decide no settings.
+        is_legacy: Whether the sweep began before 0.5, so that the data decide no settings.
     """
 
-    def composed(job: Job, bound: bool) -> DictConfig | None:
-        cfg = compose([one for one in job if not bound or is_bound_override(one)])
-        if cfg is not None and is_former:
+    def compose_job(job: Job, ignores_length: bool) -> DictConfig | None:
+        cfg = compose([one for one in job if not ignores_length or is_bound_override(one)])
+        if cfg is not None and is_legacy:
             pop_open_settings(cfg)
         return cfg
 
-    texts = {number: origin.overrides for number, origin in earlier.items()}
+    stored_overrides = {number: origin.overrides for number, origin in origins.items()}
     if any(LEGACY in job for job in jobs):
         # Runs of earlier versions had these recipes without the override.
-        texts = {number: [*dict.fromkeys([*text, LEGACY])] for number, text in texts.items()}
-    places = {
-        at: at
-        for at, job in enumerate(jobs)
-        if at in earlier
+        stored_overrides = {
+            number: [*dict.fromkeys([*overrides, LEGACY])]
+            for number, overrides in stored_overrides.items()
+        }
+    folder_by_job = {
+        index: index
+        for index, job in enumerate(jobs)
+        if index in origins
         and (
-            (*job,) in _list_spellings(texts[at])
-            or _has_resolved_overrides(job, earlier[at], compose)
+            (*job,) in _list_spellings(stored_overrides[index])
+            or _has_resolved_overrides(job, origins[index], compose)
         )
     }
-    for bound in (False, True):
-        used = {*places.values()}
-        waiting = [at for at in range(len(jobs)) if at not in places]
+    for ignores_length in (False, True):
+        used = {*folder_by_job.values()}
+        unmatched = [index for index in range(len(jobs)) if index not in folder_by_job]
         folders: dict[str, list[int]] = {}
-        for number in (number for number in earlier if waiting and number not in used):
-            for text in _list_spellings(texts[number]):
-                if (cfg := composed(text, bound)) is not None:
-                    for variant in _list_equivalent_configs(cfg, earlier[number].config):
+        for number in (number for number in origins if unmatched and number not in used):
+            for overrides in _list_spellings(stored_overrides[number]):
+                if (cfg := compose_job(overrides, ignores_length)) is not None:
+                    for variant in _list_equivalent_configs(cfg, origins[number].config):
                         folders.setdefault(_resolved(variant), []).append(number)
         if not folders:
             continue
-        for at in waiting:
-            cfg = composed(jobs[at], bound)
-            found = [] if cfg is None else folders.get(_resolved(cfg), [])
-            if same := [number for number in found if number not in used]:
-                places[at] = at if at in same else same[0]
-                used.add(places[at])
-    return places
+        for index in unmatched:
+            cfg = compose_job(jobs[index], ignores_length)
+            candidates = [] if cfg is None else folders.get(_resolved(cfg), [])
+            if available := [number for number in candidates if number not in used]:
+                folder_by_job[index] = index if index in available else available[0]
+                used.add(folder_by_job[index])
+    return folder_by_job
 
 
 def _has_resolved_overrides(job: Job, run: Origin, compose: Composer) -> bool:
@@ -222,17 +227,17 @@ def _list_equivalent_configs(cfg: DictConfig, stored: dict[str, Any]) -> Iterato
     """Yield a run's configuration, and variants that set its data-derived settings explicitly."""
     yield cfg
     keys = [*cfg.get(OPEN, ())]
-    for given in (each for size in (1, 2) for each in combinations(keys, size)):
-        other = deepcopy(cfg)
-        pop_open_settings(other)
-        with open_dict(other):
-            if "K" in given:
-                other.K = stored["K"]
-            if stored["partition"].get(TARGET) == NATURAL and "partition" in given:
-                use_natural_partition(other)
-            if rest := [key for key in keys if key not in given]:
-                other[OPEN] = rest
-        yield other
+    for explicit_keys in (each for size in (1, 2) for each in combinations(keys, size)):
+        variant = deepcopy(cfg)
+        pop_open_settings(variant)
+        with open_dict(variant):
+            if "K" in explicit_keys:
+                variant.K = stored["K"]
+            if stored["partition"].get(TARGET) == NATURAL and "partition" in explicit_keys:
+                use_natural_partition(variant)
+            if rest := [key for key in keys if key not in explicit_keys]:
+                variant[OPEN] = rest
+        yield variant
 
 
 def _resolved(cfg: DictConfig) -> str:
@@ -251,13 +256,13 @@ def _resolved(cfg: DictConfig) -> str:
 
 
 def _find_duplicate_jobs(
-    jobs: Sequence[Job], places: dict[int, int], compose: Composer
+    jobs: Sequence[Job], folder_by_job: dict[int, int], compose: Composer
 ) -> tuple[set[int], list[str]]:
     """Find jobs that differ from another job only in settings that their strategy ignores.
 
     Args:
         jobs: Overrides of each job.
-        places: Existing folders by job index; these jobs never count as duplicates.
+        folder_by_job: Existing folders by job index; these jobs never count as duplicates.
         compose: Returns the configuration for a job's overrides; None if they are invalid.
 
     Returns:
@@ -266,38 +271,40 @@ def _find_duplicate_jobs(
     key_of = {one: override_key(one) for one in {one for job in jobs for one in job}}
     counts = Counter(key_of.values())
     swept = [key for key in TOP if counts[key] > 1]
-    of_method = {one for one, key in key_of.items() if key.split(".")[0] in OF_METHOD}
+    strategy_overrides = {one for one, key in key_of.items() if key.split(".")[0] in OF_METHOD}
     forms = {one: _strip_numeric_value(one) for one in key_of}
-    unread_in: dict[tuple[str, ...], list[str]] = {}
+    unread_cache: dict[tuple[str, ...], list[str]] = {}
     reads_all: dict[tuple[str, ...], bool] = {}
-    first: dict[frozenset[str], Job] = {}
-    copies = set[int]()
+    first_jobs: dict[frozenset[str], Job] = {}
+    duplicates = set[int]()
     lines = dict[str, None]()
 
-    def unread_by(job: Job) -> list[str]:
-        if (form := tuple(forms[one] for one in job)) not in unread_in:
+    def list_unread_keys(job: Job) -> list[str]:
+        if (form := tuple(forms[one] for one in job)) not in unread_cache:
             cfg = compose(job)
-            unread_in[form] = [] if cfg is None else [k for k in unread(cfg) if k in swept]
-        return unread_in[form]
+            unread_cache[form] = [] if cfg is None else [k for k in unread(cfg) if k in swept]
+        return unread_cache[form]
 
     if not swept:
         return set(), []
-    for at in sorted(range(len(jobs)), key=lambda at: at not in places):
+    for at in sorted(range(len(jobs)), key=lambda at: at not in folder_by_job):
         job = jobs[at]
-        method = tuple(one for one in job if one in of_method)
-        if method not in reads_all:
-            reads_all[method] = not unread_by(job)
-        if reads_all[method]:
+        strategy = tuple(one for one in job if one in strategy_overrides)
+        if strategy not in reads_all:
+            reads_all[strategy] = not list_unread_keys(job)
+        if reads_all[strategy]:
             continue
         # Any other setting may refer to the key.
-        keys = unread_by(job)
+        keys = list_unread_keys(job)
         rest = frozenset(one for one in job if key_of[one] not in keys)
-        if first.setdefault(rest, job) != job and at not in places:
-            copies.add(at)
-            who = " ".join(method) or "the method"
-            what = " and ".join(keys)
-            lines[f"{who} does not read {what}: one run is used for all values"] = None
-    return copies, [*lines]
+        if first_jobs.setdefault(rest, job) != job and at not in folder_by_job:
+            duplicates.add(at)
+            strategy_text = " ".join(strategy) or "the method"
+            keys_text = " and ".join(keys)
+            lines[f"{strategy_text} does not read {keys_text}: one run is used for all values"] = (
+                None
+            )
+    return duplicates, [*lines]
 
 
 def _strip_numeric_value(override: str) -> str:

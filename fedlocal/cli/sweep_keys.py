@@ -105,18 +105,18 @@ class KeyRouter:
             examples.setdefault(options, job)
         if not self._needs_routing(examples):
             return [*jobs], []
-        found = {options: self._inspect(job) for options, job in examples.items()}
-        missing = sorted({key for keys in found.values() for key in keys.missing})
-        lines = {key: line for key in missing if (line := self._explain(key, found))}
-        kept = list[list[str]]()
+        keys_by_options = {options: self._inspect(job) for options, job in examples.items()}
+        missing = sorted({key for keys in keys_by_options.values() for key in keys.missing})
+        lines = {key: line for key in missing if (line := self._explain(key, keys_by_options))}
+        routed_jobs = list[list[str]]()
         seen = set[tuple[str, ...]]()
         for options, job in zip(chosen, jobs, strict=True):
-            keys = found[options]
+            keys = keys_by_options[options]
             routed = [*_rewrite_job(job, keys.missing & lines.keys(), keys.unlisted)]
             if len(routed) == len(job) or (*routed,) not in seen:
-                kept.append(routed)
+                routed_jobs.append(routed)
                 seen.add((*routed,))
-        return kept, [*lines.values()]
+        return routed_jobs, [*lines.values()]
 
     def _needs_routing(self, examples: dict[Options, Job]) -> bool:
         """Return whether a swept option lacks an overridden key, or needs `++` for it.
@@ -135,13 +135,15 @@ class KeyRouter:
                 seen.update(options)
         return False
 
-    def _explain(self, key: str, found: dict[Options, _Keys]) -> str:
+    def _explain(self, key: str, keys_by_options: dict[Options, _Keys]) -> str:
         """Return a message that names the options without a key; "" if the key must stay."""
-        holders = {options: keys for options, keys in found.items() if keys.has(key)}
-        lacking = {options: keys for options, keys in found.items() if key in keys.missing}
+        holders = {options: keys for options, keys in keys_by_options.items() if keys.has(key)}
+        lacking = {
+            options: keys for options, keys in keys_by_options.items() if key in keys.missing
+        }
         if not holders:
             # A misspelled option may be the one with the key.
-            for error in (keys.error for keys in found.values() if keys.error):
+            for error in (keys.error for keys in keys_by_options.values() if keys.error):
                 raise error
             return self._explain_replaced(key, lacking)
         names = dict[str, None]()
@@ -163,8 +165,8 @@ class KeyRouter:
         for job in self._planned:
             if key in map(override_key, job) and self._inspect(job).has(key):
                 differences = [one for options in lacking for one in options if one not in job]
-                own = [one for one in differences if override_key(one) == get_group(key)]
-                names = ", ".join(dict.fromkeys(own or differences))
+                same_group = [one for one in differences if override_key(one) == get_group(key)]
+                names = ", ".join(dict.fromkeys(same_group or differences))
                 return f"the experiment's {key} is dropped, because it is no key of {names}"
         return ""
 
@@ -183,48 +185,50 @@ class KeyRouter:
         if strategies and self._has_method_settings:
             job = select_strategy_overrides(job, strategies[-1])
         cfg, missing = compose_known_keys(self._load, job, job)
-        written: Any = OmegaConf.to_container(cfg, resolve=False)
-        settings = flatten(written)
+        unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
+        settings = flatten(unresolved)
         dropped = [key for key, is_checked in get_dropped_keys(cfg.hydra).items() if is_checked]
         keys = _Keys(
             known={key for key in settings if not key.startswith("hydra.")},
             given={
-                own.key if (own := parse_strategy_setting(one)) else override_key(one)
+                setting.key if (setting := parse_strategy_setting(one)) else override_key(one)
                 for one in job
             },
             missing={*map(override_key, missing), *dropped},
         )
-        plain = {override_key(one) for one in job if is_nested_override(one)}
-        plain = {key for key in plain | keys.missing if not key.endswith("_")}
-        for group in {key.rpartition(".")[0] for key in plain}:
+        nested_keys = {override_key(one) for one in job if is_nested_override(one)}
+        nested_keys = {key for key in nested_keys | keys.missing if not key.endswith("_")}
+        for group in {key.rpartition(".")[0] for key in nested_keys}:
             if not str(settings.get(f"{group}._target_", OURS[0])).startswith(OURS):
-                inside = {key for key in plain if key.rpartition(".")[0] == group}
-                self._apply_signature(keys, cfg, group, inside)
+                group_keys = {key for key in nested_keys if key.rpartition(".")[0] == group}
+                self._apply_signature(keys, cfg, group, group_keys)
         return keys
 
-    def _apply_signature(self, keys: _Keys, cfg: DictConfig, group: str, inside: set[str]) -> None:
+    def _apply_signature(
+        self, keys: _Keys, cfg: DictConfig, group: str, group_keys: set[str]
+    ) -> None:
         """Update `keys` in place from the signature of the user's `_target_` in a group.
 
-        `inside` has the dotted keys that the job or its experiment sets in that group.
+        `group_keys` has the dotted keys that the job or its experiment sets in that group.
         """
         import_libraries()
-        read = partial(_list_parameters, cfg, group, inside)
-        taken = _call_in_subprocess(read) if self._forks else read()
-        if taken is not None:
-            keys.known |= taken
-            keys.unlisted |= keys.missing & taken
-            keys.missing = (keys.missing | inside) - taken
+        read = partial(_list_parameters, cfg, group, group_keys)
+        accepted = _call_in_subprocess(read) if self._forks else read()
+        if accepted is not None:
+            keys.known |= accepted
+            keys.unlisted |= keys.missing & accepted
+            keys.missing = (keys.missing | group_keys) - accepted
 
 
-def _list_parameters(cfg: DictConfig, group: str, given: set[str]) -> set[str] | None:
+def _list_parameters(cfg: DictConfig, group: str, given_keys: set[str]) -> set[str] | None:
     """Return the dotted keys that a group's target takes; None if it cannot be imported.
 
-    A target with `**kwargs` also takes all of `given`.
+    A target with `**kwargs` also takes all of `given_keys`.
     """
     # It imports torch.
     from fedlocal.config.type_checks import list_accepted_keys
 
-    names = [key.rpartition(".")[2] for key in given]
+    names = [key.rpartition(".")[2] for key in given_keys]
     try:
         accepted = list_accepted_keys(group, OmegaConf.select(cfg, group), names)
     except _INVALID:

@@ -9,20 +9,20 @@ from fedlocal.config.rounding import round_setting
 
 
 def round_ranges(
-    jobs: list[list[str]], overrides: Sequence[Override], kept: Iterable[str]
+    jobs: list[list[str]], overrides: Sequence[Override], preserved: Iterable[str]
 ) -> list[list[str]]:
     """Return Hydra's jobs with 0.3 in place of a range's 0.30000000000000004.
 
     Args:
         jobs: Overrides of each job.
         overrides: Overrides of the sweep.
-        kept: Overrides that stay as they are; read only if a range is inexact.
+        preserved: Overrides that stay as they are; read only if a range is inexact.
     """
     effective = {one.get_key_element(): one for one in overrides}
     rounded = dict(pair for one in effective.values() for pair in _list_corrections(one))
     if not rounded:
         return jobs
-    for old in rounded.keys() & kept:
+    for old in rounded.keys() & preserved:
         del rounded[old]
     return [[rounded.get(one, one) for one in job] for job in jobs]
 

@@ -54,8 +54,8 @@ def _is_command() -> bool:
 def _has_user_modules() -> bool:
     """Return whether a module was imported from outside the environment and fedlocal."""
     installed = map(sysconfig.get_path, ("stdlib", "platstdlib", "purelib", "platlib", "scripts"))
-    own = (HOME / name for name in (*OWN_PACKAGES, "conf", "hydra_plugins"))
-    folders = tuple(f"{folder}{os.sep}" for folder in (*installed, *own))
+    fedlocal_folders = (HOME / name for name in (*OWN_PACKAGES, "conf", "hydra_plugins"))
+    folders = tuple(f"{folder}{os.sep}" for folder in (*installed, *fedlocal_folders))
     files = map(_get_file, [*sys.modules.values()])
     return any(os.path.isabs(file) and not file.startswith(folders) for file in files)
 

@@ -108,13 +108,13 @@ class Aliases:
             return None
 
 
-def _respell_outside_braces(found: re.Match[str]) -> str:
+def _respell_outside_braces(match: re.Match[str]) -> str:
     """Return the stored spelling of a matched alias; inside braces, the alias unchanged.
 
     Braces enclose a reference or a mapping, whose names may be the user's.
     """
-    before = found.string[: found.start()]
-    return found[0] if before.count("{") > before.count("}") else STORED[found[0]]
+    before = match.string[: match.start()]
+    return match[0] if before.count("{") > before.count("}") else STORED[match[0]]
 
 
 def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
@@ -129,13 +129,13 @@ def resolve_aliases_in_place(defaults: Sequence[Any], repo: Any) -> None:
         and (file := repo.load_config(entry.config_path))
     ]
     overrides = [one for one in repo.delegate.overrides if not one.is_sweep_override()]
-    layers = [{package: written} if package else written for package, _, written in files]
+    layers = [{package: content} if package else content for package, _, content in files]
     layers += [{one.key_or_group: one.value()} for one in overrides]
     if not ALIAS.search(str(layers)):
         return
     aliases = Aliases({key: value for layer in layers for key, value in flatten(layer).items()})
-    for package, file, written in files:
-        if (stored := aliases.resolve_value(package, written)) != written:
+    for package, file, content in files:
+        if (stored := aliases.resolve_value(package, content)) != content:
             file.config = OmegaConf.create(stored)
     for one in overrides:
         if (line := aliases.resolve_override(one.input_line)) != one.input_line:

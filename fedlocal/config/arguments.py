@@ -100,9 +100,9 @@ def build_searchpath_override(sources: Iterable[Any]) -> list[str]:
     return [f"hydra.searchpath=[{','.join(map(quote_for_hydra, places))}]"] if places else []
 
 
-def quote_for_hydra(place: Path | str) -> str:
+def quote_for_hydra(path: Path | str) -> str:
     """Return a path quoted for Hydra's grammar, in which many characters are special."""
-    escaped = str(place).replace("\\", "\\\\").replace("'", "\\'")
+    escaped = str(path).replace("\\", "\\\\").replace("'", "\\'")
     return f"'{escaped}'"
 
 
@@ -164,14 +164,14 @@ def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
     ['-m', 'strategy=fedprox,fednova', 'strategy.mu=choice(0.1)', "model.name='7'"]
     """
     # Another sweeper would search over the choices.
-    sweeps = MULTIRUN & {*arguments} and not any("hydra/sweeper=" in one for one in arguments)
+    is_grid = MULTIRUN & {*arguments} and not any("hydra/sweeper=" in one for one in arguments)
     swept_keys = {one.partition("=")[0] for one in arguments if _is_sweep(one)}
     groups = swept_keys & {*read_top_level_names()[1]}
-    if not groups or not sweeps:
-        if found := next((one for one in arguments if parse_target_group(one) in groups), None):
-            group = parse_target_group(found)
+    if not groups or not is_grid:
+        if target := next((one for one in arguments if parse_target_group(one) in groups), None):
+            group = parse_target_group(target)
             raise ValueError(
-                f"{found} would replace every {group} of this search; search over {group}=own alone"
+                f"{target} would replace every {group} of this search; search over {group}=own alone"
             )
         return [*arguments]
     return [_wrap_in_choice(one) for one in arguments]
@@ -180,10 +180,14 @@ def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
 def _wrap_in_choice(argument: str) -> str:
     """Rewrite `group.key=value` as `group.key=choice(value)`, if that preserves the value."""
     key, _, value = argument.partition("=")
-    nested = re.fullmatch(r"(?!hydra\.)\w+(\.\w+)+", key)
+    is_nested = re.fullmatch(r"(?!hydra\.)\w+(\.\w+)+", key)
     # A choice takes no null, and loses quotes; these are looked for in the default options, too.
-    kept = value.lower() in ("", "null") or "'" in value or '"' in value
-    return f"{key}=choice({value})" if nested and not kept and not _is_sweep(argument) else argument
+    must_stay = value.lower() in ("", "null") or "'" in value or '"' in value
+    return (
+        f"{key}=choice({value})"
+        if is_nested and not must_stay and not _is_sweep(argument)
+        else argument
+    )
 
 
 def _is_sweep(argument: str) -> bool:
@@ -206,10 +210,10 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
     >>> route_custom_targets([["loss=mse", target], ["loss=own", target]])
     [['loss=mse'], ['loss=own', 'loss._target_=mine.f']]
     """
-    given = dict.fromkeys(one for job in jobs for one in job)
+    overrides = dict.fromkeys(one for job in jobs for one in job)
     targets = {
         one: group
-        for one in given
+        for one in overrides
         if (group := parse_target_group(one)) in read_top_level_names()[1]
     }
     chosen = {
@@ -218,15 +222,17 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
     varied = {group for group, options in chosen.items() if len(options) > 1}
     if not varied:
         return [*jobs]
-    kept = list[list[str]]()
+    routed_jobs = list[list[str]]()
     seen = set[tuple[str, ...]]()
     for job in jobs:
-        others = {group for group in varied if not _has_own_option(_get_chosen_option(job, group))}
-        left = [one for one in job if targets.get(one) not in others]
+        builtin_groups = {
+            group for group in varied if not _has_own_option(_get_chosen_option(job, group))
+        }
+        remaining = [one for one in job if targets.get(one) not in builtin_groups]
         # Several targets of `own` would repeat the other options.
-        if left == job or (*left,) not in seen:
-            kept.append(left)
-            seen.add((*left,))
+        if remaining == job or (*remaining,) not in seen:
+            routed_jobs.append(remaining)
+            seen.add((*remaining,))
     for target, group in targets.items():
         if group in varied and not any(map(_has_own_option, chosen[group])):
             options = ",".join(sorted(chosen[group]))
@@ -235,7 +241,7 @@ def route_custom_targets(jobs: Sequence[list[str]]) -> list[list[str]]:
             raise ValueError(
                 f"{target} would replace each of {group}={options}; give it to {advice}"
             )
-    return kept
+    return routed_jobs
 
 
 def _get_chosen_option(job: Sequence[str], group: str) -> str:

@@ -52,17 +52,17 @@ def describe_training(cfg: DictConfig) -> Training:
             # A Method may create an optimizer itself; if none is given, the baselines keep theirs.
             steps = period_of(method.period, method.epochs).steps_in(cfg.rounds)
             return Training(cfg, _describe_optimizer(inner, 0.0), method.lr, cfg.rounds, steps)
-        make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
-        strategy = make()
+        make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
+        strategy = make_strategy()
         if cfg.get("inner") is None or has_standard_optimizer(cfg):
-            inner = unwrap_optimizer(apply_client_optimizer(cfg, strategy, make).inner)
+            inner = unwrap_optimizer(apply_client_optimizer(cfg, strategy, make_strategy).inner)
             optimizer = _describe_optimizer(inner, decay_of(strategy.correction))
         else:
             # The option takes over the settings of the strategy's AdamW, unless it has its own.
             inner = strategy.inner
-            own = _describe_optimizer(inner, 0.0) | {"inner": cfg.hydra.runtime.choices.inner}
-            own.pop("inner._target_", None)
-            optimizer = own | {f"inner.{key}": value for key, value in cfg.inner.items()}
+            inherited = _describe_optimizer(inner, 0.0) | {"inner": cfg.hydra.runtime.choices.inner}
+            inherited.pop("inner._target_", None)
+            optimizer = inherited | {f"inner.{key}": value for key, value in cfg.inner.items()}
         period = instantiate_group("period", cfg.get("period"), _convert_="all") or strategy.period
         rounds = strategy.rounds or cfg.rounds
         lr = cfg.strategy.get("lr", getattr(inner, "lr", None))
@@ -100,43 +100,45 @@ def _describe_optimizer(inner: Any, decay: float) -> Settings:
     return {"inner": option} | settings | values | lists
 
 
-def match_optimizer(method: Training, baseline: Training) -> Settings:
+def match_optimizer(job: Training, baseline: Training) -> Settings:
     """Return the settings, including `lr`, that give a baseline the compared job's optimizer.
 
     A baseline that has the optimizer already keeps the learning rate of the sweep.
     """
-    own = baseline.optimizer
-    lacking = {key: value for key, value in method.optimizer.items() if own.get(key) != value}
+    baseline_optimizer = baseline.optimizer
+    lacking = {
+        key: value for key, value in job.optimizer.items() if baseline_optimizer.get(key) != value
+    }
     if "inner._target_" in lacking:
         # This class takes no null for a default.
-        lacking |= {key: method.optimizer[key] for key in ("inner.betas", "inner.eps")}
+        lacking |= {key: job.optimizer[key] for key in ("inner.betas", "inner.eps")}
     # An option of `inner` may change the default of `lr`.
-    if isinstance(method.lr, int | float) and lacking:
-        lacking |= {"lr": method.lr} if "inner" in lacking or method.lr != baseline.lr else {}
+    if isinstance(job.lr, int | float) and lacking:
+        lacking |= {"lr": job.lr} if "inner" in lacking or job.lr != baseline.lr else {}
     return lacking
 
 
-def match_rounds(method: Training, baseline: Training) -> Settings:
+def match_rounds(job: Training, baseline: Training) -> Settings:
     """Return the settings that give a baseline the compared job's local steps and lr schedule.
 
     These are the settings that count rounds, converted to the baseline's rounds.
     """
     settings = Settings()
     rounds = baseline.rounds
-    if method.steps and baseline.steps and "steps" in unread(baseline.cfg):
+    if job.steps and baseline.steps and "steps" in unread(baseline.cfg):
         # A file has fixed the rounds, and those of a baseline may have fewer local steps.
-        rounds = ceil(method.steps * baseline.rounds / baseline.steps)
+        rounds = ceil(job.steps * baseline.rounds / baseline.steps)
         settings = {"rounds": rounds} if rounds != baseline.rounds else {}
-    if rounds == method.rounds:
+    if rounds == job.rounds:
         return settings
-    with assume_client_count(method.cfg):
-        ratio = rounds / method.rounds
-        return settings | dict(_rescale_lr_schedule(method.cfg, baseline.cfg, ratio))
+    with assume_client_count(job.cfg):
+        ratio = rounds / job.rounds
+        return settings | dict(_rescale_lr_schedule(job.cfg, baseline.cfg, ratio))
 
 
-def _rescale_lr_schedule(method: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
+def _rescale_lr_schedule(job: DictConfig, baseline: DictConfig, ratio: float) -> Iterator[Any]:
     """Yield the keys and values of a schedule for a baseline with `ratio` times as many rounds."""
-    rate = method.get("rate")
+    rate = job.get("rate")
     target = OmegaConf.select(baseline, "rate._target_")
     if rate is None or rate._target_ != target or not target.startswith("fedlocal."):
         return
@@ -144,11 +146,11 @@ def _rescale_lr_schedule(method: DictConfig, baseline: DictConfig, ratio: float)
         yield "rate.factor", rate.factor ** (1 / ratio)
     if "shift" in rate and OmegaConf.is_interpolation(rate, "shift"):
         yield "rate.shift", rate.shift
-    written: Any = OmegaConf.to_container(rate)
+    unresolved: Any = OmegaConf.to_container(rate)
     # A reference to `rounds` follows the baseline's rounds.
-    if "at" in written and "${rounds}" not in str(written["at"]):
+    if "at" in unresolved and "${rounds}" not in str(unresolved["at"]):
         yield "rate.at", [ceil(one * ratio) for one in rate.at]
     for key in ("rounds", "rate.rounds"):
         value = OmegaConf.select(rate, key)
-        if value is not None and "${rounds}" not in str(written):
+        if value is not None and "${rounds}" not in str(unresolved):
             yield f"rate.{key}", ceil(value * ratio)

@@ -64,23 +64,25 @@ def append_baseline_jobs(
             "baselines=true needs steps= in place of rounds=: the pooled model has no rounds, and"
             " takes as many steps as the other methods"
         )
-    tested = [[*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs]
-    common = [_select_baseline_overrides(job) for job in tested]
+    evaluated_jobs = [
+        [*job, *["evaluate.clients=true"] * ("evaluate.clients" not in keys)] for job in jobs
+    ]
+    common = [_select_baseline_overrides(job) for job in evaluated_jobs]
     added = dict.fromkeys(
-        (*complete(job, [f"strategy={method}", *others]),)
-        for method in BASELINES
-        for job, others in zip(tested, common, strict=True)
+        (*complete(job, [f"strategy={strategy}", *others]),)
+        for strategy in BASELINES
+        for job, others in zip(evaluated_jobs, common, strict=True)
     )
-    there = {frozenset(job) for job in tested}
-    return [*tested, *([*job] for job in added if frozenset(job) not in there)]
+    existing = {frozenset(job) for job in evaluated_jobs}
+    return [*evaluated_jobs, *([*job] for job in added if frozenset(job) not in existing)]
 
 
 def _select_baseline_overrides(job: Sequence[str]) -> list[str]:
     """Return the overrides of a job that its baselines, which are synchronous, get too."""
-    of_order = ("clock", "clock.path") if "clock=arrivals" in job else ()
+    arrival_keys = ("clock", "clock.path") if "clock=arrivals" in job else ()
     keys = map(override_key, job)
     pairs = zip(keys, job, strict=True)
-    return [one for key, one in pairs if not is_algorithm_key(key) and key not in of_order]
+    return [one for key, one in pairs if not is_algorithm_key(key) and key not in arrival_keys]
 
 
 def override_key(override: str) -> str:

@@ -60,9 +60,11 @@ def adamw(betas: tuple[float, float] | None = None, eps: float | None = None) ->
     return _bind_settings(AdamW, betas=_parse_betas(betas), eps=eps)
 
 
-def _bind_settings(kind: Callable[..., Buffered], **settings: object) -> Choice:
+def _bind_settings(constructor: Callable[..., Buffered], **settings: object) -> Choice:
     """Bind the settings that are not None to an optimizer's constructor."""
-    return partial(kind, **{key: value for key, value in settings.items() if value is not None})
+    return partial(
+        constructor, **{key: value for key, value in settings.items() if value is not None}
+    )
 
 
 def _parse_betas(betas: tuple[float, float] | None) -> tuple[float, ...] | None:
@@ -77,14 +79,14 @@ def has_standard_optimizer(cfg: DictConfig) -> bool:
 
 
 def apply_client_optimizer(
-    cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]
+    cfg: DictConfig, strategy: Strategy, make_strategy: Callable[..., Strategy]
 ) -> Strategy:
     """Return the strategy with the chosen client optimizer.
 
     Args:
         cfg: The configuration.
         strategy: The strategy with its own optimizer.
-        make: Builds that strategy again with other arguments.
+        make_strategy: Builds that strategy again with other arguments.
 
     Raises:
         ValueError: The strategy needs its own optimizer, or a setting would have no effect.
@@ -92,13 +94,13 @@ def apply_client_optimizer(
     if cfg.get("inner") is None:
         return strategy
     if _is_baseline(cfg):
-        return _apply_baseline_optimizer(cfg, strategy, make)
+        return _apply_baseline_optimizer(cfg, strategy, make_strategy)
     if not has_standard_optimizer(cfg):
         return _replace_optimizer(strategy, _build_adamw_replacement(cfg, strategy.inner))
     choice: Choice = instantiate_group("inner", cfg.inner, _convert_="all")
-    own = unwrap_optimizer(strategy.inner)
-    if isinstance(own, SGD):
-        return _replace_sgd(cfg, strategy, choice, make)
+    original = unwrap_optimizer(strategy.inner)
+    if isinstance(original, SGD):
+        return _replace_sgd(cfg, strategy, choice, make_strategy)
     return _replace_optimizer(strategy, _convert_adamw(cfg, strategy.inner, choice))
 
 
@@ -111,22 +113,22 @@ def _is_baseline(cfg: DictConfig) -> bool:
 
 
 def _apply_baseline_optimizer(
-    cfg: DictConfig, strategy: Strategy, make: Callable[..., Strategy]
+    cfg: DictConfig, strategy: Strategy, make_strategy: Callable[..., Strategy]
 ) -> Strategy:
     """Return the baseline `local_only` or `pooled` with the optimizer that `inner=` chooses.
 
-    `pooled` applies the optimizer on the server. `make` rebuilds the baseline.
+    `pooled` applies the optimizer on the server. `make_strategy` rebuilds the baseline.
     """
-    own: Any = strategy.inner
+    original: Any = strategy.inner
     choice: Choice | None = (
         instantiate_group("inner", cfg.inner, _convert_="all")
         if has_standard_optimizer(cfg)
         else None
     )
     if choice is not None and choice.func is plain_or_momentum:
-        return make(**choice.keywords)
-    _check_without_momentum(cfg, own)
-    optimizer: Any = (choice or AdamW)(own.lr, "keep", weight_decay=own.weight_decay)
+        return make_strategy(**choice.keywords)
+    _check_without_momentum(cfg, original)
+    optimizer: Any = (choice or AdamW)(original.lr, "keep", weight_decay=original.weight_decay)
     if choice is None:
         optimizer = _build_adamw_replacement(cfg, optimizer)
     if isinstance(optimizer, AdamW):
@@ -147,14 +149,16 @@ def _replace_optimizer(strategy: Strategy, optimizer: Any) -> Strategy:
 
     A server that steps along the mean gradient gets the optimizer too.
     """
-    own = strategy.inner
-    inner = optimizer if unwrap_optimizer(own) is own else replace(own, inner=optimizer)
+    original = strategy.inner
+    inner = (
+        optimizer if unwrap_optimizer(original) is original else replace(original, inner=optimizer)
+    )
     if not isinstance(strategy.mixing, GradientStep):
         return replace(strategy, inner=inner)
     return replace(strategy, inner=inner, mixing=GradientStep(replace(optimizer, lr=1.0)))
 
 
-def _build_adamw_replacement(cfg: DictConfig, own: InnerOptimiser) -> InnerOptimiser:
+def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> InnerOptimiser:
     """Return Muon or a user's optimizer, which takes over all settings of AdamW."""
     target = locate_target("inner", cfg.inner._target_)
     if isinstance(target, type) and issubclass(target, torch.optim.Optimizer):
@@ -163,38 +167,42 @@ def _build_adamw_replacement(cfg: DictConfig, own: InnerOptimiser) -> InnerOptim
             " cannot run; use inner=sgd, adam or adamw, or create it in the train hook of a"
             " fedlocal.Method"
         )
-    if type(own) not in (AdamW, LayeredAdamW):
+    if type(original) not in (AdamW, LayeredAdamW):
         raise ValueError(
             f"this option of inner= replaces AdamW, but the local optimizer of"
-            f" {cfg.strategy._target_} is {type(own).__name__}; use inner=sgd, adam or adamw, or"
+            f" {cfg.strategy._target_} is {type(original).__name__}; use inner=sgd, adam or adamw, or"
             " strategy=diloco or adamw"
         )
     make = instantiate_group("inner", cfg.inner, _convert_="all", _partial_=True)
-    return make(**{key: value for key, value in _settings(own).items() if key not in cfg.inner})
+    return make(
+        **{key: value for key, value in _settings(original).items() if key not in cfg.inner}
+    )
 
 
 def _convert_adamw(cfg: DictConfig, inner: InnerOptimiser, choice: Choice) -> Buffered:
     """Return the chosen optimizer with the settings of a strategy's AdamW."""
-    own: Any = unwrap_optimizer(inner)
-    if type(own) not in (Adam, AdamW, LayeredAdamW):
-        raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
+    original: Any = unwrap_optimizer(inner)
+    if type(original) not in (Adam, AdamW, LayeredAdamW):
+        raise _refusal(cfg, f"its optimizer {type(original).__name__} is part of the method")
     _check_given_once(cfg, [key for key in ("betas", "eps") if key in choice.keywords])
-    if choice.func is AdamW and type(own) is not Adam:
-        return replace(own, **choice.keywords)
-    if type(own) is LayeredAdamW and own.decayed != "all":
-        raise _refusal(cfg, f"only AdamW supports decayed={own.decayed}", "strategy.decayed=all")
+    if choice.func is AdamW and type(original) is not Adam:
+        return replace(original, **choice.keywords)
+    if type(original) is LayeredAdamW and original.decayed != "all":
+        raise _refusal(
+            cfg, f"only AdamW supports decayed={original.decayed}", "strategy.decayed=all"
+        )
     if "optimiser" in cfg.strategy:
         raise _refusal(cfg, "strategy.optimizer has chosen AdamW", "its default")
-    shared = {"lr": own.lr, "buffers": own.buffers, "weight_decay": own.weight_decay}
+    shared = {"lr": original.lr, "buffers": original.buffers, "weight_decay": original.weight_decay}
     if choice.func is not plain_or_momentum:
-        return choice(**shared, **{"betas": own.betas, "eps": own.eps} | choice.keywords)
+        return choice(**shared, **{"betas": original.betas, "eps": original.eps} | choice.keywords)
     if isinstance(inner, Desynced):
         raise _refusal(cfg, "it averages Adam's two moments")
     return choice(**shared)
 
 
 def _replace_sgd(
-    cfg: DictConfig, strategy: Strategy, choice: Choice, make: Callable[..., Strategy]
+    cfg: DictConfig, strategy: Strategy, choice: Choice, make_strategy: Callable[..., Strategy]
 ) -> Strategy:
     """Replace a strategy's SGD with the chosen optimizer, also for its personalized models."""
     if choice.func is plain_or_momentum:
@@ -202,16 +210,18 @@ def _replace_sgd(
             name = f"local_{key}" if f"local_{key}" in cfg.strategy else key
             raise ValueError(f"{cfg.strategy._target_} has its own SGD; set strategy.{name} for it")
         return strategy
-    own: Any = unwrap_optimizer(strategy.inner)
+    original: Any = unwrap_optimizer(strategy.inner)
     _check_allows_adam(cfg, strategy)
     companion = strategy.companion
     if choice.func is AdamW and (decay_of(strategy.correction) or _get_companion_decay(companion)):
         reason = "it adds strategy.weight_decay to the gradients, so the decay cannot be decoupled"
         raise _refusal(cfg, reason, "inner=adam")
-    optimizer = choice(own.lr, _buffers(cfg, own, make), weight_decay=own.weight_decay)
-    if companion is not None and type(theirs := getattr(companion, "inner", None)) is SGD:
-        fresh = choice(1.0, "reset", weight_decay=theirs.weight_decay)
-        strategy = replace(strategy, companion=replace(companion, inner=fresh))
+    optimizer = choice(
+        original.lr, _buffers(cfg, original, make_strategy), weight_decay=original.weight_decay
+    )
+    if companion is not None and type(personal_sgd := getattr(companion, "inner", None)) is SGD:
+        personal_optimizer = choice(1.0, "reset", weight_decay=personal_sgd.weight_decay)
+        strategy = replace(strategy, companion=replace(companion, inner=personal_optimizer))
     return _replace_optimizer(strategy, optimizer)
 
 
@@ -220,39 +230,43 @@ def _check_allows_adam(cfg: DictConfig, strategy: Strategy) -> None:
     linear = any(Guarantee.LINEAR_STEPS in part.requires for _, part in strategy.components())
     if reason := _LINEAR if linear else DEFINED_BY_SGD.get(cfg.strategy._target_):
         raise _refusal(cfg, f"it needs SGD, because {reason}", "for example strategy=fedavg")
-    own = unwrap_optimizer(strategy.inner)
-    _check_without_momentum(cfg, own)
-    if type(own) is not SGD:
-        raise _refusal(cfg, f"its optimizer {type(own).__name__} is part of the method")
+    original = unwrap_optimizer(strategy.inner)
+    _check_without_momentum(cfg, original)
+    if type(original) is not SGD:
+        raise _refusal(cfg, f"its optimizer {type(original).__name__} is part of the method")
 
 
-def _check_without_momentum(cfg: DictConfig, own: InnerOptimiser) -> None:
+def _check_without_momentum(cfg: DictConfig, optimizer: InnerOptimiser) -> None:
     """Raise ValueError if the optimizer that `inner=` would replace is SGD with momentum."""
-    if isinstance(own, Momentum):
+    if isinstance(optimizer, Momentum):
         key = f"strategy.{_find_momentum_key(cfg.strategy)}"
-        raise _refusal(cfg, f"{key}={own.momentum} applies only to SGD", f"{key}=0 and inner.betas")
+        raise _refusal(
+            cfg, f"{key}={optimizer.momentum} applies only to SGD", f"{key}=0 and inner.betas"
+        )
 
 
-def _buffers(cfg: DictConfig, own: SGD, make: Callable[..., Strategy]) -> Buffers:
+def _buffers(cfg: DictConfig, optimizer: SGD, make_strategy: Callable[..., Strategy]) -> Buffers:
     """Return how a strategy treats optimizer state between rounds; "reset" if it has none.
 
     Plain SGD has no state, so the strategy is rebuilt with momentum to find out.
     """
-    parameters = signature(make).parameters
-    if own.buffers != "keep":
-        return own.buffers
+    parameters = signature(make_strategy).parameters
+    if optimizer.buffers != "keep":
+        return optimizer.buffers
     key = _find_momentum_key(parameters)
     try:
-        moving = unwrap_optimizer(make(**{key: 0.5}).inner) if key in parameters else own
+        with_momentum = (
+            unwrap_optimizer(make_strategy(**{key: 0.5}).inner) if key in parameters else optimizer
+        )
     except ValueError:
         # The strategy takes no momentum.
-        moving = own
-    if type(moving) is Momentum:
-        return moving.buffers
-    if type(moving) is not SGD:
+        with_momentum = optimizer
+    if type(with_momentum) is Momentum:
+        return with_momentum.buffers
+    if type(with_momentum) is not SGD:
         reason = "it restarts the optimizer state on a schedule that only SGD supports"
         raise _refusal(cfg, reason, "strategy.buffers=keep")
-    return own.buffers if "buffers" in parameters else "reset"
+    return optimizer.buffers if "buffers" in parameters else "reset"
 
 
 def _find_momentum_key(keys: Any) -> str:

@@ -23,24 +23,29 @@ def find_test_client_ids(
     ids = dataset.client_ids
     if ids is None or dataset.test_client_ids is None:
         return None
-    is_former = cfg.partition.get(FORMER_CLIENT_TESTS)
-    if is_former and is_split_by_client_id(cfg):
+    is_legacy = cfg.partition.get(FORMER_CLIENT_TESTS)
+    if is_legacy and is_split_by_client_id(cfg):
         log_once(
             log,
             "this run or its sweep began before 0.8, so a client may be scored on other examples"
             " than its own part of the test set; run again in a new folder to use that part",
         )
     if str(cfg.partition._target_).endswith(".natural"):
-        skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_former
+        skips_copies = cfg.strategy.get("_target_") == RI_SGD and not is_legacy
         parts = _list_first_chunks(partition) if skips_copies else partition
         return [list_client_ids(ids, rows) for rows in parts]
     # Other schemes keep owners whole only by chance, and a seed must not change the protocol.
-    if is_former or dataset.here is not None or not is_split_by_client_id(cfg):
+    if is_legacy or dataset.here is not None or not is_split_by_client_id(cfg):
         return None
-    owners = _assign_client_ids(ids, partition)
-    if owners is not None and np.isin(dataset.test_client_ids, np.concatenate(owners)).any():
-        return owners
-    reason = "splits a named client" if owners is None else "uses no client id of the test set"
+    ids_per_client = _assign_client_ids(ids, partition)
+    if (
+        ids_per_client is not None
+        and np.isin(dataset.test_client_ids, np.concatenate(ids_per_client)).any()
+    ):
+        return ids_per_client
+    reason = (
+        "splits a named client" if ids_per_client is None else "uses no client id of the test set"
+    )
     log_once(
         log,
         f"the clients are scored on held-out training examples, because the partition {reason}; to"
@@ -62,15 +67,15 @@ def _assign_client_ids(ids: IntArray, partition: Partition) -> list[IntArray] | 
     is_used = np.zeros(len(ids), dtype=bool)
     for rows in partition:
         is_used[rows] = True
-    names, totals = np.unique(ids[is_used], return_counts=True)
-    holders = np.full(len(names), -1)
+    unique_ids, totals = np.unique(ids[is_used], return_counts=True)
+    holders = np.full(len(unique_ids), -1)
     for parts in (_list_first_chunks(partition), partition):
         for client, rows in enumerate(parts):
-            found, counts = np.unique(ids[rows], return_counts=True)
-            places = np.searchsorted(names, found)
-            holders[places[(counts == totals[places]) & (holders[places] < 0)]] = client
+            client_ids, counts = np.unique(ids[rows], return_counts=True)
+            positions = np.searchsorted(unique_ids, client_ids)
+            holders[positions[(counts == totals[positions]) & (holders[positions] < 0)]] = client
         if (holders >= 0).all():
-            return [names[holders == client] for client in range(len(partition))]
+            return [unique_ids[holders == client] for client in range(len(partition))]
     return None
 
 

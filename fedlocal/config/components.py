@@ -49,9 +49,9 @@ def strategy_of(cfg: DictConfig) -> Strategy:
 
     A strategy that fixes one of these components keeps it.
     """
-    make = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
+    make_strategy = instantiate_group("strategy", cfg.strategy, _convert_="all", _partial_=True)
     schedules = _build_schedules(cfg)
-    strategy = make(**schedules)
+    strategy = make_strategy(**schedules)
     if not isinstance(strategy, Strategy):
         raise ValueError(
             f"strategy._target_={cfg.strategy._target_} returned {strategy!r}; it must return a"
@@ -64,13 +64,13 @@ def strategy_of(cfg: DictConfig) -> Strategy:
     *_, period = layers(strategy.period)
     warn_of_long_warmup(cfg, schedules.get("lr"), period.steps_in(strategy.rounds or cfg.rounds))
     # A strategy that makes its link from the chosen one, as gossip does, keeps what it made.
-    free = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]
-    chosen = [slot for slot in free if getattr(strategy, slot) == Identity()]
-    links = {slot: instantiate_group(slot, cfg[slot]) for slot in chosen}
-    for slot in set(free) - set(chosen):
+    free_slots = [slot for slot in ("uplink", "downlink") if slot not in cfg.strategy]
+    chosen = [slot for slot in free_slots if getattr(strategy, slot) == Identity()]
+    compressors = {slot: instantiate_group(slot, cfg[slot]) for slot in chosen}
+    for slot in set(free_slots) - set(chosen):
         _check_compressor_used(cfg, slot)
-    strategy = apply_client_optimizer(cfg, strategy, partial(make, **schedules))
-    strategy = replace(strategy, correction=_build_correction(cfg, strategy), **links)
+    strategy = apply_client_optimizer(cfg, strategy, partial(make_strategy, **schedules))
+    strategy = replace(strategy, correction=_build_correction(cfg, strategy), **compressors)
     for slot in ("uplink", "downlink"):
         _warn_of_forced_feedback(cfg, slot, getattr(strategy, slot))
     return strategy
@@ -78,14 +78,14 @@ def strategy_of(cfg: DictConfig) -> Strategy:
 
 def _build_correction(cfg: DictConfig, strategy: Strategy) -> Correction:
     """Return the strategy's gradient correction, chained with the separately chosen one."""
-    own = strategy.correction
+    original = strategy.correction
     chosen = instantiate_group("correction", cfg.get("correction"), _convert_="all")
     if chosen is None:
-        return own
+        return original
     # Gradients over all data are those of the loss, so the part that reads them comes first.
-    if own.reads_all_data or own.needs_gradient_exchange:
-        return Chain(own, chosen)
-    parts = Chain(own).parts
+    if original.reads_all_data or original.needs_gradient_exchange:
+        return Chain(original, chosen)
+    parts = Chain(original).parts
     # Weight decay is part of the loss.
     decay = [part for part in parts[:1] if isinstance(part, WeightDecay)]
     return Chain(*decay, chosen, *parts[len(decay) :])
@@ -105,23 +105,25 @@ def build_companion(cfg: DictConfig, strategy: Strategy) -> Companion | None:
         return None
     inner = unwrap_optimizer(strategy.inner)
     # In a user-defined option, null keeps the meaning that the user gave it.
-    is_ours = str(group._target_).startswith(OURS)
-    steps = _steps(inner, decay_of(strategy.correction)) if is_ours else {}
-    left_open = {key: steps[key] for key in steps if key in group and group[key] is None}
-    found = instantiate_group("companion", group, _convert_="all", **left_open)
-    part = found.companion if isinstance(found, Strategy) else found
-    if found is not None and not isinstance(part, Companion):
+    is_builtin = str(group._target_).startswith(OURS)
+    sgd_settings = _steps(inner, decay_of(strategy.correction)) if is_builtin else {}
+    inherited = {
+        key: sgd_settings[key] for key in sgd_settings if key in group and group[key] is None
+    }
+    built = instantiate_group("companion", group, _convert_="all", **inherited)
+    companion = built.companion if isinstance(built, Strategy) else built
+    if built is not None and not isinstance(companion, Companion):
         raise ValueError(
-            f"companion._target_={group._target_} returned {found!r}; it must return a"
+            f"companion._target_={group._target_} returned {built!r}; it must return a"
             " fedlocal.slots.Companion, or a strategy that has a companion"
         )
-    if part is None or "momentum" not in left_open or isinstance(inner, SGD):
-        return part
-    fresh = replace(inner, lr=1.0, buffers="reset") if isinstance(inner, Buffered) else inner
-    if isinstance(inner, Adam) or (has_standard_optimizer(cfg) and "weight_decay" not in left_open):
+    if companion is None or "momentum" not in inherited or isinstance(inner, SGD):
+        return companion
+    optimizer = replace(inner, lr=1.0, buffers="reset") if isinstance(inner, Buffered) else inner
+    if isinstance(inner, Adam) or (has_standard_optimizer(cfg) and "weight_decay" not in inherited):
         # The component has already put its weight decay into its optimizer or its gradient.
-        fresh = replace(fresh, weight_decay=cast(Any, part).inner.weight_decay)
-    return replace(part, inner=fresh)
+        optimizer = replace(optimizer, weight_decay=cast(Any, companion).inner.weight_decay)
+    return replace(companion, inner=optimizer)
 
 
 def _steps(inner: InnerOptimiser, decay: float) -> dict[str, float]:
@@ -203,17 +205,21 @@ def _check_loss(loss: Any, dataset: Dataset) -> None:
 
 def _check_compressor_used(cfg: DictConfig, slot: str) -> None:
     """Raise ValueError for a compressor that the strategy does not use."""
-    given = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
-    if not given and instantiate_group(slot, cfg[slot]) != Identity():
+    is_referenced = f"${{{slot}" in OmegaConf.to_yaml(cfg.strategy, resolve=False)
+    if not is_referenced and instantiate_group(slot, cfg[slot]) != Identity():
         raise ValueError(
             f"{cfg.strategy._target_} has its own {slot}, so {slot}= would do nothing; leave"
             f" {slot}=identity, or give the compressor to the strategy"
         )
 
 
-def _warn_of_forced_feedback(cfg: DictConfig, slot: str, made: Compressor) -> None:
+def _warn_of_forced_feedback(cfg: DictConfig, slot: str, compressor: Compressor) -> None:
     """Warn if `error_feedback=false` is ignored because the strategy always uses error feedback."""
-    if cfg[slot].get("error_feedback") is False and has_error_feedback(made) and not made.lossless:
+    if (
+        cfg[slot].get("error_feedback") is False
+        and has_error_feedback(compressor)
+        and not compressor.lossless
+    ):
         log.warning(
             "%s.error_feedback=false does nothing: error feedback is part of %s;"
             " strategy=local_sgd uses %s= as configured", slot, cfg.strategy._target_, slot,
@@ -223,7 +229,7 @@ def _warn_of_forced_feedback(cfg: DictConfig, slot: str, made: Compressor) -> No
 def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
     """Build the chosen period and learning rate schedules, keyed by the strategy's parameters."""
     hints = get_type_hints(locate_target("strategy", cfg.strategy._target_))
-    given: dict[str, Component] = {}
+    schedules: dict[str, Component] = {}
     for group, setting, kind in (("period", "period", Period), ("rate", "lr", Rate)):
         if cfg.get(group) is None:
             continue
@@ -239,17 +245,17 @@ def _build_schedules(cfg: DictConfig) -> dict[str, Component]:
                 " precedence; leave one of the two out"
             )
         if group == "rate":
-            given[setting] = build_lr_schedule(cfg)
+            schedules[setting] = build_lr_schedule(cfg)
         else:
-            given[setting] = instantiate_group(group, cfg[group], _convert_="all")
+            schedules[setting] = instantiate_group(group, cfg[group], _convert_="all")
     if cfg.get("outer_rate") is not None:
         if Rate not in get_args(hints.get("outer_lr")):
             raise ValueError(
                 f"outer_rate= is a schedule of strategy.outer_lr, which {cfg.strategy._target_}"
                 " does not take; leave outer_rate= out, or use strategy=diloco"
             )
-        given["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
-    return given
+        schedules["outer_lr"] = instantiate_group("outer_rate", cfg.outer_rate, _convert_="all")
+    return schedules
 
 
 def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
@@ -262,19 +268,19 @@ def _warn_of_unused_regions(cfg: DictConfig, strategy: Strategy) -> None:
         )
 
 
-def _check_period(cfg: DictConfig, strategy: Strategy, given: Component | None) -> None:
+def _check_period(cfg: DictConfig, strategy: Strategy, chosen_period: Component | None) -> None:
     """Raise ValueError for a period that the strategy does not use."""
-    if given is None:
+    if chosen_period is None:
         return
     if strategy.rounds is not None:
         raise ValueError(
             f"{cfg.strategy._target_} ends after {strategy.rounds} round by definition, so there is"
             " no period to choose; its local steps are strategy.period"
         )
-    if not any(each is given for each in layers(strategy.period)):
+    if not any(each is chosen_period for each in layers(strategy.period)):
         raise ValueError(
             f"{cfg.strategy._target_} has {strategy.period}, which takes precedence over"
-            f" period={given}; leave one of the two out"
+            f" period={chosen_period}; leave one of the two out"
         )
 
 
@@ -289,9 +295,9 @@ def build_metrics(cfg: DictConfig) -> dict[str, Any]:
     }
 
 
-def _build_metric(place: str, part: Any) -> Any:
-    """Build a metric from its settings; `place` is its dotted key, for error messages."""
-    metric = build_callable(place, part)
+def _build_metric(group_key: str, settings: Any) -> Any:
+    """Build a metric from its settings; `group_key` is its dotted key, for error messages."""
+    metric = build_callable(group_key, settings)
     # Binding its keywords has made a decorated function a plain one.
     if isinstance(target := getattr(metric, "func", None), ModelMetric):
         return ModelMetric(metric, target.higher_is_better)
@@ -326,12 +332,12 @@ def build_client_test_sets(
 
     Returns None without `evaluate.clients`, or if test examples cannot be assigned to clients.
     """
-    own = find_test_client_ids(cfg, dataset, partition) if cfg.evaluate.clients else None
+    ids_per_client = find_test_client_ids(cfg, dataset, partition) if cfg.evaluate.clients else None
     ids = dataset.test_client_ids
-    if own is None or ids is None:
+    if ids_per_client is None or ids is None:
         return None
     assert dataset.x_test is not None and dataset.y_test is not None
-    rows = tuple(np.flatnonzero(np.isin(ids, names)) for names in own)
+    rows = tuple(np.flatnonzero(np.isin(ids, names)) for names in ids_per_client)
     return HeldOut(dataset.x_test, dataset.y_test, rows)
 
 

@@ -64,11 +64,11 @@ def compose(line: str) -> Composed:
     record_warnings(get_config_warnings(cfg.hydra))
     print_dropped_keys(cfg.hydra, sys.stderr)
     # Composition may add an override.
-    own = get_task_overrides(cfg)
+    task_overrides = get_task_overrides(cfg)
     with open_dict(cfg):
         del cfg["hydra"]
     qualify_resolvers(cfg)
-    composed = Composed(cfg, own, choices)
+    composed = Composed(cfg, task_overrides, choices)
     warn_of_unread_settings(*composed)
     return composed
 
@@ -104,10 +104,10 @@ def interpolate_overrides(overrides: Sequence[str], cfg: DictConfig) -> list[str
     return [one.replace(f"{OWN}.", "") for one in overrides]
 
 
-def _is_quoted_number(written: str, filled: str) -> bool:
+def _is_quoted_number(unresolved: str, resolved: str) -> bool:
     """Return whether a value is a quoted call of a resolver that gave a number."""
-    is_call = re.fullmatch(r"""(['"])\$\{\w+:.*\}\1""", written) is not None
-    return is_call and is_number(filled[1:-1])
+    is_call = re.fullmatch(r"""(['"])\$\{\w+:.*\}\1""", unresolved) is not None
+    return is_call and is_number(resolved[1:-1])
 
 
 def select_group_choices(choices: Mapping[str, str]) -> dict[str, str]:
@@ -123,7 +123,7 @@ def describe_run(composed: Composed) -> dict[str, Any]:
     effective values of the settings that the run does not read, and `published` has the results
     that the run's recipe states.
     """
-    instead = used(composed.cfg)
+    effective = used(composed.cfg)
     config: Any = OmegaConf.to_container(composed.cfg, resolve=True)
     config.pop(OPEN, None)
     published = {PUBLISHED: config.pop(RECORD)} if RECORD in config else {}
@@ -134,13 +134,15 @@ def describe_run(composed: Composed) -> dict[str, Any]:
     return {
         "name": str(
             composed.cfg.name
-            or run_name(apply_used_settings(select_ordinary_overrides(composed.overrides), instead))
+            or run_name(
+                apply_used_settings(select_ordinary_overrides(composed.overrides), effective)
+            )
         ),
         "overrides": composed.overrides,
         "choices": choices,
         # The user's variables by the names that they were given.
         "config": config.pop(OWN, {}) | config,
-        "used": instead,
+        "used": effective,
     } | published
 
 
@@ -156,7 +158,7 @@ def run_name(overrides: Sequence[str]) -> str:
     return ",".join(description) or "fedlocal"
 
 
-def add_option_names(about: Mapping[str, Any]) -> dict[str, Any]:
+def add_option_names(description: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run description's effective config, with each group's option as its `name`.
 
     >>> config = {"K": 2, "strategy": {"lr": 0.1}}
@@ -164,7 +166,9 @@ def add_option_names(about: Mapping[str, Any]) -> dict[str, Any]:
     >>> add_option_names(description)
     {'K': 2, 'strategy': {'name': 'fedavg', 'lr': 0.1}}
     """
-    config: dict[str, Any] = about["config"] | read_used_settings(about)
-    groups = {key: name for key, name in about["choices"].items() if key in config}
+    config: dict[str, Any] = description["config"] | read_used_settings(description)
+    groups = {key: name for key, name in description["choices"].items() if key in config}
     pairs = ((key, name, config[key]) for key, name in groups.items())
-    return config | {key: {"name": name, **set_} for key, name, set_ in pairs if set_ is not None}
+    return config | {
+        key: {"name": name, **settings} for key, name, settings in pairs if settings is not None
+    }

@@ -136,23 +136,23 @@ class DataFunction:
                 self._reload(start)
             return get_global_states()
 
-    def _reload(self, start: Mapping[str, Any]) -> str:
+    def _reload(self, rng_states: Mapping[str, Any]) -> str:
         """Import the user's modules again, starting from the given global generator states.
 
         Returns:
             "" on success; the error message if the job must fall back on the earlier import.
         """
-        earlier = unload_modules(self._target)
-        set_global_states(start)
+        unloaded = unload_modules(self._target)
+        set_global_states(rng_states)
         try:
             for place, path in self._list_targets().items():
                 locate_target(place, path)
         except ValueError as error:
-            restore_modules(earlier)
-            if not any(self._target.startswith(f"{name}.") for name in earlier):
+            restore_modules(unloaded)
+            if not any(self._target.startswith(f"{name}.") for name in unloaded):
                 raise
             locate_target("dataset", self._target)
-            set_global_states({**start, **get_import_states(self._target)})
+            set_global_states({**rng_states, **get_import_states(self._target)})
             return str(error)
         return ""
 

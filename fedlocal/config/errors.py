@@ -76,31 +76,33 @@ def _message(error: BaseException) -> str:
             return _explain_unknown_key(one)
     if isinstance(error, InstantiationException) and cause is not None:
         return prefix_group_name(error, format_error_line(cause))
-    theirs = isinstance(error, HydraException | OmegaConfBaseException)
-    if isinstance(error, ConfigError | ValueError | OSError) and not theirs:
+    is_library_error = isinstance(error, HydraException | OmegaConfBaseException)
+    if isinstance(error, ConfigError | ValueError | OSError) and not is_library_error:
         # It has one line: a break is part of what the user typed.
         return str(error)
     return "; ".join(_lines(error))
 
 
-def _explain_unknown_option(given: str, options: list[str]) -> str:
+def _explain_unknown_option(config_path: str, options: list[str]) -> str:
     """Return the message for a missing "GROUP/OPTION" file, with a fix or the valid options."""
-    group, _, option = given.rpartition("/")
+    group, _, option = config_path.rpartition("/")
     # Hydra looks for .yaml only.
-    if other := next((p for at in (".", "*") for p in Path().glob(f"{at}/{given}.yml")), None):
+    if other := next(
+        (p for at in (".", "*") for p in Path().glob(f"{at}/{config_path}.yml")), None
+    ):
         return f"there is no {group}={option}; the name of {other} must end in .yaml"
-    if (folder := next(Path().glob(f"*/{given}.yaml"), None)) is not None:
+    if (folder := next(Path().glob(f"*/{config_path}.yaml"), None)) is not None:
         return (
             f"there is no {group}={option}; for {folder} add"
             f" 'hydra.searchpath=[file://{folder.parts[0]}]'"
         )
     if usage := _explain_module(group, option.removesuffix(".py"), options):
         return f"there is no {group}={option}; {usage}"
-    near = _suggest_option(option, options)
+    suggestion = _suggest_option(option, options)
     listed = f"one of {', '.join(options)}"
     if len(options) > MOST_LISTED:
         listed = f"fedlocal --help lists all {len(options)} options"
-    return f"there is no {group}={option}{near}; {listed}"
+    return f"there is no {group}={option}{suggestion}; {listed}"
 
 
 def _explain_module(group: str, module: str, options: list[str]) -> str:
@@ -126,16 +128,16 @@ def _suggest_option(option: str, options: list[str]) -> str:
     (' (did you mean vrl_sgd?)', '')
     """
     name = _normalize_name(option)
-    plain = {_normalize_name(one): one for one in options}
+    by_normalized_name = {_normalize_name(one): one for one in options}
     elsewhere = [
         f"{group}={path.stem}"
         for group in read_top_level_names()[1]
         for path in (ROOT / "conf" / group).glob("*.yaml")
         # `none` and `own` mean something else in each group.
-        if _normalize_name(path.stem) == name and name not in ("none", "own", *plain)
+        if _normalize_name(path.stem) == name and name not in ("none", "own", *by_normalized_name)
     ]
-    near = get_close_matches(name, plain, n=1, cutoff=0.65)
-    return format_suggestions([*elsewhere, *(plain[one] for one in near)])
+    near = get_close_matches(name, by_normalized_name, n=1, cutoff=0.65)
+    return format_suggestions([*elsewhere, *(by_normalized_name[one] for one in near)])
 
 
 def _normalize_name(option: str) -> str:
@@ -172,19 +174,21 @@ def _explain_unknown_key(error: ConfigAttributeError | ConfigKeyError) -> str:
     """Return the message for an unknown key, with the likely key and the keys of its group."""
     parent = error.parent_node if isinstance(error.parent_node, DictConfig) else {}
     known = [str(key) for key in parent if key != "hydra" and not str(key).startswith("_")]
-    place = str(error.full_key).rpartition(".")[0]
+    group_key = str(error.full_key).rpartition(".")[0]
     if str(error.full_key) in read_top_level_names()[1]:
         return f"no option of {error.key} is chosen, so it has no keys; choose one: {error.key}=..."
-    if not place:
+    if not group_key:
         # Groups without a choice are not in the configuration.
         known = [*dict.fromkeys([*known, *read_top_level_names()[1]])]
-    optional = {"dataset": OF_EVERY_DATASET, "rate": OF_EVERY_RATE}.get(place, {})
-    near = suggest_key(parent, place, str(error.key), [*dict.fromkeys([*known, *optional])])
-    if not place and find_setting_hint(str(error.key)):
-        return f"there is no key {error.full_key}{near}"
+    optional = {"dataset": OF_EVERY_DATASET, "rate": OF_EVERY_RATE}.get(group_key, {})
+    suggestion = suggest_key(
+        parent, group_key, str(error.key), [*dict.fromkeys([*known, *optional])]
+    )
+    if not group_key and find_setting_hint(str(error.key)):
+        return f"there is no key {error.full_key}{suggestion}"
     return (
-        f"there is no key {error.full_key}{near};"
-        f" {place or 'the top level'} has {', '.join(known) or 'none'}"
+        f"there is no key {error.full_key}{suggestion};"
+        f" {group_key or 'the top level'} has {', '.join(known) or 'none'}"
         f"{f'; +{error.full_key}=... passes it to your class' if _has_user_target(parent) else ''}"
     )
 
@@ -195,25 +199,25 @@ def _has_user_target(group: Any) -> bool:
     return not plain.get("_target_", OURS[0]).startswith(OURS)
 
 
-def suggest_key(group: Any, place: str, key: str, known: Sequence[str]) -> str:
+def suggest_key(group: Any, group_key: str, key: str, known: Sequence[str]) -> str:
     """Return a hint such as " (did you mean lr?)" for an unknown key; "" if there is none.
 
     Args:
         group: The group in which the key was given, which may have it further inside.
-        place: Its name, "" for the top level.
+        group_key: Its name, "" for the top level.
         key: The key.
         known: The keys of the group.
     """
-    inside: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
-    names = [name for name in flatten(inside) if not name.startswith("hydra.")]
+    content: Any = OmegaConf.to_container(group) if isinstance(group, DictConfig) else {}
+    names = [name for name in flatten(content) if not name.startswith("hydra.")]
     endings = f".{key}", f".{spelling.respell(key)}"
-    same = [f"{place}.{name}".lstrip(".") for name in names if name.endswith(endings)]
+    matches = [f"{group_key}.{name}".lstrip(".") for name in names if name.endswith(endings)]
     # A user's target has no aliases.
-    same = same[:3] or [name for name in known if name == key.replace("iz", "is")]
+    matches = matches[:3] or [name for name in known if name == key.replace("iz", "is")]
     # The keys of a user's class, or of a dataset, may mean something else.
-    has_usual_meaning = place in ("", "strategy") and not _has_user_target(group)
+    has_usual_meaning = group_key in ("", "strategy") and not _has_user_target(group)
     hint = find_setting_hint(key) if has_usual_meaning else ""
-    return format_suggestions(same) or (f" ({hint})" if hint else did_you_mean(key, known))
+    return format_suggestions(matches) or (f" ({hint})" if hint else did_you_mean(key, known))
 
 
 def _lines(error: BaseException) -> list[str]:

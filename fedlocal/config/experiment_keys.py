@@ -71,14 +71,14 @@ def _list_unoffered_keys(
     block = cfg.get(PUBLISHED)
     if not isinstance(block, DictConfig) or "sources" not in block or "recipe" not in block:
         return
-    typed = {*map(override_key, get_task_overrides(cfg))}
+    overridden = {*map(override_key, get_task_overrides(cfg))}
     for group in _GROUPS:
-        if group not in typed or not (option := cfg.hydra.runtime.choices.get(group)):
+        if group not in overridden or not (option := cfg.hydra.runtime.choices.get(group)):
             continue
-        stated = compose((f"experiment={block.recipe}",)).get(group) or {}
-        offered = compose((f"{group}={option}",))[group].keys()
-        names = ({*stated} & {*cfg[group]}) - {*offered}
-        yield from sorted({f"{group}.{name}" for name in names} - typed)
+        recipe_settings = compose((f"experiment={block.recipe}",)).get(group) or {}
+        option_keys = compose((f"{group}={option}",))[group].keys()
+        names = ({*recipe_settings} & {*cfg[group]}) - {*option_keys}
+        yield from sorted({f"{group}.{name}" for name in names} - overridden)
 
 
 def _list_refused_keys(
@@ -96,33 +96,37 @@ def _list_replaced_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterato
     for recipe, group in ((recipe, group) for recipe in recipes for group in _GROUPS):
         if not (option := recipe.choices.get(group)) or not has_key(cfg, f"{group}._target_"):
             continue
-        own = [recipe]
+        recipe_files = [recipe]
         if cfg.hydra.runtime.choices.get(group) == option:
-            own += [file for file in files if file.path.startswith(f"{group}/")]
-            if not has_other_target(cfg, group, *own):
+            recipe_files += [file for file in files if file.path.startswith(f"{group}/")]
+            if not has_other_target(cfg, group, *recipe_files):
                 continue
         for name in map(str, cfg[group].keys()):
             # A reference, such as ${batch_size}, may stand for a value that the user gave.
             is_plain = not name.startswith("_") and not OmegaConf.is_interpolation(cfg[group], name)
-            if is_plain and setters.get(f"{group}.{name}") in own:
+            if is_plain and setters.get(f"{group}.{name}") in recipe_files:
                 yield f"{group}.{name}"
 
 
 def _list_foreign_keys(cfg: DictConfig, files: Sequence[ConfigFile]) -> Iterator[str]:
     """Yield the keys that only experiments set, in groups whose option was chosen afterwards."""
     experiments = [file for file in files if file.path.startswith("experiment/")]
-    offered = {key for file in files if file not in experiments for key in file.settings}
+    option_keys = {key for file in files if file not in experiments for key in file.settings}
     choices = cfg.hydra.runtime.choices
-    typed = {*map(override_key, get_task_overrides(cfg))}
-    typed |= {key.partition("@")[0] for key in typed}
-    places = {key: place for place, file in enumerate(experiments) for key in file.settings}
-    for (key, place), group in product(places.items(), map(str, choices)):
-        if key in offered or not key.startswith(f"{group.rpartition('@')[2]}."):
+    overridden = {*map(override_key, get_task_overrides(cfg))}
+    overridden |= {key.partition("@")[0] for key in overridden}
+    positions = {
+        key: position for position, file in enumerate(experiments) for key in file.settings
+    }
+    for (key, position), group in product(positions.items(), map(str, choices)):
+        if key in option_keys or not key.startswith(f"{group.rpartition('@')[2]}."):
             continue
-        later = {name for file in experiments[place + 1 :] for name in file.choices}
-        own = [file.choices[group] for file in experiments[: place + 1] if group in file.choices]
-        deciders = {group} if own else {group, *_SELECTED_BY.get(group, ())}
-        if deciders & (typed | later) and own[-1:] != [choices[group]]:
+        later_choices = {name for file in experiments[position + 1 :] for name in file.choices}
+        experiment_choices = [
+            file.choices[group] for file in experiments[: position + 1] if group in file.choices
+        ]
+        deciders = {group} if experiment_choices else {group, *_SELECTED_BY.get(group, ())}
+        if deciders & (overridden | later_choices) and experiment_choices[-1:] != [choices[group]]:
             yield key
 
 

@@ -65,20 +65,20 @@ def borrow_hydra() -> Iterator[Any]:
         singletons: dict[type, Any] = Singleton._instances
         resolvers = BaseContainer._resolvers
         groups = ConfigStore.instance().repo["hydra"]
-        former_loader = _HYDRA.ConfigLoaderImpl
-        former_resolvers = dict(resolvers)
-        former_groups = {group: dict(groups[group]) for group in _OPTIONS}
-        former_singletons = {one: singletons.pop(one) for one in _SINGLETONS if one in singletons}
+        saved_loader = _HYDRA.ConfigLoaderImpl
+        saved_resolvers = dict(resolvers)
+        saved_groups = {group: dict(groups[group]) for group in _OPTIONS}
+        saved_singletons = {one: singletons.pop(one) for one in _SINGLETONS if one in singletons}
         try:
             extend_hydra()
             with initialize_config_module(version_base="1.3", config_module="fedlocal.conf"):
                 yield GlobalHydra.instance().config_loader()
         finally:
-            _HYDRA.ConfigLoaderImpl = former_loader
-            groups.update(former_groups)
+            _HYDRA.ConfigLoaderImpl = saved_loader
+            groups.update(saved_groups)
             for name in RESOLVERS:
                 resolvers.pop(name, None)
-            resolvers.update(former_resolvers)
+            resolvers.update(saved_resolvers)
             for one in _SINGLETONS:
                 singletons.pop(one, None)
-            singletons.update(former_singletons)
+            singletons.update(saved_singletons)

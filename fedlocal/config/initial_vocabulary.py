@@ -22,27 +22,27 @@ def check_vocabulary(weights: Path, dataset: Dataset) -> None:
         ValueError: The stored file is damaged.
     """
     stored = _read_stored_vocabulary(weights.parent)
-    now = _present(dataset)
-    if now is None:
+    current = _present(dataset)
+    if current is None:
         return
     if stored is None:
-        if now.characters or now.words:
+        if current.characters or current.words:
             log.warning(
                 "%s has no %s next to it, so fedlocal cannot check that its %s have the same"
                 " indices as in this run",
                 weights,
                 VOCABULARY,
-                _kind(now),
+                _kind(current),
             )
         return
     setting = _SETTINGS.get(dataset.name)
-    reuse = (
+    reuse_advice = (
         setting
         and f"dataset.{setting}={weights.with_name(VOCABULARY)} reuses the indices of that run"
     )
     for difference in (
-        _describe_token_mismatch(stored, now, reuse),
-        _describe_class_mismatch(stored, now, reuse),
+        _describe_token_mismatch(stored, current, reuse_advice),
+        _describe_class_mismatch(stored, current, reuse_advice),
     ):
         if difference:
             log.warning("%s was trained with %s", weights, difference)
@@ -65,56 +65,68 @@ def _present(dataset: Dataset) -> Vocabulary | None:
     return Vocabulary(classes=table.target.classes or ())
 
 
-def _kind(one: Vocabulary) -> str:
+def _kind(vocabulary: Vocabulary) -> str:
     """Name the unit of a vocabulary: tokens, characters or words; "" if it has none."""
-    if one.tokenizer:
-        return f"tokens of {one.tokenizer}"
-    if one.characters:
+    if vocabulary.tokenizer:
+        return f"tokens of {vocabulary.tokenizer}"
+    if vocabulary.characters:
         return "characters"
-    return "words" if one.words else ""
+    return "words" if vocabulary.words else ""
 
 
-def _describe_token_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+def _describe_token_mismatch(
+    stored: Vocabulary, current: Vocabulary, reuse_advice: str | None
+) -> str:
     """Describe how the tokens of two vocabularies differ; "" if they agree or are unknown.
 
-    `reuse` tells the user how to reuse the stored vocabulary, if the dataset can.
+    `reuse_advice` tells the user how to reuse the stored vocabulary, if the dataset can.
     """
-    if stored.characters and now.characters:
-        is_covered = {*now.characters} <= {*stored.characters}
-        advice = reuse if is_covered else "train both runs with the same characters, or on bytes"
-        return _difference("characters", stored.characters, now.characters, advice)
-    if stored.words and now.words:
-        return _difference("words", stored.words, now.words, reuse)
-    if not (_kind(stored) and _kind(now)):
+    if stored.characters and current.characters:
+        is_covered = {*current.characters} <= {*stored.characters}
+        advice = (
+            reuse_advice if is_covered else "train both runs with the same characters, or on bytes"
+        )
+        return _difference("characters", stored.characters, current.characters, advice)
+    if stored.words and current.words:
+        return _difference("words", stored.words, current.words, reuse_advice)
+    if not (_kind(stored) and _kind(current)):
         return ""
-    if stored.tokenizer and stored.tokenizer_sha256 == now.tokenizer_sha256:
+    if stored.tokenizer and stored.tokenizer_sha256 == current.tokenizer_sha256:
         return ""
     return (
-        f"another vocabulary: {_kind(stored)}, but this run has {_kind(now)}; use the tokenizer"
+        f"another vocabulary: {_kind(stored)}, but this run has {_kind(current)}; use the tokenizer"
         " of that run"
     )
 
 
-def _describe_class_mismatch(stored: Vocabulary, now: Vocabulary, reuse: str | None) -> str:
+def _describe_class_mismatch(
+    stored: Vocabulary, current: Vocabulary, reuse_advice: str | None
+) -> str:
     """Describe how the classes of two vocabularies differ; "" if they agree or are unknown.
 
-    `reuse` tells the user how to reuse the stored vocabulary, if the dataset can.
+    `reuse_advice` tells the user how to reuse the stored vocabulary, if the dataset can.
     """
-    if not (stored.classes and now.classes):
+    if not (stored.classes and current.classes):
         return ""
-    can_reuse = stored.words and {*now.classes} <= {*stored.classes}
-    return _difference("classes", stored.classes, now.classes, reuse if can_reuse else None)
+    can_reuse = stored.words and {*current.classes} <= {*stored.classes}
+    return _difference(
+        "classes", stored.classes, current.classes, reuse_advice if can_reuse else None
+    )
 
 
-def _difference(kind: str, stored: Sequence[str], now: Sequence[str], advice: str | None) -> str:
+def _difference(
+    kind: str, stored: Sequence[str], current: Sequence[str], advice: str | None
+) -> str:
     """Describe the renumbered, new and missing words, characters or classes; "" if none."""
-    if [*stored] == [*now]:
+    if [*stored] == [*current]:
         return ""
     index = {name: at for at, name in enumerate(stored)}
     groups = {
-        "numbered differently": [name for at, name in enumerate(now) if index.get(name, at) != at],
-        "new": [name for name in now if name not in index],
-        "missing": sorted(index.keys() - {*now}),
+        "numbered differently": [
+            name for at, name in enumerate(current) if index.get(name, at) != at
+        ],
+        "new": [name for name in current if name not in index],
+        "missing": sorted(index.keys() - {*current}),
     }
     counts = ", ".join(
         f"{len(names):,} {what} (such as {names[0]!r:.40})"

@@ -71,18 +71,20 @@ def _read_summary(folder: Path) -> dict[str, Any]:
         return dict(read_json(path))
 
 
-def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resize: bool) -> None:
+def _check_images(
+    weights: Path, stored: ImageFormat, current: ImageFormat, can_resize: bool
+) -> None:
     """Warn if the weights were trained on another image format than this run's.
 
     `can_resize` says whether the model has the setting `image_size`.
     """
     size_key = "model.image_size" if can_resize else "dataset.size"
-    found = [*_list_image_differences(stored, now, size_key)]
-    if not found:
+    mismatches = [*_list_image_differences(stored, current, size_key)]
+    if not mismatches:
         return
-    differences, remedies = zip(*found, strict=True)
+    differences, remedies = zip(*mismatches, strict=True)
     advice = " and ".join(remedies)
-    if stored.pretrained != now.pretrained:
+    if stored.pretrained != current.pretrained:
         advice = f"model.pretrained={str(stored.pretrained).lower()}, as in that run"
     log.warning(
         "%s was trained on another image format, so its weights do not fit this run: %s; use %s",
@@ -93,19 +95,23 @@ def _check_images(weights: Path, stored: ImageFormat, now: ImageFormat, can_resi
 
 
 def _list_image_differences(
-    stored: ImageFormat, now: ImageFormat, size_key: str
+    stored: ImageFormat, current: ImageFormat, size_key: str
 ) -> Iterator[tuple[str, str]]:
     """Yield each difference, with the setting that removes it."""
-    if stored.size and now.size and stored.size != now.size:
-        before, after = ("x".join(map(str, each.size)) for each in (stored, now))
+    if stored.size and current.size and stored.size != current.size:
+        before, after = ("x".join(map(str, each.size)) for each in (stored, current))
         yield f"their size was {before} and is {after}", f"{size_key}={stored.size[0]}"
-    if stored.scaling and now.scaling and not _is_same_scaling(stored.scaling, now.scaling):
+    if stored.scaling and current.scaling and not _is_same_scaling(stored.scaling, current.scaling):
         before = _format_scaling(stored.scaling)
-        after = _format_scaling(now.scaling)
-        remedy = "the model.name of that run" if now.pretrained else f"'{_SCALING_KEY}={before}'"
+        after = _format_scaling(current.scaling)
+        remedy = (
+            "the model.name of that run" if current.pretrained else f"'{_SCALING_KEY}={before}'"
+        )
         yield f"their scaling was {before} and is {after}", remedy
-    if stored.transform_input != now.transform_input:
-        difference = f"transform_input was {stored.transform_input} and is {now.transform_input}"
+    if stored.transform_input != current.transform_input:
+        difference = (
+            f"transform_input was {stored.transform_input} and is {current.transform_input}"
+        )
         yield f"the network's {difference}", "the model of that run"
 
 
@@ -131,10 +137,10 @@ def _check_settings(
     weights: Path, stored: Mapping[str, Any], cfg: DictConfig, keys: list[str]
 ) -> None:
     """Warn if any of `keys` differs between this run and the run that wrote the weights."""
-    now = {
+    current = {
         group: OmegaConf.to_container(cfg[group], resolve=True) for group in ("model", "dataset")
     }
-    pairs = {key: (_select(stored, key, _ABSENT), _select(now, key, _ABSENT)) for key in keys}
+    pairs = {key: (_select(stored, key, _ABSENT), _select(current, key, _ABSENT)) for key in keys}
     changed = {
         key: pair for key, pair in pairs.items() if _ABSENT not in pair and pair[0] != pair[1]
     }

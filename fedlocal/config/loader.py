@@ -61,12 +61,12 @@ class Loader(ConfigLoaderImpl):
         config_name: str | None,
         overrides: list[str],
         run_mode: RunMode,
-        *more: Any,
-        **named: Any,
+        *args: Any,
+        **kwargs: Any,
     ) -> DictConfig:
         """Compose a configuration; for a single run, attach the warnings of its composition."""
         with collect_warnings() as collected:
-            cfg = self._compose_run(config_name, overrides, run_mode, *more, **named)
+            cfg = self._compose_run(config_name, overrides, run_mode, *args, **kwargs)
         if run_mode == RunMode.RUN:
             attach_config_warnings(cfg, collected.messages)
         return cfg
@@ -94,23 +94,23 @@ class Loader(ConfigLoaderImpl):
             return cfg
 
         @cache
-        def strategies() -> list[str]:
+        def list_strategies() -> list[str]:
             _, repo = self._parse_overrides_and_create_caching_repo(config_name, overrides)
             return repo.get_group_options("strategy")
 
-        def protocol(given: tuple[str, ...]) -> DictConfig:
+        def compose_protocol(given: tuple[str, ...]) -> DictConfig:
             given = (*given, *_select_sources(overrides))
             if given not in self._protocols:
-                self._protocols[given] = compose_per_strategy(load, given, strategies)
+                self._protocols[given] = compose_per_strategy(load, given, list_strategies)
                 # A protocol replaces no target, so its files need not be read.
-                drop_experiment_keys(self._protocols[given], given, lambda: [], protocol)
+                drop_experiment_keys(self._protocols[given], given, lambda: [], compose_protocol)
             return self._protocols[given]
 
         if run_mode != RunMode.RUN:
             return compose_per_strategy(
-                partial(compose_sweep, load), overrides, strategies, is_sweep=True
+                partial(compose_sweep, load), overrides, list_strategies, is_sweep=True
             )
-        cfg = compose_per_strategy(load, overrides, strategies)
+        cfg = compose_per_strategy(load, overrides, list_strategies)
         if any(map(ALIAS.search, [*overrides, *loaded[-1]])):
             aliases = Aliases.from_config(cfg)
             if (resolved := aliases.resolve_overrides(overrides)) != [*overrides]:
@@ -128,9 +128,9 @@ class Loader(ConfigLoaderImpl):
         # These overrides include the strategy's `per_strategy` settings.
         applied = loaded[-1]
         read_applied = cache(partial(self._read_files, config_name, applied))
-        drop_experiment_keys(cfg, applied, read_applied, protocol)
+        drop_experiment_keys(cfg, applied, read_applied, compose_protocol)
         drop_added_keys(cfg, applied, read_applied)
-        record_published(cfg, protocol)
+        record_published(cfg, compose_protocol)
         return cfg
 
     def compute_defaults_list(
@@ -168,7 +168,7 @@ class Loader(ConfigLoaderImpl):
             record_dropped_keys(cfg, self._files.dropped_choices)
             return cfg
 
-        def composed(*added: str) -> DictConfig:
+        def compose_with(*added: str) -> DictConfig:
             try:
                 return self._drop_unused_choices(partial(load_with, *added), config_name, overrides)
             except RecursionError:
@@ -177,17 +177,17 @@ class Loader(ConfigLoaderImpl):
                     " references ${...}, and whether a file includes itself"
                 ) from None
 
-        def is_chosen() -> bool:
+        def is_partition_chosen() -> bool:
             chosen = self.compute_defaults_list(config_name, overrides, run_mode).overrides
             return "partition" in chosen.override_choices
 
         if run_mode != RunMode.RUN:
-            return composed()
-        cfg = compose_for_named_clients(composed, is_chosen)
+            return compose_with()
+        cfg = compose_for_named_clients(compose_with, is_partition_chosen)
         with open_dict(cfg):
             cfg.pop(LEGACY_KEY, None)
-        typed = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_task_overrides(cfg)}
-        mark_open_settings(cfg, lambda: {*typed, *self._set_by_files(config_name, overrides)})
+        overridden = {re.split(r"[.@=]", one.lstrip("+~"))[0] for one in get_task_overrides(cfg)}
+        mark_open_settings(cfg, lambda: {*overridden, *self._set_by_files(config_name, overrides)})
         return cfg
 
     def _set_by_files(self, config_name: str | None, overrides: list[str]) -> Iterator[str]:
@@ -211,12 +211,12 @@ class Loader(ConfigLoaderImpl):
             path = str(entry.config_path)
             if path.startswith("hydra/") or (file := repo.load_config(path)) is None:
                 continue
-            written: Any = OmegaConf.to_container(file.config, resolve=False)
+            content: Any = OmegaConf.to_container(file.config, resolve=False)
             choices = {
                 format_choice_key(one): getattr(one, "value", None) for one in file.defaults_list
             }
-            placed = {entry.package: written} if entry.package else written
-            files.append(ConfigFile(path, flatten(placed), choices))
+            nested = {entry.package: content} if entry.package else content
+            files.append(ConfigFile(path, flatten(nested), choices))
         return files
 
     def _compose_config_from_defaults_list(self, defaults: list[Any], repo: Any) -> DictConfig:
@@ -229,22 +229,22 @@ class Loader(ConfigLoaderImpl):
         for one in overrides:
             check_override_depth(one)
         # The overrides of a sweep's jobs and of a resumed run are already namespaced.
-        known = {*re.findall(rf"{OWN}\.(\w+)", "\n".join(overrides))}
-        given = [one.replace(f"{OWN}.", "") for one in overrides]
+        known_variables = {*re.findall(rf"{OWN}\.(\w+)", "\n".join(overrides))}
+        unprefixed = [one.replace(f"{OWN}.", "") for one in overrides]
         repo: Any
-        parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, given)
+        parsed, repo = super()._parse_overrides_and_create_caching_repo(config_name, unprefixed)
         if stored := _open_stored_conf(overrides):
             sources = repo.get_sources()
             repo.delegate.sources = [stored if x.full_path() == CONF else x for x in sources]
             # Hydra has read the installed config.yaml to find the search path.
             repo.cache.clear()
         repo.delegate.has_legacy_recipes = LEGACY in overrides
-        if variables := known | {*find_user_variables(given, repo)}:
+        if variables := known_variables | {*find_user_variables(unprefixed, repo)}:
             repo.delegate.variables = variables
-        led = [namespace_user_keys(one, variables) for one in given]
-        if (lines := allow_strategy_keys([*map(_make_plus_optional, led)])) != given:
+        namespaced = [namespace_user_keys(one, variables) for one in unprefixed]
+        if (lines := allow_strategy_keys([*map(_make_plus_optional, namespaced)])) != unprefixed:
             parsed = OverridesParser.create().parse_overrides(lines)
-            for one, line in zip(parsed, led, strict=True):
+            for one, line in zip(parsed, namespaced, strict=True):
                 # Runs store what was given.
                 one.input_line = re.sub(rf"^(\++){OWN}\.", r"\1", line)
         repo.delegate.overrides = parsed

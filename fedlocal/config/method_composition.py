@@ -30,7 +30,7 @@ log = get_logger(__name__)
 def compose_per_strategy(
     load: Load,
     overrides: Sequence[str],
-    strategies: Callable[[], Collection[str]],
+    list_strategies: Callable[[], Collection[str]],
     is_sweep: bool = False,
 ) -> DictConfig:
     """Compose a configuration with the `per_strategy` settings of its strategy.
@@ -38,47 +38,54 @@ def compose_per_strategy(
     Args:
         load: Composes ordinary overrides.
         overrides: The overrides as given.
-        strategies: Returns the options of the group `strategy`.
+        list_strategies: Returns the options of the group `strategy`.
         is_sweep: Whether this is the configuration of a whole sweep, which only checks the settings
             and passes them on to its jobs.
     """
-    plain = select_ordinary_overrides(overrides)
-    cfg = load(plain)
-    if plain == [*overrides] and PER_STRATEGY not in cfg.keys():
+    ordinary = select_ordinary_overrides(overrides)
+    cfg = load(ordinary)
+    if ordinary == [*overrides] and PER_STRATEGY not in cfg.keys():
         return cfg
-    written: Any = OmegaConf.to_container(cfg, resolve=False)
+    unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
     # A stored run has values in place of the references to a variable.
-    is_scalar = plain == [*overrides] and not isinstance(written[PER_STRATEGY], dict)
-    if is_scalar or has_per_strategy_reference(written, *overrides):
+    is_scalar = ordinary == [*overrides] and not isinstance(unresolved[PER_STRATEGY], dict)
+    if is_scalar or has_per_strategy_reference(unresolved, *overrides):
         return load([*overrides])
-    settings = collect_strategy_settings(overrides, written.get(PER_STRATEGY, {}), strategies())
+    settings = collect_strategy_settings(
+        overrides, unresolved.get(PER_STRATEGY, {}), list_strategies()
+    )
     if is_sweep:
         return _record_typed_overrides(cfg, overrides)
     strategy = cfg.hydra.runtime.choices.get("strategy")
     for setting in filter(None, map(parse_strategy_setting, overrides)):
         if setting.strategy != strategy:
             log_once(log, describe_unused_setting(setting))
-    own = sorted((one for one in settings if one.strategy == strategy), key=lambda one: one.key)
-    given = select_strategy_overrides(overrides, strategy)
-    typed = [*map(parse_strategy_setting, overrides)]
-    of_recipe = [one.applied for one in own if one not in typed]
-    if own:
-        replaced = {*map(override_key, plain)} - {"strategy"}
-        optional = [one for one in of_recipe if one.partition(".")[0] in replaced]
-        applied = [*select_ordinary_overrides(given), *(one.applied for one in own)]
+    strategy_settings = sorted(
+        (one for one in settings if one.strategy == strategy), key=lambda one: one.key
+    )
+    selected = select_strategy_overrides(overrides, strategy)
+    command_settings = [*map(parse_strategy_setting, overrides)]
+    recipe_overrides = [one.applied for one in strategy_settings if one not in command_settings]
+    if strategy_settings:
+        replaced = {*map(override_key, ordinary)} - {"strategy"}
+        optional = [one for one in recipe_overrides if one.partition(".")[0] in replaced]
+        applied = [
+            *select_ordinary_overrides(selected),
+            *(one.applied for one in strategy_settings),
+        ]
         cfg, missing = compose_known_keys(load, applied, optional)
         record_dropped_keys(cfg, map(override_key, missing))
     with open_dict(cfg):
         cfg.pop(PER_STRATEGY, None)
-    return _record_typed_overrides(cfg, given, of_recipe)
+    return _record_typed_overrides(cfg, selected, recipe_overrides)
 
 
 def _record_typed_overrides(
-    cfg: DictConfig, given: Sequence[str], of_recipe: Collection[str] = ()
+    cfg: DictConfig, overrides: Sequence[str], recipe_overrides: Collection[str] = ()
 ) -> DictConfig:
     """Store the command line's `per_strategy` settings in Hydra's task overrides; return `cfg`.
 
     The overrides that came from the recipe's `per_strategy` settings are removed from that record.
     """
-    recorded = [one for one in get_task_overrides(cfg) if one not in of_recipe]
-    return restore_overrides(cfg, recorded, given, [*filter(parse_strategy_setting, given)])
+    recorded = [one for one in get_task_overrides(cfg) if one not in recipe_overrides]
+    return restore_overrides(cfg, recorded, overrides, [*filter(parse_strategy_setting, overrides)])

@@ -45,14 +45,14 @@ def compose_known_keys(
     """
     missing = list[str]()
     while True:
-        kept = [one for one in overrides if one not in missing]
+        remaining = [one for one in overrides if one not in missing]
         try:
-            return load(kept), missing
+            return load(remaining), missing
         except ConfigCompositionException as error:
-            found = [one for one in kept if one in optional and _is_cause(one, error)]
-            if not found:
+            unknown = [one for one in remaining if one in optional and _is_cause(one, error)]
+            if not unknown:
                 raise
-            missing += found
+            missing += unknown
 
 
 def _is_cause(override: str, error: Exception) -> bool:
@@ -82,21 +82,23 @@ def compose_sweep(load: Load, overrides: list[str]) -> DictConfig:
 
 
 def restore_overrides(
-    cfg: DictConfig, recorded: Sequence[str], given: Sequence[str], left_out: Collection[str]
+    cfg: DictConfig, recorded: Sequence[str], overrides: Sequence[str], left_out: Collection[str]
 ) -> DictConfig:
     """Put skipped overrides back into Hydra's record of a job's overrides; return `cfg`.
 
     Args:
         cfg: The configuration; changed in place.
         recorded: The job's overrides that composition has applied.
-        given: All overrides, in their original order.
+        overrides: All overrides, in their original order.
         left_out: The skipped overrides, which get their original positions.
     """
     task = [*recorded]
-    of_job = (one for one in given if not override_key(one).startswith(("hydra.", "hydra/")))
-    for place, one in enumerate(of_job):
+    job_overrides = (
+        one for one in overrides if not override_key(one).startswith(("hydra.", "hydra/"))
+    )
+    for position, one in enumerate(job_overrides):
         if one in left_out:
-            task.insert(place, one)
+            task.insert(position, one)
     cfg.hydra.overrides.task = task
     return cfg
 

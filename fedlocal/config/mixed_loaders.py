@@ -46,10 +46,10 @@ def check_mixed_loaders(dataset: Dataset, partition: Partition) -> None:
         )
 
 
-def _list_options(one: LazySet) -> dict[str, Any]:
+def _list_options(lazy_set: LazySet) -> dict[str, Any]:
     """Return the `DataLoader` options that sets on one client should share, by display name."""
     return {
-        "collate_fn": one.collate,
-        "drop_last": bool(one.options and one.options.drop_last),
-        "draws per example": one.options.epoch_share if one.options else 1.0,
+        "collate_fn": lazy_set.collate,
+        "drop_last": bool(lazy_set.options and lazy_set.options.drop_last),
+        "draws per example": lazy_set.options.epoch_share if lazy_set.options else 1.0,
     }

@@ -60,14 +60,14 @@ def model_of(
         FileNotFoundError: There is no file of initial weights.
         ValueError: Its constructor, the kind of its inputs or the initial weights do not fit.
     """
-    make = build_model_factory(cfg)
+    make_model = build_model_factory(cfg)
     if client is not None:
-        make = partial(make, client_id=client)
-    make = partial(make, **select_scaling(cfg, get_image_scaling(dataset)))
+        make_model = partial(make_model, client_id=client)
+    make_model = partial(make_model, **select_scaling(cfg, get_image_scaling(dataset)))
     # For two classes, binary cross-entropy needs a single logit.
-    one = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
-    given: list[Any] = [dataset.input_shape, 1 if one else dataset.num_outputs]
-    takes_tokens = "num_tokens" in inspect.signature(make).parameters
+    has_single_logit = isinstance(loss, BinaryCrossEntropy) and dataset.num_classes is not None
+    arguments: list[Any] = [dataset.input_shape, 1 if has_single_logit else dataset.num_outputs]
+    takes_tokens = "num_tokens" in inspect.signature(make_model).parameters
     takes_tokens = takes_tokens and (
         "num_tokens" not in cfg.model or dataset.num_tokens is not None
     )
@@ -75,9 +75,9 @@ def model_of(
         _check_input_kind(takes_tokens, dataset)
     _check_positions(str(cfg.model._target_), dataset)
     if takes_tokens and "num_tokens" not in cfg.model:
-        given.append(dataset.num_tokens)
+        arguments.append(dataset.num_tokens)
     try:
-        inspect.signature(make).bind(*given)
+        inspect.signature(make_model).bind(*arguments)
     except TypeError as error:
         raise ValueError(
             f"model._target_={cfg.model._target_} is called with (input_shape, num_outputs), which"
@@ -93,10 +93,10 @@ def model_of(
     with torch.random.fork_rng(devices=[]), refusing_huge_models():
         torch.manual_seed(cfg.seed)
         try:
-            model = make(*given)
+            model = make_model(*arguments)
         except Exception as error:
-            if said := describe_user_code_error(error):
-                raise ValueError(f"model._target_={cfg.model._target_}: {said}") from error
+            if user_error := describe_user_code_error(error):
+                raise ValueError(f"model._target_={cfg.model._target_}: {user_error}") from error
             raise
     if cfg.model._target_ in _RESCALING and cfg.model.get("pretrained"):
         _check_pretrained_input(cfg, dataset, model)
@@ -107,7 +107,11 @@ def model_of(
             model.has_stored_base = False
     elif str(cfg.model._target_).startswith("fedlocal.models."):
         _check_word_vectors(cfg, dataset)
-    options = {key: one for key, one in _select_shared_options(cfg).items() if key != "forward"}
+    options = {
+        key: has_single_logit
+        for key, has_single_logit in _select_shared_options(cfg).items()
+        if key != "forward"
+    }
     if options.pop("adapter_only", False):
         request_adapter_only(model)
     return apply_memory_options(model, cfg.model.frozen, **options)
@@ -150,25 +154,25 @@ def has_client_id_parameter(cfg: DictConfig) -> bool:
 
 def _check_word_vectors(cfg: DictConfig, dataset: Dataset) -> None:
     """Warn if the dataset's word vectors are not loaded, or the model's belong to other words."""
-    of_data = cfg.dataset.get("word_vectors")
-    of_model = cfg.model.get("word_vectors")
-    if of_data == of_model:
+    dataset_vectors = cfg.dataset.get("word_vectors")
+    model_vectors = cfg.model.get("word_vectors")
+    if dataset_vectors == model_vectors:
         return
-    if of_model is None:
+    if model_vectors is None:
         log.warning(
             "dataset.word_vectors=%s only defines the vocabulary, and the embedding starts from"
             " random values; model=text_cnn model.word_vectors=%s loads the vectors",
-            of_data,
-            of_data,
+            dataset_vectors,
+            dataset_vectors,
         )
         return
     words = [*vocabulary.words] if (vocabulary := get_vocabulary(dataset)) else []
-    if words and read_word_vectors(of_model, len(words))[0] != words:
+    if words and read_word_vectors(model_vectors, len(words))[0] != words:
         log.warning(
             "model.word_vectors=%s lists other words than the dataset's vocabulary, so words get"
             " the vectors of other words; set dataset.word_vectors=%s",
-            of_model,
-            of_model,
+            model_vectors,
+            model_vectors,
         )
 
 
@@ -233,31 +237,35 @@ def load_weights(model: nn.Module, path: Path) -> None:
         ValueError: The file is damaged, or its tensors have other names or shapes.
     """
     check_whole_model(path)
-    safe = require_regular_file(path).suffix == ".safetensors"
+    is_safetensors = require_regular_file(path).suffix == ".safetensors"
     advice = (
         "write the weights with torch.save(model.state_dict(), FILE), or name the file"
         " *.safetensors"
     )
-    wanted = {name: _format_tensor_shape(tensor) for name, tensor in model.state_dict().items()}
+    model_shapes = {
+        name: _format_tensor_shape(tensor) for name, tensor in model.state_dict().items()
+    }
     with explain_parse_errors(path, "tensors by name", advice):
-        content: Any = load_file(path) if safe else torch.load(path, "cpu", weights_only=True)
-        given: dict[str, Tensor] = content.get("state_dict", content)
-        if not any(name.startswith("module.") for name in wanted):
-            given = {name.removeprefix("module."): tensor for name, tensor in given.items()}
-        forms = {name: _format_tensor_shape(tensor) for name, tensor in given.items()}
-    for name in (*wanted, *forms):
-        if forms.get(name) != wanted.get(name):
+        content: Any = (
+            load_file(path) if is_safetensors else torch.load(path, "cpu", weights_only=True)
+        )
+        tensors: dict[str, Tensor] = content.get("state_dict", content)
+        if not any(name.startswith("module.") for name in model_shapes):
+            tensors = {name.removeprefix("module."): tensor for name, tensor in tensors.items()}
+        file_shapes = {name: _format_tensor_shape(tensor) for name, tensor in tensors.items()}
+    for name in (*model_shapes, *file_shapes):
+        if file_shapes.get(name) != model_shapes.get(name):
             raise ValueError(
                 f"model.initial_weights={path} has"
-                f" {_describe_tensor(name, forms)}, and the model has"
-                f" {_describe_tensor(name, wanted)}; use the"
+                f" {_describe_tensor(name, file_shapes)}, and the model has"
+                f" {_describe_tensor(name, model_shapes)}; use the"
                 " file of a run with the same model and data"
             )
     for layer in find_quantized_layers(model).values():
         # Only an 8-bit layer that has not been called can load another base.
         if getattr(layer.weight, "SCB", None) is None:
             guard_loading(layer)
-    model.load_state_dict(given)
+    model.load_state_dict(tensors)
 
 
 def _format_tensor_shape(tensor: Tensor) -> str:
@@ -266,18 +274,18 @@ def _format_tensor_shape(tensor: Tensor) -> str:
     return f"{list(tensor.shape)}" + ("" if tensor.is_floating_point() else f" of {kind}")
 
 
-def _describe_tensor(name: str, forms: dict[str, str]) -> str:
-    return f"{name} of shape {forms[name]}" if name in forms else f"no {name}"
+def _describe_tensor(name: str, shapes: dict[str, str]) -> str:
+    return f"{name} of shape {shapes[name]}" if name in shapes else f"no {name}"
 
 
 def build_model_factory(cfg: DictConfig) -> Callable[..., nn.Module]:
     """Return the chosen model as a function of (input_shape, num_outputs), without run options."""
     # A deep copy keeps its parent, so the model's settings may refer to others, as ${lr} does.
-    own = deepcopy(cfg.model)
-    with open_dict(own):
-        for key in {*own} & {*RUN_KEYS, *_select_shared_options(cfg)}:
-            del own[key]
-    return instantiate_group("model", own, _convert_="all")
+    settings = deepcopy(cfg.model)
+    with open_dict(settings):
+        for key in {*settings} & {*RUN_KEYS, *_select_shared_options(cfg)}:
+            del settings[key]
+    return instantiate_group("model", settings, _convert_="all")
 
 
 def read_model_options(cfg: DictConfig) -> ModelOptions:

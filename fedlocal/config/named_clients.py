@@ -32,20 +32,20 @@ _MAY_NAME = (
 )  # fmt: skip
 
 
-def mark_open_settings(cfg: DictConfig, given: Callable[[], Collection[str]]) -> None:
+def mark_open_settings(cfg: DictConfig, list_user_keys: Callable[[], Collection[str]]) -> None:
     """Record in the configuration which of `partition` and `K` the data may decide.
 
     Args:
         cfg: A composed configuration; changed in place.
-        given: Returns the top-level keys that the command line or a user's file sets.
+        list_user_keys: Returns the top-level keys that the command line or a user's file sets.
     """
     pop_open_settings(cfg)
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
-    ours = str(target).startswith("fedlocal.")
-    if target is None or (ours and target.rpartition(".")[2] not in _MAY_NAME):
+    is_builtin = str(target).startswith("fedlocal.")
+    if target is None or (is_builtin and target.rpartition(".")[2] not in _MAY_NAME):
         return
-    fixed = {*given()}
-    if not ours and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
+    fixed = {*list_user_keys()}
+    if not is_builtin and "${K}" in str(OmegaConf.to_container(cfg.dataset)):
         # These data depend on K.
         fixed.add("K")
     if has_partition_reference(cfg):
@@ -93,10 +93,10 @@ def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset
         A line that says how to get the default split of version 0.4; "" if the run has that split.
     """
     count = _count_named_clients(cfg, dataset)
-    earlier = _describe_split(cfg)
+    default_split = _describe_split(cfg)
     if cfg.K is None:
         cfg.K = count or _choose_client_count(dataset)
-        earlier = _describe_split(cfg)
+        default_split = _describe_split(cfg)
     if not count:
         return ""
     # Another scheme may be unable to fill as many clients as the data name.
@@ -105,9 +105,9 @@ def fill_open_settings(cfg: DictConfig, keys: Collection[str], dataset: "Dataset
         cfg.K = count
     if "partition" in keys and count >= cfg.K:
         use_natural_partition(cfg)
-    if (split := _describe_split(cfg)) == earlier:
+    if (split := _describe_split(cfg)) == default_split:
         return ""
-    chosen, advice = (" ".join(one[key] for key in keys) for one in (split, earlier))
+    chosen, advice = (" ".join(one[key] for key in keys) for one in (split, default_split))
     return (
         f"the client ids of the data chose {chosen}; for the default split of fedlocal 0.4,"
         f" add {advice}"
@@ -165,8 +165,10 @@ def warn_of_other_clients(cfg: DictConfig, dataset: "Dataset", by_client_id: boo
 
 def _count_named_clients(cfg: DictConfig, dataset: "Dataset") -> int:
     """Return the number of clients that the data name; 0 if a loader made them from `K`."""
-    is_made = str(cfg.dataset._target_).startswith("fedlocal.") and "num_clients" in cfg.dataset
-    if dataset.here is not None or (is_made and dataset.client_names is None):
+    is_generated = (
+        str(cfg.dataset._target_).startswith("fedlocal.") and "num_clients" in cfg.dataset
+    )
+    if dataset.here is not None or (is_generated and dataset.client_names is None):
         return 0
     return _count_ids(dataset)
 

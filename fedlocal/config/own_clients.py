@@ -16,30 +16,33 @@ NAMING = (TABLE, "fedlocal.data.huggingface", "fedlocal.data.instructions")
 
 
 def compose_for_named_clients(
-    composed: Callable[..., DictConfig], is_chosen: Callable[[], bool]
+    compose_with: Callable[..., DictConfig], is_partition_chosen: Callable[[], bool]
 ) -> DictConfig:
     """Compose a run; add `partition=natural` if its data name clients, unless overruled.
 
     The composed values decide, so a path may be quoted, swept or refer to other settings.
 
     Args:
-        composed: Returns the configuration with some more overrides.
-        is_chosen: Returns whether a file of the configuration chooses the partition.
+        compose_with: Returns the configuration with some more overrides.
+        is_partition_chosen: Returns whether a file of the configuration chooses the partition.
     """
-    cfg = composed()
-    typed = {one.lstrip("+").partition("=")[0] for one in get_task_overrides(cfg)}
+    cfg = compose_with()
+    overridden = {one.lstrip("+").partition("=")[0] for one in get_task_overrides(cfg)}
     target = OmegaConf.select(cfg, "dataset._target_", throw_on_resolution_failure=False)
-    if "partition" in typed or target not in NAMING:
+    if "partition" in overridden or target not in NAMING:
         return cfg
     client = _resolved(cfg, "client")
     path = _resolved(cfg, "path")
-    named = "dataset.client" in typed and client not in ("", None)
-    folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
+    has_client_column = "dataset.client" in overridden and client not in ("", None)
+    is_folder = target == TABLE and bool(path) and Path(str(path)).expanduser().is_dir()
     # The command line takes precedence over files.
-    if not (named or (folder and ({"dataset", "dataset.path"} <= typed or not is_chosen()))):
+    if not (
+        has_client_column
+        or (is_folder and ({"dataset", "dataset.path"} <= overridden or not is_partition_chosen()))
+    ):
         return cfg
     try:
-        natural = composed(NATURAL)
+        natural = compose_with(NATURAL)
     except HydraException:
         return cfg
     # Giving a setting of another partition counts as choosing that partition.

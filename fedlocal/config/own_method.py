@@ -28,13 +28,13 @@ _DEFAULTS = {"lr": ("lr", 0.1), "period": ("H", 10)}
 def check_constructor(cfg: DictConfig) -> None:
     """Raise ValueError for a method whose constructor cannot take `lr` and `H` from the command."""
     is_given = cfg.get("strategy") is not None and "_target_" in cfg.strategy
-    if not is_given or not is_method_class(kind := _locate_strategy(cfg)):
+    if not is_given or not is_method_class(cls := _locate_strategy(cfg)):
         return
-    parameters = signature(kind).parameters
+    parameters = signature(cls).parameters
     takes_any = any(one.kind == Parameter.VAR_KEYWORD for one in parameters.values())
     if not takes_any and not {"lr", "period"} <= parameters.keys():
         raise ValueError(
-            f"{kind.__name__}.__init__ must take lr and period, which the command passes; add"
+            f"{cls.__name__}.__init__ must take lr and period, which the command passes; add"
             " **settings, and call super().__init__(**settings)"
         )
 
@@ -97,17 +97,17 @@ def _construct_method(group: DictConfig, length: dict[str, Any]) -> tuple[Method
     """
     # The copy keeps its parent: a setting may refer to the rest of the configuration.
     group = deepcopy(group)
-    left = dict[str, Any]()
+    rejected = dict[str, Any]()
     while True:
         create = instantiate_group("strategy", group, _convert_="all", _partial_=True)
         try:
-            return create(**length), left
+            return create(**length), rejected
         except TypeError as error:
-            found = re.search(r"unexpected keyword argument '(\w+)'", str(error))
-            if found is None or found[1] not in {*group} & {*OF_EVERY_METHOD}:
+            match = re.search(r"unexpected keyword argument '(\w+)'", str(error))
+            if match is None or match[1] not in {*group} & {*OF_EVERY_METHOD}:
                 raise
             with open_dict(group):
-                left[found[1]] = group.pop(found[1])
+                rejected[match[1]] = group.pop(match[1])
 
 
 def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
@@ -118,10 +118,10 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
         else None
     )
     if choice is None or choice.func is sgd:
-        own = choice.keywords if choice else {}
-        for key in (key for key in own if settings.get(key)):
+        sgd_settings = choice.keywords if choice else {}
+        for key in (key for key in sgd_settings if settings.get(key)):
             raise ValueError(f"inner.{key} would hide strategy.{key}; give only one of them")
-        return sgd(1.0, "reset", **settings | own)
+        return sgd(1.0, "reset", **settings | sgd_settings)
     if isinstance(plain := sgd(1.0, "reset", **settings), Momentum):
         raise ValueError(
             f"strategy.momentum={plain.momentum} applies only to SGD; leave inner= out, or use"
@@ -132,14 +132,14 @@ def _build_optimizer(cfg: DictConfig, settings: dict[str, Any]) -> Any:
 
 def _warn_of_defaults(method: Method) -> None:
     """Warn if the command's default `lr` or `H` has replaced a default of the user's class."""
-    kind = type(method)
-    for name, (key, of_command) in _DEFAULTS.items():
-        own = getattr(signature(kind).parameters.get(name), "default", Parameter.empty)
-        is_chosen = own not in (Parameter.empty, getattr(Method, name), of_command)
-        if is_chosen and getattr(method, name, None) == of_command:
+    cls = type(method)
+    for name, (key, command_default) in _DEFAULTS.items():
+        class_default = getattr(signature(cls).parameters.get(name), "default", Parameter.empty)
+        is_chosen = class_default not in (Parameter.empty, getattr(Method, name), command_default)
+        if is_chosen and getattr(method, name, None) == command_default:
             warn(
-                f"{kind.__name__} has the default {name}={own}, but the command passes"
-                f" {key}={of_command}; give {key}={own} to use the former",
+                f"{cls.__name__} has the default {name}={class_default}, but the command passes"
+                f" {key}={command_default}; give {key}={class_default} to use the former",
                 stacklevel=2,
             )
 

@@ -102,9 +102,9 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
     else:
         ties = None
     if column is None:
-        given = f".name={name}" if (name := cfg.partition.get("name")) else "=natural"
+        choice = f".name={name}" if (name := cfg.partition.get("name")) else "=natural"
         raise ValueError(
-            f"partition{given} needs client ids, and dataset {dataset.name} has none; use"
+            f"partition{choice} needs client ids, and dataset {dataset.name} has none; use"
             " another partition, for example partition=dirichlet, or data with client_ids"
             + "; return a list of sets, or set that attribute"
             * isinstance(dataset, OpenedDataset)
@@ -118,14 +118,14 @@ def build_partition(cfg: DictConfig, dataset: Dataset, labels: NDArray[np.int64]
         ) from error
     split = _wrap_in_redundant(cfg, scheme)
     try:
-        found = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
+        partition = Partition.of(split(column, cfg.K, seed=seed), cfg.K, len(column))
     except ValueError as error:
         what = "partition" if ties is None else f"partition of {ties.count} groups"
         raise ValueError(f"{what}: {error}".replace("num_clients", "K")) from error
     _check_copies(cfg, dataset)
-    check_mixed_loaders(dataset, found)
+    check_mixed_loaders(dataset, partition)
     warn_of_other_clients(cfg, dataset, _is_client_id_scheme(scheme))
-    return found if ties is None else _expand_groups_to_examples(found, ties)
+    return partition if ties is None else _expand_groups_to_examples(partition, ties)
 
 
 def is_split_by_client_id(cfg: DictConfig) -> bool:
@@ -172,9 +172,11 @@ def _wrap_in_redundant(cfg: DictConfig, scheme: Callable[..., Any]) -> Callable[
 
 def _expand_groups_to_examples(groups: Partition, ties: Ties) -> Partition:
     """Expand a partition of groups to their examples; shared chunks stay shared."""
-    chunks = {id(chunk): chunk for own in groups.chunks for chunk in own}
+    chunks = {id(chunk): chunk for client_chunks in groups.chunks for chunk in client_chunks}
     rows = dict(zip(chunks, ties.examples(*chunks.values()), strict=True))
-    return Partition.from_chunks([rows[id(chunk)] for chunk in own] for own in groups.chunks)
+    return Partition.from_chunks(
+        [rows[id(chunk)] for chunk in client_chunks] for client_chunks in groups.chunks
+    )
 
 
 def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
@@ -185,23 +187,27 @@ def _build_scheme(cfg: DictConfig) -> tuple[Any, int]:
     """
     # The copy keeps its parent: a scheme may refer to the rest of the configuration.
     scheme = deepcopy(cfg.partition)
-    given = scheme.get("seed")
-    if given is not None and given < 0:
-        raise ValueError(f"partition.seed must be a whole number >= 0 or null (None), got {given}")
+    partition_seed = scheme.get("seed")
+    if partition_seed is not None and partition_seed < 0:
+        raise ValueError(
+            f"partition.seed must be a whole number >= 0 or null (None), got {partition_seed}"
+        )
     group = scheme
-    place = "partition"
+    group_key = "partition"
     while isinstance(group, DictConfig):
         with open_dict(group):
             seed = group.pop("seed", None)
             group.pop(FORMER_CLIENT_TESTS, None)
-        if seed is not None and place != "partition":
+        if seed is not None and group_key != "partition":
             raise ValueError(
-                f"{place}.seed={seed} would do nothing: a base partition uses the seed of the"
+                f"{group_key}.seed={seed} would do nothing: a base partition uses the seed of the"
                 f" partition that wraps it; set partition.seed={seed}"
             )
         group = group.get("base")
-        place = f"{place}.base"
-    return instantiate_group("partition", scheme), cfg.seed if given is None else given
+        group_key = f"{group_key}.base"
+    return instantiate_group(
+        "partition", scheme
+    ), cfg.seed if partition_seed is None else partition_seed
 
 
 def _is_client_id_scheme(scheme: "partial[Any] | Callable[..., Any]") -> bool:

@@ -97,15 +97,15 @@ def collect_strategy_settings(
     Raises:
         ValueError: A setting names an unknown strategy, no key, or a key that cannot differ.
     """
-    typed = [setting for one in overrides if (setting := parse_strategy_setting(one))]
+    from_command = [setting for one in overrides if (setting := parse_strategy_setting(one))]
     keys = {*map(override_key, select_ordinary_overrides(overrides))}
-    taken = {(one.strategy, one.key) for one in typed}
+    taken = {(one.strategy, one.key) for one in from_command}
     from_files = [
         one
         for one in _of_recipe(recipe)
         if (one.strategy, one.key) not in taken and one.key not in keys
     ]
-    for one in (settings := [*from_files, *typed]):
+    for one in (settings := [*from_files, *from_command]):
         if one.strategy not in strategies and not DOTTED.fullmatch(one.strategy):
             near = did_you_mean(one.strategy, strategies)
             raise ValueError(f"{one.override}: there is no strategy={one.strategy}{near}")
@@ -139,11 +139,11 @@ def select_strategy_overrides(overrides: Sequence[str], strategy: str) -> list[s
     ['H=5', '+per_strategy.fedavg.lr=0.3']
     """
     settings = {one: parse_strategy_setting(one) for one in overrides}
-    own = {one.key for one in settings.values() if one and one.strategy == strategy}
+    replaced_keys = {one.key for one in settings.values() if one and one.strategy == strategy}
     return [
         one
         for one, setting in settings.items()
-        if (setting.strategy == strategy if setting else override_key(one) not in own)
+        if (setting.strategy == strategy if setting else override_key(one) not in replaced_keys)
     ]
 
 
@@ -152,20 +152,20 @@ def route_strategy_settings(jobs: Sequence[Sequence[str]]) -> tuple[list[list[st
 
     Jobs that differed only in the removed settings become one job.
     """
-    kept = list[list[str]]()
+    routed_jobs = list[list[str]]()
     seen = set[tuple[str, ...]]()
     for job in jobs:
         chosen = [one.partition("=")[2] for one in job if one.startswith("strategy=")]
         if chosen and select_ordinary_overrides(job) != [*job]:
-            own = select_strategy_overrides(job, chosen[-1])
+            overrides = select_strategy_overrides(job, chosen[-1])
         else:
-            own = [*job]
-        if own == [*job] or (*own,) not in seen:
-            kept.append(own)
-            seen.add((*own,))
-    used = {one for job in kept for one in job}
+            overrides = [*job]
+        if overrides == [*job] or (*overrides,) not in seen:
+            routed_jobs.append(overrides)
+            seen.add((*overrides,))
+    used = {one for job in routed_jobs for one in job}
     unused = (parse_strategy_setting(one) for job in jobs for one in job if one not in used)
-    return kept, [*dict.fromkeys(describe_unused_setting(one) for one in unused if one)]
+    return routed_jobs, [*dict.fromkeys(describe_unused_setting(one) for one in unused if one)]
 
 
 def describe_unused_setting(setting: MethodSetting) -> str:

@@ -46,10 +46,10 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     folder = weights.parent
     guarantee = read_guarantee(weights)
     summary = read_json(folder / SUMMARY) if (folder / SUMMARY).is_file() else {}
-    what = f"the initial weights, by the private run that wrote {weights}"
-    if isinstance(before := (summary.get("config") or {}).get("dataset"), Mapping):
-        if _identify_source(before) == _identify_source(cfg.dataset):
-            what = f"the initial weights, by the run on the same data in {folder}"
+    description = f"the initial weights, by the private run that wrote {weights}"
+    if isinstance(source_dataset := (summary.get("config") or {}).get("dataset"), Mapping):
+        if _identify_source(source_dataset) == _identify_source(cfg.dataset):
+            description = f"the initial weights, by the run on the same data in {folder}"
             guarantee = guarantee or get_guarantee(summary.get("privacy") or {}) or UNPROTECTED
         elif _is_from_folder(weights):
             return
@@ -57,7 +57,7 @@ def find_initial_weight_costs(cfg: DictConfig) -> Iterator[PrivacyCost]:
     if guarantee is None:
         yield PrivacyCost(f"the initial weights {weights}, whose origin is unknown", None, remedy)
     else:
-        yield PrivacyCost(what, guarantee.epsilon, remedy, guarantee.delta)
+        yield PrivacyCost(description, guarantee.epsilon, remedy, guarantee.delta)
 
 
 def _is_from_folder(weights: Path) -> bool:
@@ -71,6 +71,6 @@ def _is_from_folder(weights: Path) -> bool:
 
 def _identify_source(dataset: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings that identify the source of a dataset's examples."""
-    ours = str(dataset["_target_"]).startswith(OURS)
-    keys = FILES if ours else sorted({*dataset} - {VALIDATION, *OF_EVERY_DATASET})
+    is_builtin = str(dataset["_target_"]).startswith(OURS)
+    keys = FILES if is_builtin else sorted({*dataset} - {VALIDATION, *OF_EVERY_DATASET})
     return {key: str(dataset.get(key)) for key in keys}

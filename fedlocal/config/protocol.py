@@ -54,26 +54,32 @@ def record_published(cfg: DictConfig, compose: Callable[[tuple[str, ...]], DictC
         _check_keys(block)
         deviations = [*_list_deviations(block.get("deviations", ()), cfg)]
         reasons = [*_list_deviations(block.get("incomparable", ()), cfg)]
-        found = [
-            (cell, one) for cell, one in _results(block["sources"]) if _has_settings(cell, cfg)
+        matches = [
+            (selector, one)
+            for selector, one in _results(block["sources"])
+            if _has_settings(selector, cfg)
         ]
     except (TypeError, ValueError) as error:
         raise ValueError(f"the block {PUBLISHED} of the experiment: {error}") from error
     record = {"recipe": block["recipe"], "results": [], "deviations": [], "changed": []}
-    if found:
+    if matches:
         # A result that names more settings is the more specific one.
-        cell = max((cell for cell, _ in found), key=len)
-        protocol = compose((f"experiment={block['recipe']}", *cell))
+        selector = max((selector for selector, _ in matches), key=len)
+        protocol = compose((f"experiment={block['recipe']}", *selector))
         is_npz = (
             _get_chosen_option(cfg, "dataset") == "npz" != _get_chosen_option(protocol, "dataset")
         )
         # The shape is that of the recipe's own dataset.
-        shape = None if any(one.startswith("dataset") for one in cell) else block.get("examples")
+        shape = (
+            None if any(one.startswith("dataset") for one in selector) else block.get("examples")
+        )
         is_npz = is_npz and len(shape or ()) == _IMAGE_AXES
         record |= {
             "examples": shape,
             "is_npz": is_npz,
-            "results": [asdict(one) for its, one in found if {*its} == {*cell}],
+            "results": [
+                asdict(one) for result_selector, one in matches if {*result_selector} == {*selector}
+            ],
             "deviations": deviations,
             "changed": [*_changes(cfg, protocol, is_npz)],
         } | ({"incomparable": reasons} if reasons else {})
@@ -89,14 +95,14 @@ def record_changes(cfg: DictConfig, overrides: Mapping[str, str]) -> None:
 
 
 def complete_published_record(
-    record: Mapping[str, Any], shape: Sequence[int], tests: int
+    record: Mapping[str, Any], shape: Sequence[int], num_test_examples: int
 ) -> dict[str, Any]:
     """Return a run's record of published results, noting training data of an unexpected shape.
 
     Args:
         record: The record that composition made.
         shape: Shape of the run's training examples, [n, ...].
-        tests: Number of its test examples.
+        num_test_examples: Number of its test examples.
     """
     complete = dict(record)
     expected = complete.pop("examples", None)
@@ -106,7 +112,7 @@ def complete_published_record(
     if [*shape] != expected:
         other = f"the training examples ({[*shape]} in place of {expected})"
         return complete | {"changed": [other, *record["changed"]]}
-    return complete | ({"npz_test_examples": tests} if is_npz else {})
+    return complete | ({"npz_test_examples": num_test_examples} if is_npz else {})
 
 
 def _check_keys(block: Mapping[str, Any]) -> None:
@@ -125,13 +131,13 @@ def _results(sources: Sequence[Any]) -> Iterator[tuple[list[str], PublishedResul
     for source in sources:
         if not isinstance(source, dict) or not isinstance(source.get("results"), dict):
             raise ValueError("each source needs results, such as {strategy=fedavg: 68.2}")
-        about = {key: value for key, value in source.items() if key != "results"}
-        for cell, value in source["results"].items():
+        metadata = {key: value for key, value in source.items() if key != "results"}
+        for selector, value in source["results"].items():
             numbers = value if isinstance(value, list) else [value]
             if len(numbers) not in (1, 2):
                 raise ValueError(f"a result is a number or [mean, deviation], got {value}")
             named = dict(zip(("value", "std"), numbers, strict=False))
-            yield shlex.split(str(cell)), PublishedResult(**named, **about)
+            yield shlex.split(str(selector)), PublishedResult(**named, **metadata)
 
 
 def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
@@ -140,19 +146,19 @@ def _list_deviations(entries: Sequence[Any], cfg: DictConfig) -> Iterator[str]:
         if not isinstance(entry, dict):
             yield str(entry)
             continue
-        for cell, text in entry.items():
-            if "=" not in str(cell):
+        for selector, text in entry.items():
+            if "=" not in str(selector):
                 # A sentence with a colon.
-                yield f"{cell}: {text}"
-            elif _has_settings(shlex.split(str(cell)), cfg):
+                yield f"{selector}: {text}"
+            elif _has_settings(shlex.split(str(selector)), cfg):
                 yield str(text)
 
 
-def _has_settings(cell: Sequence[str], cfg: DictConfig) -> bool:
+def _has_settings(overrides: Sequence[str], cfg: DictConfig) -> bool:
     """Return whether a configuration has all the values that these overrides specify."""
     return all(
         (_get_chosen_option(cfg, one.key_or_group) or _value(cfg, one.key_or_group)) == one.value()
-        for one in OverridesParser.create().parse_overrides([*cell])
+        for one in OverridesParser.create().parse_overrides([*overrides])
     )
 
 
@@ -173,9 +179,9 @@ def _changes(cfg: DictConfig, protocol: DictConfig, is_npz: bool) -> Iterator[st
             ignored.append(group)
             yield f"{group}={_get_chosen_option(cfg, group) or 'null'}"
     # As written, so that a changed key is named without the keys that refer to it.
-    ours, theirs = (flatten(_read_unresolved(one)) for one in (cfg, protocol))
-    for key in dict.fromkeys([*theirs, *ours]):
-        if _is_within(key, ignored) or ours.get(key) == theirs.get(key):
+    run_settings, protocol_settings = (flatten(_read_unresolved(one)) for one in (cfg, protocol))
+    for key in dict.fromkeys([*protocol_settings, *run_settings]):
+        if _is_within(key, ignored) or run_settings.get(key) == protocol_settings.get(key):
             continue
         if (value := _value(cfg, key)) != _value(protocol, key):
             yield f"{key}={format_override_value(value)}"

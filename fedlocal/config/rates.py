@@ -66,18 +66,18 @@ def _remove_keys(group: DictConfig, keys: list[str]) -> DictConfig:
     return copy
 
 
-def _add_warmup(rate: Rate | float, steps: int, first: float, by_round: bool) -> WarmupRate:
+def _add_warmup(rate: Rate | float, steps: int, start_factor: float, by_round: bool) -> WarmupRate:
     """Wrap a learning rate or schedule in a warm-up; a cosine or linear decay starts after it.
 
     Args:
         rate: The learning rate or its schedule.
         steps: Length of the warm-up in local steps.
-        first: Value from which the learning rate factor grows to 1, in [0, 1].
+        start_factor: Value from which the learning rate factor grows to 1, in [0, 1].
         by_round: Whether the factor changes only between rounds.
     """
     check_integer("rate.warmup_steps", steps, 0)
-    if not 0 <= first <= 1:
-        raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {first}")
+    if not 0 <= start_factor <= 1:
+        raise ValueError(f"rate.warmup_first must be a factor in [0, 1], got {start_factor}")
     if isinstance(rate, WarmupRate):
         raise ValueError(
             f"rate.warmup_steps={steps} would add a second warm-up to this schedule; leave it out,"
@@ -86,4 +86,4 @@ def _add_warmup(rate: Rate | float, steps: int, first: float, by_round: bool) ->
     if type(rate) is CosineRate or type(rate) is LinearRate:
         rate = replace(rate, after=max(rate.after, steps))
     schedule = rate if isinstance(rate, Rate) else ConstantRate(rate)
-    return WarmupRate(schedule, steps, first, by_round)
+    return WarmupRate(schedule, steps, start_factor, by_round)

@@ -69,14 +69,14 @@ def drop_added_keys(
     files = read_files()
     setters = map_keys_to_files(files)
     unexpected = [key for file in files for key in _list_unpassed_added_keys(cfg, file, setters)]
-    for key, former in _find_changed_settings(cfg, files, setters):
+    for key, legacy_value in _find_changed_settings(cfg, files, setters):
         if is_added_key(key):
             # A recipe's `per_strategy` value is among the overrides.
             overrides = [one for one in overrides if override_key(one) != key]
             if not _is_required(cfg, key):
                 unexpected.append(key)
         else:
-            OmegaConf.update(cfg, key, former)
+            OmegaConf.update(cfg, key, legacy_value)
     for key in select_unused_keys(cfg, unexpected, overrides):
         _warn_of_target_default(cfg, key, _read_settings(cfg).get(key))
         delete_key(cfg, key)
@@ -100,34 +100,34 @@ def drop_shadowed_per_strategy(
     if cfg.hydra.runtime.choices.get("experiment") == cfg[PUBLISHED].recipe:
         return
     files = read_files()
-    places = {key: place for place, file in enumerate(files) for key in file.settings}
+    positions = {key: position for position, file in enumerate(files) for key in file.settings}
 
     def is_overridden(strategy: str, key: str) -> bool:
-        place = places.get(f"{PER_STRATEGY}.{strategy}.{key}", 0)
-        is_repaired = to_legacy_path(files[place].path) != files[place].path
-        return is_repaired and places.get(key, 0) > place
+        position = positions.get(f"{PER_STRATEGY}.{strategy}.{key}", 0)
+        is_repaired = to_legacy_path(files[position].path) != files[position].path
+        return is_repaired and positions.get(key, 0) > position
 
-    written: Any = OmegaConf.to_container(cfg, resolve=False)
-    methods = written[PER_STRATEGY]
-    if not isinstance(methods, dict):
+    unresolved: Any = OmegaConf.to_container(cfg, resolve=False)
+    by_strategy = unresolved[PER_STRATEGY]
+    if not isinstance(by_strategy, dict):
         return
-    for strategy, settings in methods.items():
+    for strategy, settings in by_strategy.items():
         flat = flatten(settings) if isinstance(settings, dict) else {}
         if overridden := {key for key in flat if is_overridden(strategy, key)}:
             cfg[PER_STRATEGY][strategy] = {k: v for k, v in flat.items() if k not in overridden}
         if strategy != cfg.hydra.runtime.choices.strategy:
             continue
         for key in sorted(overridden):
-            file = files[places[key]]
-            own = f"{PER_STRATEGY}.{strategy}.{key}"
-            is_given = is_set_by_override(key, overrides) or is_set_by_override(own, overrides)
+            file = files[positions[key]]
+            full_key = f"{PER_STRATEGY}.{strategy}.{key}"
+            is_given = is_set_by_override(key, overrides) or is_set_by_override(full_key, overrides)
             if not is_given and file.settings[key] != flat[key]:
                 log_once(
                     log,
                     f"in a new run, {key}={format_override_value(file.settings[key])}"
                     f" of {file.path}.yaml"
                     f" also applies to strategy={strategy}; for the recipe's value, which fedlocal"
-                    f" 0.5 used, give +{own}={format_override_value(flat[key])}",
+                    f" 0.5 used, give +{full_key}={format_override_value(flat[key])}",
                 )
 
 
@@ -195,15 +195,21 @@ def _find_changed_settings(
 
     `setters` has the last file that sets each key.
     """
-    for target, (key, former, present) in CHANGED_SETTINGS.items():
+    for target, (key, legacy_value, current_value) in CHANGED_SETTINGS.items():
         group = key.partition(".")[0]
-        own = [file for file in files if file.settings.get(f"{group}.{_TARGET}") == target][:1]
-        if not own or key not in setters or is_set_by_override(key, get_task_overrides(cfg)):
+        option_files = [
+            file for file in files if file.settings.get(f"{group}.{_TARGET}") == target
+        ][:1]
+        if (
+            not option_files
+            or key not in setters
+            or is_set_by_override(key, get_task_overrides(cfg))
+        ):
             continue
-        is_ours = has_key(cfg, key) and (setters[key] in own or setters[key].is_recipe)
-        if is_ours and has_other_target(cfg, group, *own):
-            if OmegaConf.select(cfg, key) == present:
-                yield key, former
+        is_default = has_key(cfg, key) and (setters[key] in option_files or setters[key].is_recipe)
+        if is_default and has_other_target(cfg, group, *option_files):
+            if OmegaConf.select(cfg, key) == current_value:
+                yield key, legacy_value
 
 
 def has_key(cfg: DictConfig, key: str) -> bool:

@@ -19,9 +19,9 @@ SPECIAL = re.compile(r"[^\w.-]+")
 LONGEST = 80
 
 
-def records_folder(run: str) -> str | None:
+def records_folder(run_folder: str) -> str | None:
     """Return Hydra's output subfolder; None for an existing run, to preserve its records."""
-    return None if (Path(run) / ORIGIN).exists() else HYDRA_RECORDS
+    return None if (Path(run_folder) / ORIGIN).exists() else HYDRA_RECORDS
 
 
 def as_ending(name: str | None) -> str:
@@ -86,12 +86,12 @@ def qualify_resolvers(cfg: DictConfig) -> None:
     _qualify_node(cfg, OmegaConf.to_container(cfg, resolve=False))
 
 
-def _qualify_node(node: DictConfig | ListConfig, written: Any) -> None:
+def _qualify_node(node: DictConfig | ListConfig, unresolved: Any) -> None:
     """Prefix the resolver calls in a node with "fedlocal.", recursively and in place.
 
-    `written` is the node as plain containers.
+    `unresolved` is the node as plain containers.
     """
-    for key, value in written.items() if isinstance(written, dict) else enumerate(written):
+    for key, value in unresolved.items() if isinstance(unresolved, dict) else enumerate(unresolved):
         if isinstance(value, dict | list):
             _qualify_node(node[key], value)
         elif isinstance(value, str) and _CALL.search(value):

@@ -37,13 +37,13 @@ PERSONAL = (
 _TABLE_WARNINGS = ("float32 cannot tell", "inputs without a repeated value")
 
 
-def print_run_banner(job: Job, about: Mapping[str, Any]) -> None:
+def print_run_banner(job: Job, description: Mapping[str, Any]) -> None:
     """Print the preprocessing of tabular data, and what the run trains; see `format_headline`.
 
-    `about` is the run's description, from `fedlocal.config.compose.describe_run`.
+    `description` is the run's description, from `fedlocal.config.compose.describe_run`.
     """
-    choices = about["choices"] | {
-        "model": _describe_model(about["choices"], about["config"]["model"])
+    choices = description["choices"] | {
+        "model": _describe_model(description["choices"], description["config"]["model"])
     }
     notes = (
         *_advise_on_split(job),
@@ -123,8 +123,8 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
     from rich.filesize import decimal
 
     sim = job.simulation
-    members = ceil(sim.participation * len(sim.clients))
-    if not isinstance(sim, Simulation) or not is_large(members, len(sim.start)):
+    cohort_size = ceil(sim.participation * len(sim.clients))
+    if not isinstance(sim, Simulation) or not is_large(cohort_size, len(sim.start)):
         return
     is_streamed = job.engine is None and (find_group_runner(sim) or can_shard_clients(sim))
     runtime = [] if is_streamed else [f"runtime={choices['runtime']}"]
@@ -135,18 +135,18 @@ def _describe_memory(job: Job, choices: Mapping[str, str]) -> Iterator[str]:
         readers = single_update_readers(sim) + runtime
     if readers:
         yield (
-            f"memory: a round holds the updates of all {members:,} clients"
-            f" ({decimal(members * sim.start.nbytes)} and copies), for {', '.join(readers)}"
+            f"memory: a round holds the updates of all {cohort_size:,} clients"
+            f" ({decimal(cohort_size * sim.start.nbytes)} and copies), for {', '.join(readers)}"
         )
     best = [] if sim.keep_best is None else ["checkpoint.best"]
     callbacks = [f"the callback {name}" for name in list_snapshot_keepers(job.callbacks)]
-    state = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
-    if state and (readers := old_state_readers(sim) + callbacks + best + runtime):
+    state_bytes = sum(tensor.nbytes for tensor in leaves(sim.fresh_client()))
+    if state_bytes and (readers := old_state_readers(sim) + callbacks + best + runtime):
         yield (
             f"memory: a round also holds earlier states of its clients"
-            f" ({decimal(members * state)}), for {', '.join(readers)}"
+            f" ({decimal(cohort_size * state_bytes)}), for {', '.join(readers)}"
         )
-    if state and callbacks and can_shard_clients(sim):
+    if state_bytes and callbacks and can_shard_clients(sim):
         yield f"memory: every process holds the states of all clients, for {', '.join(callbacks)}"
 
 
@@ -159,8 +159,8 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     """
     sim = job.simulation
     split = choices["partition"]
-    method = choices["strategy"]
-    method += f" with {inner}" if (inner := choices.get("inner")) else ""
+    strategy = choices["strategy"]
+    strategy += f" with {inner}" if (inner := choices.get("inner")) else ""
     loss = f", loss {choices['loss']}" if choices.get("loss", "auto") != "auto" else ""
     held_out = [] if sim.client_test is None else sim.client_test.rows
     tests = f", {sum(map(len, held_out)):,} to test the clients" if held_out else ""
@@ -183,7 +183,7 @@ def format_headline(job: Job, choices: Mapping[str, str]) -> str:
     examples = format_count(int(held_mask(sim.clients).sum()), "example", ",")
     return (
         f"{choices['dataset']} ({examples}{tests}), {choices['model']} ({parameters}){loss},"
-        f" {format_count(len(sim.clients), 'client')} by {split} partition, {method},"
+        f" {format_count(len(sim.clients), 'client')} by {split} partition, {strategy},"
         f" {_describe_period(sim.period)}, {length}{note};"
         f" {describe_devices(sim, job.engine)}"
     )

@@ -14,7 +14,7 @@ from fedlocal.utils.run_warnings import get_logger
 log = get_logger(__name__)
 
 
-def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int:
+def choose_round_limit(cfg: DictConfig, strategy: object, is_private: bool) -> int:
     """Return the maximum number of rounds; `stop_at_steps` replaces a limit derived from `steps`.
 
     `cfg.rounds` keeps its value, and so do the defaults that refer to it.
@@ -23,7 +23,7 @@ def choose_round_limit(cfg: DictConfig, method: object, is_private: bool) -> int
         _warn_of_schedules(cfg, f"the budget of {cfg.goal.metric}")
     if not cfg.stop_at_steps or not OmegaConf.is_interpolation(cfg, "rounds"):
         return cfg.rounds
-    needed = _count_rounds(method, cfg.steps) if isinstance(method, Strategy) else None
+    needed = _count_rounds(strategy, cfg.steps) if isinstance(strategy, Strategy) else None
     limit = needed or max(cfg.steps, cfg.rounds)
     if limit != cfg.rounds:
         _warn_of_schedules(cfg, "stop_at_steps=true")

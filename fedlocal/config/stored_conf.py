@@ -34,19 +34,19 @@ USE_STORED = "+hydra.stored_conf="
 _PRIMARY = "config.yaml"
 
 
-def save_conf(path: Path, began: str) -> None:
+def save_conf(path: Path, first_version: str) -> None:
     """Write the installed conf/ into one JSON file for a sweep.
 
-    `began` is the fedlocal version that began the sweep.
+    `first_version` is the fedlocal version that began the sweep.
     """
     root = Path(str(files("fedlocal.conf")))
     texts = {
         file.relative_to(root).as_posix(): read_text(file)
         for file in (root / _PRIMARY, *sorted(root.glob("*/**/[!.]*.yaml")))
     }
-    if parse_release(began) < CHANGED_IN:
+    if parse_release(first_version) < CHANGED_IN:
         texts |= restore_recipes(texts)
-    content = {"format": FORMAT, "fedlocal": __version__, "began": began, "files": texts}
+    content = {"format": FORMAT, "fedlocal": __version__, "began": first_version, "files": texts}
     write_atomically(path, json.dumps(content, indent=1) + "\n")
 
 

@@ -145,13 +145,13 @@ class _StoredRun:
             # A finished run that cannot be compared is left as it is.
             data = stored and job.digest() if job.digest else stored
             return _Match.EXAMPLES if data == stored else _Match.NOTHING, data
-        now = create_trainer(job.simulation).identify(saved)
-        if now.data == saved.data:
-            return _Match.EXAMPLES, now.data
-        if not saved.data or list_changed_draws(job.simulation, saved, now):
+        current = create_trainer(job.simulation).identify(saved)
+        if current.data == saved.data:
+            return _Match.EXAMPLES, current.data
+        if not saved.data or list_changed_draws(job.simulation, saved, current):
             is_same = has_stored_partition(job, self._folder)
-            return _Match.PARTITION if is_same else _Match.NOTHING, now.data
-        return _Match.TARGETS if now.has_same_split(saved) else _Match.NOTHING, now.data
+            return _Match.PARTITION if is_same else _Match.NOTHING, current.data
+        return _Match.TARGETS if current.has_same_split(saved) else _Match.NOTHING, current.data
 
     def _read_identity(self) -> Identity | None:
         """Return the cached fingerprint from the run's checkpoint; None without a checkpoint.
@@ -170,20 +170,20 @@ def _find_replay(cfg: DictConfig, folder: Path) -> Replay | None:
     Returns None if an ordinary call reproduces it, or if there is no unique match.
     """
     run = _StoredRun(cfg, folder)
-    today = run.compare(None)
-    if today.match is _Match.EXAMPLES:
+    ordinary = run.compare(None)
+    if ordinary.match is _Match.EXAMPLES:
         return None
-    possible = dict[str, Replay]()
+    candidates = dict[str, Replay]()
     for replay, trial in _try_replays(run, folder):
         if trial.match is _Match.EXAMPLES:
-            possible = {trial.targets: replay}
+            candidates = {trial.targets: replay}
             break
         if trial.match is not _Match.NOTHING:
-            possible.setdefault(trial.targets, replay)
-    if len(possible) != 1:
+            candidates.setdefault(trial.targets, replay)
+    if len(candidates) != 1:
         return None
-    [(targets, replay)] = possible.items()
-    if targets != today.targets:
+    [(targets, replay)] = candidates.items()
+    if targets != ordinary.targets:
         log.warning(
             "%s keeps the rows with which it began; new runs and jobs get another split from %s,"
             " so run again in a new folder to compare them",
@@ -221,10 +221,10 @@ def _try_replays(run: _StoredRun, folder: Path) -> Iterator[tuple[Replay, _Trial
             yield replay, trial
 
 
-def _list_histories(folder: Path, own: dict[str, Any]) -> list[list[dict[str, Any]]]:
+def _list_histories(folder: Path, job_settings: dict[str, Any]) -> list[list[dict[str, Any]]]:
     """Return the possible sequences of data function calls before a job's, the likeliest first.
 
-    Each call is given by its dataset settings; `own` are those of the job in `folder`.
+    Each call is given by its dataset settings; `job_settings` are those of the job in `folder`.
     """
     siblings = [path.parent for path in folder.parent.glob(f"*/{ORIGIN}")]
     if folder.name.isdecimal():
@@ -234,10 +234,10 @@ def _list_histories(folder: Path, own: dict[str, Any]) -> list[list[dict[str, An
     calls = list[dict[str, Any]]()
     for sibling in siblings:
         # A job may have failed after its call, or have been removed.
-        settings = own
+        settings = job_settings
         with suppress(OSError, ValueError, KeyError):
             settings = read_json(sibling / ORIGIN)["config"]["dataset"]
         if has_data_function(settings):
             calls.append(settings)
     # The process may have begun at any job. A job whose data decided K has called twice.
-    return [[], *(calls[start:] for start in range(len(calls))), [*calls, own]]
+    return [[], *(calls[start:] for start in range(len(calls))), [*calls, job_settings]]

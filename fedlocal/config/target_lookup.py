@@ -23,11 +23,11 @@ SHOWN = 8
 _IMPORT_WARNINGS: dict[str, dict[str, str]] = {}
 
 
-def locate_target(place: str, path: str, key: str = "_target_") -> Any:
+def locate_target(group_key: str, path: str, key: str = "_target_") -> Any:
     """Return the callable of a dotted path.
 
     Args:
-        place: Group of the configuration, for the message.
+        group_key: Group of the configuration, for the message.
         path: For example "mine.Net".
         key: The key of the path in that group.
 
@@ -37,21 +37,21 @@ def locate_target(place: str, path: str, key: str = "_target_") -> Any:
     >>> locate_target("model", "fractions.Fraction")
     <class 'fractions.Fraction'>
     """
-    given = f"{place}.{key}={path}"
+    setting = f"{group_key}.{key}={path}"
     first, *names = qualify_target(str(path)).split(".")
-    found: Any = _imported(given, first)
+    target: Any = _imported(setting, first)
     for name in names:
-        module = f"{found.__name__}.{name}" if hasattr(found, "__path__") else ""
-        if module and not hasattr(found, name) and find_spec(module):
-            _imported(given, module)
-        if not hasattr(found, name):
-            raise ValueError(f"{given}: {_explain_missing_name(found, name)}")
-        found = getattr(found, name)
-    if not callable(found):
-        raise ValueError(f"{given} is {found!r}, which cannot be called")
+        module = f"{target.__name__}.{name}" if hasattr(target, "__path__") else ""
+        if module and not hasattr(target, name) and find_spec(module):
+            _imported(setting, module)
+        if not hasattr(target, name):
+            raise ValueError(f"{setting}: {_explain_missing_name(target, name)}")
+        target = getattr(target, name)
+    if not callable(target):
+        raise ValueError(f"{setting} is {target!r}, which cannot be called")
     for prefix in accumulate([first, *names], "{}.{}".format):
         record_warnings(_IMPORT_WARNINGS.get(prefix, {}))
-    return found
+    return target
 
 
 @contextmanager
@@ -86,14 +86,14 @@ def _is_in_folder(module: ModuleType, folder: Path) -> bool:
     return any(Path(place).parent == folder for place in places)
 
 
-def _imported(given: str, module: str) -> ModuleType:
-    """Import a module; on failure raise a ValueError that quotes the setting `given`."""
+def _imported(setting: str, module: str) -> ModuleType:
+    """Import a module; on failure raise a ValueError that quotes the setting `setting`."""
     package = module.partition(".")[0]
-    is_ours = package == "fedlocal" or (
+    is_builtin = package == "fedlocal" or (
         package in PACKAGES and find_shadowing_module(package) is None
     )
     try:
-        with nullcontext() if is_ours or module in sys.modules else track_imports(module):
+        with nullcontext() if is_builtin or module in sys.modules else track_imports(module):
             return _import_with_warnings(module)
     except Exception as error:
         reason = describe_user_code_error(error) or str(error).partition("\n")[0]
@@ -102,11 +102,11 @@ def _imported(given: str, module: str) -> ModuleType:
                 f"there is no module {module} in {Path.cwd()}, the working directory, nor among"
                 " the installed packages"
             )
-            if given.endswith(f"={module}"):
+            if setting.endswith(f"={module}"):
                 reason += f"; for a name defined in FILE.py, write FILE.{module}"
             elif PathFinder.find_spec(module, [str(Path.cwd())]):
                 reason = f"Python does not search {Path.cwd()}; add this folder to PYTHONPATH"
-        raise ValueError(f"{given} cannot be imported: {reason}") from error
+        raise ValueError(f"{setting} cannot be imported: {reason}") from error
 
 
 def _import_with_warnings(module: str) -> ModuleType:
@@ -117,33 +117,35 @@ def _import_with_warnings(module: str) -> ModuleType:
         return import_module(module)
 
 
-def _explain_missing_name(found: Any, name: str) -> str:
+def _explain_missing_name(owner: Any, name: str) -> str:
     """Return the message for a name that a module or class lacks, with a module's definitions."""
-    home = getattr(found, "__name__", repr(found))
+    owner_name = getattr(owner, "__name__", repr(owner))
     # The file shows whether a package of the same name hides the user's own.
-    file = f" ({found.__file__})" if hasattr(found, "__file__") else ""
-    inside = vars(found).items() if isinstance(found, ModuleType) else ()
-    own = sorted(key for key, value in inside if getattr(value, "__module__", None) == home)
-    has = f"; it has {', '.join(own[:SHOWN])}" if own else ""
-    return f"{home}{file} has no {name}{did_you_mean(name, own)}{has}"
+    file = f" ({owner.__file__})" if hasattr(owner, "__file__") else ""
+    members = vars(owner).items() if isinstance(owner, ModuleType) else ()
+    defined = sorted(
+        key for key, value in members if getattr(value, "__module__", None) == owner_name
+    )
+    listing = f"; it has {', '.join(defined[:SHOWN])}" if defined else ""
+    return f"{owner_name}{file} has no {name}{did_you_mean(name, defined)}{listing}"
 
 
-def build_callable(place: str, part: Any) -> Any:
+def build_callable(group_key: str, settings: Any) -> Any:
     """Return a `_target_` function with its keywords bound, or an instance of a class.
 
     Args:
-        place: Dotted key of the config group, for error messages.
-        part: The group's `_target_` and keyword arguments.
+        group_key: Dotted key of the config group, for error messages.
+        settings: The group's `_target_` and keyword arguments.
 
     Raises:
         ValueError: The class cannot be made from its keywords.
     """
-    make = instantiate_group(place, part, _convert_="all", _partial_=True)
-    if not isinstance(locate_target(place, part._target_), type):
+    make = instantiate_group(group_key, settings, _convert_="all", _partial_=True)
+    if not isinstance(locate_target(group_key, settings._target_), type):
         return make
     try:
         return make()
     except TypeError as error:
         raise ValueError(
-            f"{place}._target_={part._target_} cannot be instantiated: {error}"
+            f"{group_key}._target_={settings._target_} cannot be instantiated: {error}"
         ) from error

@@ -93,22 +93,26 @@ def _check_group(name: str, group: Any) -> None:
         _check_group(f"{name}.{key}", group[key])
 
 
-def _list_hints(name: str, group: DictConfig) -> dict[str, Any]:
+def _list_hints(group_key: str, group: DictConfig) -> dict[str, Any]:
     """Return the type of every key that a group accepts.
 
     This includes the keys that the run applies for a user's `Method`, data function or engine.
     """
-    hints = _settings(name, group)
-    if name == "strategy" and "_target_" in group and Parameter.VAR_KEYWORD not in hints.values():
-        if is_method_class(locate_target(name, group._target_)):
+    hints = _settings(group_key, group)
+    if (
+        group_key == "strategy"
+        and "_target_" in group
+        and Parameter.VAR_KEYWORD not in hints.values()
+    ):
+        if is_method_class(locate_target(group_key, group._target_)):
             hints |= {key: kind for key, kind in OF_EVERY_METHOD.items() if key not in hints}
     if (
-        name == "dataset"
+        group_key == "dataset"
         and has_data_function(group)
-        and not can_take_parameter(name, group, "seed")
+        and not can_take_parameter(group_key, group, "seed")
     ):
         hints["seed"] = int | None
-    if name == "runtime" and has_arrivals_option(group):
+    if group_key == "runtime" and has_arrivals_option(group):
         hints["arrivals"] = Literal["simulated", "real"]
     return hints
 
@@ -121,10 +125,10 @@ def has_arrivals_option(runtime: DictConfig) -> bool:
     return is_engine and not can_take_parameter("runtime", runtime, "arrivals")
 
 
-def list_accepted_keys(name: str, group: DictConfig, given: Sequence[str]) -> list[str]:
+def list_accepted_keys(group_key: str, group: DictConfig, given_keys: Sequence[str]) -> list[str]:
     """Return the keys that a group may have, with the given ones if its target takes any key."""
-    hints = _list_hints(name, group)
-    return [*hints, *given] if Parameter.VAR_KEYWORD in hints.values() else [*hints]
+    hints = _list_hints(group_key, group)
+    return [*hints, *given_keys] if Parameter.VAR_KEYWORD in hints.values() else [*hints]
 
 
 def is_method_class(target: Any) -> bool:
@@ -132,9 +136,9 @@ def is_method_class(target: Any) -> bool:
     return isinstance(target, type) and issubclass(target, Method)
 
 
-def accepts(name: str, group: DictConfig, key: str) -> bool:
+def accepts(group_key: str, group: DictConfig, key: str) -> bool:
     """Return whether a group may have a key, for its target or for the run."""
-    hints = _settings(name, group)
+    hints = _settings(group_key, group)
     return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
 
@@ -143,50 +147,52 @@ def _keys(group: DictConfig) -> list[str]:
     return [str(key) for key in group if not str(key).startswith("_")]
 
 
-def _settings(name: str, group: DictConfig) -> dict[str, Any]:
+def _settings(group_key: str, group: DictConfig) -> dict[str, Any]:
     """Return the types of a group's target parameters, and of the keys all its options share."""
     if "_target_" not in group:
         return dict.fromkeys(_keys(group), Any)
-    hints = _parameters(locate_target(name, group["_target_"])) | _seed(name, _keys(group))
-    if name == "companion":
+    hints = _parameters(locate_target(group_key, group["_target_"])) | _seed(
+        group_key, _keys(group)
+    )
+    if group_key == "companion":
         # Null means the value of the method's local steps.
         hints |= {key: hints[key] | None for key in OF_STEPS if key in hints}
-    if name == "model":
+    if group_key == "model":
         # The group has options of the run in addition to the model's arguments.
         hints |= get_type_hints(ModelOptions) | {"initial_weights": str | None}
         hints |= {
             key: kind
             for key, kind in OF_EVERY_MODEL.items()
-            if not can_take_parameter(name, group, key)
+            if not can_take_parameter(group_key, group, key)
         }
-    if name == "rate":
+    if group_key == "rate":
         hints |= {
             key: kind
             for key, kind in OF_EVERY_RATE.items()
-            if not can_take_parameter(name, group, key)
+            if not can_take_parameter(group_key, group, key)
         }
-    if name == "dataset":
+    if group_key == "dataset":
         hints |= {"validation_fraction": float}
         hints |= {
             key: kind
             for key, kind in OF_EVERY_DATASET.items()
-            if not can_take_parameter(name, group, key)
+            if not can_take_parameter(group_key, group, key)
         }
     return hints
 
 
-def _seed(name: str, keys: list[str]) -> dict[str, Any]:
+def _seed(group_key: str, keys: list[str]) -> dict[str, Any]:
     """Return the type hint for the key `seed` of a partition group; {} for other groups.
 
     A seed of null stands for the seed of the run.
     """
-    return {"seed": int | None} if name.split(".")[0] == "partition" and "seed" in keys else {}
+    return {"seed": int | None} if group_key.split(".")[0] == "partition" and "seed" in keys else {}
 
 
-def can_take_parameter(name: str, group: DictConfig, key: str) -> bool:
+def can_take_parameter(group_key: str, group: DictConfig, key: str) -> bool:
     """Return whether the target of a group has a parameter `key`, or takes `**kwargs`."""
-    found = _parameters(locate_target(name, group["_target_"]))
-    return key in found or Parameter.VAR_KEYWORD in found.values()
+    hints = _parameters(locate_target(group_key, group["_target_"]))
+    return key in hints or Parameter.VAR_KEYWORD in hints.values()
 
 
 def _parameters(target: Any) -> dict[str, Any]:
@@ -200,9 +206,9 @@ def _parameters(target: Any) -> dict[str, Any]:
 
 def _read_type_hints(target: Any) -> dict[str, Any]:
     """Return the type hints of a function or constructor; {} if they cannot be resolved."""
-    made = target.__init__ if isinstance(target, type) and not is_dataclass(target) else target
+    annotated = target.__init__ if isinstance(target, type) and not is_dataclass(target) else target
     try:
-        return get_type_hints(made)
+        return get_type_hints(annotated)
     except (NameError, TypeError):
         # User code whose annotations only a type checker can resolve.
         return {}
@@ -231,12 +237,12 @@ def _suggest_list_syntax(key: str, value: Any, hint: Any) -> str:
     """Return advice on quotes for a key that takes a list of texts; "" for other keys."""
     if not any(_get_item_type(kind) in (str, Any) for kind in _list_allowed_types(hint)):
         return ""
-    given = value if isinstance(value, Sequence) and not isinstance(value, str) else [value]
-    if not given or not all(isinstance(each, str | int | float) for each in given):
+    items = value if isinstance(value, Sequence) and not isinstance(value, str) else [value]
+    if not items or not all(isinstance(each, str | int | float) for each in items):
         return f"; for example {key}=[head]"
-    if all(isinstance(each, str) for each in given):
-        return f"; for example {key}=[{','.join(given)}]"
-    quoted = ",".join(f'"{each}"' for each in given)
+    if all(isinstance(each, str) for each in items):
+        return f"; for example {key}=[{','.join(items)}]"
+    quoted = ",".join(f'"{each}"' for each in items)
     return f"; quote numbers: '{key}=[{quoted}]'"
 
 

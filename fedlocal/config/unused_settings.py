@@ -65,31 +65,36 @@ def unread(cfg: DictConfig) -> dict[str, str]:
     """
     plain: Any = OmegaConf.to_container(cfg, resolve=False)
     raw = flatten({key: value for key, value in plain.items() if key != "hydra"})
-    left = {*TOP, *_find_superseded_settings(plain)}
+    unread_keys = {*TOP, *_find_superseded_settings(plain)}
     if plain.get("stop_at_steps"):
-        left.discard("steps")
-    texts = [str(raw[key]) for key in raw if key not in left and key.split(".")[0] not in ABOUT]
+        unread_keys.discard("steps")
+    texts = [
+        str(raw[key]) for key in raw if key not in unread_keys and key.split(".")[0] not in ABOUT
+    ]
     while texts:
         text = texts.pop()
         names = re.findall(r"[\w.]+", text) if "${" in text else []
-        read = {key for key in left if any(_can_refer_to(name, key) for name in names)}
-        left -= read
+        read = {key for key in unread_keys if any(_can_refer_to(name, key) for name in names)}
+        unread_keys -= read
         texts += [str(raw[key]) for key in read if key in raw]
-    known = {key for key, value in raw.items() if value is not None} - left
+    effective_keys = {key for key, value in raw.items() if value is not None} - unread_keys
     return {
-        key: next((other for other in others if other in known), "")
+        key: next((other for other in others if other in effective_keys), "")
         for key, others in REFERRED.items()
-        if key in left
+        if key in unread_keys
     }
 
 
 def _find_superseded_settings(config: Mapping[str, Any]) -> set[str]:
     """Return the settings of the strategy that a schedule or a number of epochs overrides."""
     strategy = config.get("strategy") or {}
-    ours = str(strategy.get("_target_")).startswith(OURS)
-    epochs = ours and strategy.get("epochs") is not None
-    found = {"strategy.lr": config.get("rate"), "strategy.period": config.get("period") or epochs}
-    return {key for key, other in found.items() if other}
+    is_builtin = str(strategy.get("_target_")).startswith(OURS)
+    epochs = is_builtin and strategy.get("epochs") is not None
+    replacements = {
+        "strategy.lr": config.get("rate"),
+        "strategy.period": config.get("period") or epochs,
+    }
+    return {key for key, other in replacements.items() if other}
 
 
 def _can_refer_to(name: str, key: str) -> bool:
@@ -110,28 +115,28 @@ def warn_of_unread_settings(
     cfg: DictConfig, overrides: Sequence[str], choices: Mapping[str, str]
 ) -> None:
     """Warn of each given setting that the run does not read, and name the effective key."""
-    given = {one.partition("=")[0].lstrip("+") for one in overrides}
-    for key, other in unread(cfg).items():
-        value = OmegaConf.select(cfg, key) if key in given else None
+    overridden = {one.partition("=")[0].lstrip("+") for one in overrides}
+    for key, effective_key in unread(cfg).items():
+        value = OmegaConf.select(cfg, key) if key in overridden else None
         # Anything but a positive number is refused by a separate check.
         if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
             continue
-        if other and OmegaConf.select(cfg, other) == value:
+        if effective_key and OmegaConf.select(cfg, effective_key) == value:
             continue
-        if other:
-            advice = f"; give {other}={value}" if key.endswith("lr") else ""
-            counts = f"{other}={OmegaConf.select(cfg, other)}"
-            log.warning("%s takes precedence over %s=%s%s", counts, key, value, advice)
+        if effective_key:
+            advice = f"; give {effective_key}={value}" if key.endswith("lr") else ""
+            effective = f"{effective_key}={OmegaConf.select(cfg, effective_key)}"
+            log.warning("%s takes precedence over %s=%s%s", effective, key, value, advice)
         else:
             group = "rate" if key.endswith("lr") else "period"
             group = group if group in choices else "strategy"
             option = choices.get(group)
             advice = "; add period=constant" if (key, option) == ("H", "epochs") else ""
             log.warning("%s=%s has no effect with %s=%s%s", key, value, group, option, advice)
-    for key in sorted(given):
+    for key in sorted(overridden):
         _warn_of_inactive_setting(cfg, key)
     if OmegaConf.select(cfg, "inner._target_") == SGD and "betas" in cfg.strategy:
-        for key in sorted(given.intersection(OF_ADAMW)):
+        for key in sorted(overridden.intersection(OF_ADAMW)):
             log.warning("%s=%s has no effect with inner=sgd", key, OmegaConf.select(cfg, key))
 
 
@@ -142,10 +147,10 @@ def _warn_of_inactive_setting(cfg: DictConfig, key: str) -> None:
     if name not in (rules := ONLY_WITH.get(str(target), {})):
         return
     other, values = rules[name]
-    if (now := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
+    if (other_value := OmegaConf.select(cfg, f"{group}.{other}")) not in values:
         log.warning(
             "%s=%s has no effect with %s.%s=%s; it applies only to %s", key,
-            OmegaConf.select(cfg, key), group, AMERICAN.get(other, other), now,
+            OmegaConf.select(cfg, key), group, AMERICAN.get(other, other), other_value,
             " and ".join(values),
         )  # fmt: skip
 
@@ -155,14 +160,18 @@ def used(cfg: DictConfig) -> dict[str, Any]:
 
     The numbers of local steps follow from the strategy; see `fill_step_counts`.
     """
-    found = {
+    effective = {
         key: OmegaConf.select(cfg, other) if key == "lr" and other else None
         for key, other in unread(cfg).items()
         if key in TOP
     }
     # The number of processes that read streamed data changes no result.
     is_streamed = OmegaConf.select(cfg, "dataset.stream") is True
-    return found | {"dataset.workers": None} if is_streamed and _has_builtin_workers(cfg) else found
+    return (
+        effective | {"dataset.workers": None}
+        if is_streamed and _has_builtin_workers(cfg)
+        else effective
+    )
 
 
 def _has_builtin_workers(cfg: DictConfig) -> bool:
@@ -174,7 +183,7 @@ def _has_builtin_workers(cfg: DictConfig) -> bool:
     return is_builtin or not can_take_parameter("dataset", cfg.dataset, "workers")
 
 
-def fill_step_counts(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
+def fill_step_counts(effective: Mapping[str, Any], sim: "AnySimulation") -> dict[str, Any]:
     """Return effective settings with any `steps` and `H` computed from the simulation.
 
     `H` is None unless all rounds have equally many local steps.
@@ -183,5 +192,5 @@ def fill_step_counts(used: Mapping[str, Any], sim: "AnySimulation") -> dict[str,
     rounds = sim.rounds
     steps = steps_in(rounds)
     first = steps_in(1)
-    found = {"steps": steps, "H": first if first and steps == rounds * first else None}
-    return {key: found.get(key, value) for key, value in used.items()}
+    counts = {"steps": steps, "H": first if first and steps == rounds * first else None}
+    return {key: counts.get(key, value) for key, value in effective.items()}

@@ -26,21 +26,25 @@ def track_imports(path: str, is_import: bool = True) -> Iterator[None]:
     # Help and completion import this file, and need no torch.
     from fedlocal.vectors.global_rng import get_global_states, select_changed_states
 
-    home = get_package(path)
-    known = {*sys.modules}
-    before = get_global_states()
+    root_package = get_package(path)
+    loaded_before = {*sys.modules}
+    rng_states = get_global_states()
     yield
-    changed = select_changed_states(before) if is_import else {}
+    changed = select_changed_states(rng_states) if is_import else {}
     if is_import:
-        _import_states[home] = (_import_states.get(home, {}) if home in known else {}) | changed
-    files = {name: file for name in sys.modules.keys() - known if (file := _find_file(name))}
+        _import_states[root_package] = (
+            _import_states.get(root_package, {}) if root_package in loaded_before else {}
+        ) | changed
+    files = {
+        name: file for name in sys.modules.keys() - loaded_before if (file := _find_file(name))
+    }
     # Compiled code cannot be loaded twice, and a package that was loaded before is the program's.
     compiled = {get_package(name) for name, file in files.items() if file.suffix != ".py"}
-    kept = compiled | (known - {home} - _tracked)
+    untracked_packages = compiled | (loaded_before - {root_package} - _tracked)
     for name, file in files.items():
         package = get_package(name)
-        if package not in kept and (
-            is_user_file(file, packages=()) or (package == home and changed)
+        if package not in untracked_packages and (
+            is_user_file(file, packages=()) or (package == root_package and changed)
         ):
             _tracked.add(name)
 
@@ -57,10 +61,10 @@ def list_libraries() -> set[str]:
 
 def unload_modules(target: str) -> dict[str, ModuleType]:
     """Remove the tracked user modules and that of `target` from `sys.modules`; return them."""
-    home = target
-    while home and home not in sys.modules:
-        home = home.rpartition(".")[0]
-    roots = {*_tracked, home} if _can_reload(home, target) else _tracked
+    target_module = target
+    while target_module and target_module not in sys.modules:
+        target_module = target_module.rpartition(".")[0]
+    roots = {*_tracked, target_module} if _can_reload(target_module, target) else _tracked
     prefixes = tuple(f"{name}." for name in roots)
     names = [name for name in [*sys.modules] if f"{name}.".startswith(prefixes)]
     modules = {name: sys.modules.pop(name) for name in names}

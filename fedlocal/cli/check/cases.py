@@ -168,12 +168,12 @@ class Case(NamedTuple):
     @property
     def overrides(self) -> str:
         """All overrides of the run."""
-        given = f"{self.name} {self.needs}"
-        data = "" if "dataset=" in given else _VECTORS
+        case_overrides = f"{self.name} {self.needs}"
+        data = "" if "dataset=" in case_overrides else _VECTORS
         # Later values replace earlier ones.
-        pairs = dict(one.split("=", 1) for one in f"{_RUN} {data} {given}".split())
-        small = " model.hidden=[8]" if data and "model" not in pairs else ""
-        return " ".join(f"{key}={value}" for key, value in pairs.items()) + small
+        pairs = dict(one.split("=", 1) for one in f"{_RUN} {data} {case_overrides}".split())
+        small_model = " model.hidden=[8]" if data and "model" not in pairs else ""
+        return " ".join(f"{key}={value}" for key, value in pairs.items()) + small_model
 
     @property
     def obstacle(self) -> str:

@@ -85,28 +85,30 @@ def compare(case: Case, device: torch.device) -> Outcome:
         return Outcome(case, "skipped", case.obstacle)
     dtype = "float32" if "dtype=float32" in case.needs else choose_comparison_dtype(device)
     line = f"{case.overrides} dtype={dtype}"
-    plain = " ".join(one for one in line.split() if not one.startswith(("runtime", "precision=")))
-    plain = plain.replace(AUTOCAST, "strategy=fedavg")
+    reference_line = " ".join(
+        one for one in line.split() if not one.startswith(("runtime", "precision="))
+    )
+    reference_line = reference_line.replace(AUTOCAST, "strategy=fedavg")
     try:
-        with comparable(), _collect_compiler_warnings() as refusals:
-            expected = _run_here(f"{plain} runtime=loop device=cpu")
+        with comparable(), _collect_compiler_warnings() as compiler_warnings:
+            expected = _run_here(f"{reference_line} runtime=loop device=cpu")
             run_case = _run_on_flower if case.name == "runtime=flower" else _run_here
-            found = run_case(f"{line} device={device}")
-        difference = max(starmap(_difference, _pair_numbers(found, expected, dtype)))
+            actual = run_case(f"{line} device={device}")
+        difference = max(starmap(_difference, _pair_numbers(actual, expected, dtype)))
     except Exception as error:
         return Outcome(case, "failed", described(error))
-    allowed = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
-    if difference > allowed:
+    tolerance = _MIXED_TOLERANCES.get(case.name, compute_tolerance(dtype))
+    if difference > tolerance:
         return Outcome(case, "failed", f"differs by {difference:.1e} in {dtype}")
-    reason = found.executor.partition("run eagerly, as ")[2]
+    reason = actual.executor.partition("run eagerly, as ")[2]
     if reason and not reason.startswith("they cannot be recorded"):
         # Eager steps have replaced a trace that is wrong on this device.
         return Outcome(case, "failed", reason)
-    if case.name == "runtime.program=compiled" and "steps compiled" not in found.executor:
+    if case.name == "runtime.program=compiled" and "steps compiled" not in actual.executor:
         # The run has continued without the compiler, and so has not tested it.
-        reason = refusals[0].getMessage() if refusals else found.executor
+        reason = compiler_warnings[0].getMessage() if compiler_warnings else actual.executor
         return Outcome(case, "skipped" if "could not be compiled" in reason else "failed", reason)
-    return Outcome(case, "passed", found.executor, difference / allowed)
+    return Outcome(case, "passed", actual.executor, difference / tolerance)
 
 
 def is_reproducible(case: Case, device: torch.device) -> bool:
@@ -118,8 +120,12 @@ def is_reproducible(case: Case, device: torch.device) -> bool:
 def described(error: Exception) -> str:
     """Return an error in one line, with the last fedlocal frame of its traceback."""
     files = ((Path(one.filename), one.lineno) for one in traceback.extract_tb(error.__traceback__))
-    ours = Path(__file__).parents[2]
-    places = [f"{f.relative_to(ours).as_posix()}:{n}" for f, n in files if f.is_relative_to(ours)]
+    package_folder = Path(__file__).parents[2]
+    places = [
+        f"{f.relative_to(package_folder).as_posix()}:{n}"
+        for f, n in files
+        if f.is_relative_to(package_folder)
+    ]
     return f"{type(error).__name__} at {places[-1]}: {shorten_error(error)}"
 
 
@@ -155,31 +161,33 @@ def _run_on_flower(overrides: str) -> _Final:
 def _collect_compiler_warnings() -> Iterator[list[logging.LogRecord]]:
     """Collect the reasons why steps run uncompiled, also while the report has disabled logging."""
     handler = BufferingHandler(capacity=100)
-    before = logging.root.manager.disable
+    previous_level = logging.root.manager.disable
     handler.setLevel(logging.WARNING)
     backends.log.logger.addHandler(handler)
-    logging.disable(min(before, logging.INFO))
+    logging.disable(min(previous_level, logging.INFO))
     try:
         yield handler.buffer
     finally:
-        logging.disable(before)
+        logging.disable(previous_level)
         backends.log.logger.removeHandler(handler)
 
 
-def _pair_numbers(found: _Final, expected: _Final, dtype: str) -> Iterator[tuple[Tensor, Tensor]]:
+def _pair_numbers(actual: _Final, expected: _Final, dtype: str) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield (actual, expected) pairs of the models and the metrics of two runs.
 
     In float32, losses are the only metrics compared, since rounding may flip a predicted class.
     """
     # Flower's nodes keep the clients' models.
-    yield from ((a.cpu(), b) for a, b in zip(found.models, expected.models, strict=False))
+    yield from ((a.cpu(), b) for a, b in zip(actual.models, expected.models, strict=False))
     for name, value in expected.row.items():
         if name != "wall_seconds" and value is not None and (dtype == "float64" or "loss" in name):
-            both = torch.tensor([found.row[name], value], dtype=torch.float64)
+            both = torch.tensor([actual.row[name], value], dtype=torch.float64)
             yield both[0], both[1]
 
 
-def _difference(found: Tensor, expected: Tensor) -> float:
+def _difference(actual: Tensor, expected: Tensor) -> float:
     """Return max |actual - expected| / max(1, max |expected|); infinity if there is a NaN."""
-    apart = torch.where(found == expected, 0, found - expected).abs().nan_to_num(inf, inf).max()
-    return float(apart) / max(1.0, float(expected.nan_to_num(0, 0, 0).abs().max()))
+    max_error = (
+        torch.where(actual == expected, 0, actual - expected).abs().nan_to_num(inf, inf).max()
+    )
+    return float(max_error) / max(1.0, float(expected.nan_to_num(0, 0, 0).abs().max()))

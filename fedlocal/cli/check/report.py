@@ -43,8 +43,8 @@ def print_report(device: torch.device, quick: bool) -> bool:
     cases = quick_cases() if quick else list_all_cases()
     print(f"## fedlocal-check{' --quick' * quick}\n\n{_describe_environment(device)}", flush=True)
     # Windows cannot delete a file that a library still maps.
-    place = TemporaryDirectory(prefix="fedlocal-check-", ignore_cleanup_errors=True)
-    with place as folder, chdir(folder):
+    temporary = TemporaryDirectory(prefix="fedlocal-check-", ignore_cleanup_errors=True)
+    with temporary as folder, chdir(folder):
         with _quiet():
             write_inputs(Path())
             if not quick:
@@ -55,8 +55,8 @@ def print_report(device: torch.device, quick: bool) -> bool:
             _print_reproducibility([case for case in cases if case.name in REPEATED], device),
             _print_speed(device, quick),
         ]
-    skips = all(passed) and count["skipped"] > 0
-    print(f"\n**{'Passed' if all(passed) else 'Failed'}{', with skipped cases' * skips}.**")
+    has_skips = all(passed) and count["skipped"] > 0
+    print(f"\n**{'Passed' if all(passed) else 'Failed'}{', with skipped cases' * has_skips}.**")
     return all(passed)
 
 
@@ -136,14 +136,16 @@ def _print_speed(device: torch.device, quick: bool) -> bool:
         _progress(f"timing {workload.name}")
         try:
             with _quiet():
-                ours, plain = measure(workload, size, device)
+                cost, pytorch_cost = measure(workload, size, device)
         except Exception as error:
             rows.append((name, "", "", "", f"failed: {described(error)}"))
             passed = False
             continue
-        times = f"{1000 * ours.seconds:.2f} ({1000 * plain.seconds:.2f})"
-        memory = f"{ours.peak_bytes / 1e6:,.0f} ({plain.peak_bytes / 1e6:,.0f})"
-        rows.append((name, times, f"{ours.seconds / plain.seconds:.2f}", memory, ours.execution))
+        times = f"{1000 * cost.seconds:.2f} ({1000 * pytorch_cost.seconds:.2f})"
+        memory = f"{cost.peak_bytes / 1e6:,.0f} ({pytorch_cost.peak_bytes / 1e6:,.0f})"
+        rows.append(
+            (name, times, f"{cost.seconds / pytorch_cost.seconds:.2f}", memory, cost.execution)
+        )
     print(
         f"\n### Speed\n\nFedAvg with {size.clients} clients and {size.steps} local steps in"
         " float32, on random examples. A plain PyTorch loop is in parentheses; a ratio below 1 is"
@@ -173,7 +175,7 @@ def _progress(text: str) -> None:
 @contextmanager
 def _quiet() -> Iterator[None]:
     """Suppress logging, warnings and output, such as advice on tiny runs and progress bars."""
-    before = logging.root.manager.disable
+    previous_level = logging.root.manager.disable
     logging.disable()
     try:
         with (
@@ -184,4 +186,4 @@ def _quiet() -> Iterator[None]:
         ):
             yield
     finally:
-        logging.disable(before)
+        logging.disable(previous_level)

@@ -85,9 +85,9 @@ class Cost(NamedTuple):
 def measure(workload: Workload, size: Size, device: torch.device) -> tuple[Cost, Cost]:
     """Measure time and memory; return (fedlocal's cost, the plain PyTorch loop's cost)."""
     clients = [_examples(workload, size.steps) for _ in range(size.clients)]
-    plain = _cost(_run_pytorch_rounds(workload, clients, size.steps, device), size, device)
+    pytorch_cost = _cost(_run_pytorch_rounds(workload, clients, size.steps, device), size, device)
     fedlocal_cost = _cost(_run_fedlocal_rounds(workload, clients, size.steps, device), size, device)
-    return fedlocal_cost, plain
+    return fedlocal_cost, pytorch_cost
 
 
 def _cost(rounds: _Rounds, size: Size, device: torch.device) -> Cost:
