@@ -75,10 +75,12 @@ class Attack(ABC):  # noqa: B024 - they change data, updates or both
         'clients 0, 1, 2, 3, 4 and 3 more'
         """
         more = f" and {len(self.ids) - NAMED} more" if len(self.ids) > NAMED else ""
-        return f"client{'s' * (len(self.ids) > 1)} {', '.join(map(str, self.ids[:NAMED]))}{more}"
+        noun = "clients" if len(self.ids) > 1 else "client"
+        first_ids = ", ".join(map(str, self.ids[:NAMED]))
+        return f"{noun} {first_ids}{more}"
 
     def among(self, num_clients: int, seed: int) -> Self:
-        """Return a copy of the attack in which `clients` lists the Byzantine clients.
+        """Resolve the Byzantine clients: return a copy whose `clients` lists their ids.
 
         Args:
             num_clients: Total number of clients.
@@ -132,7 +134,10 @@ class DataAttack(Attack):
     """Base class of data poisoning: Byzantine clients train normally on modified examples."""
 
     def chosen(self, rows: IntArray, seed: int) -> IntArray:
-        """Return the indices of the Byzantine clients' examples to poison; by default all."""
+        """Select the examples to poison from `rows`, the Byzantine clients' example indices.
+
+        By default all of these indices are returned.
+        """
         return rows
 
     @abstractmethod
@@ -149,12 +154,16 @@ class DataAttack(Attack):
         """
 
     def wanted(self, x: Tensor, test_x: Tensor, test_y: Tensor) -> tuple[Tensor, Tensor] | None:
-        """Return test inputs with the labels that the attacker wants predicted, or None.
+        """Build the test set on which the attack's success rate is measured.
 
         Args:
             x: Inputs of all clients, [n, ...].
             test_x: Test inputs, [m, ...].
             test_y: Test targets.
+
+        Returns:
+            Test inputs, and the labels that the attacker wants the model to predict for them. None
+            if the attack is untargeted.
         """
         return None
 
@@ -204,7 +213,11 @@ class UpdateAttack(Attack):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Updates relative to the received model; also a barrier if `reads_others` is True."""
+        """The guarantees that the attack needs from the strategy.
+
+        Updates must be relative to the received model. Rounds must be synchronous if the attack
+        reads the honest clients' updates.
+        """
         together = {Guarantee.BARRIER} if self.reads_others else set()
         return frozenset({Guarantee.FRESH_PUBLIC_COPY} | together)
 
@@ -235,7 +248,7 @@ class NoAttack(Attack):
         """Accept even settings that an attack would reject; `among` reports them."""
 
     def among(self, num_clients: int, seed: int) -> Self:
-        """See `Attack`; no client is excluded if an attack would reject the settings.
+        """Resolve the excluded clients as `Attack.among` does; none if the settings are invalid.
 
         >>> NoAttack(share=0.3).among(num_clients=10, seed=0).clients
         (1, 4, 7)
@@ -255,5 +268,5 @@ class NoAttack(Attack):
 def no_attack(
     clients: list[int] | None = None, share: float | None = None, **settings: object
 ) -> NoAttack:
-    """Return the option `none`, which takes the settings of all attacks, for sweeps."""
+    """Create `attack=none`; other attacks' `settings` are ignored, so a sweep may include it."""
     return NoAttack(clients, share)

@@ -61,7 +61,7 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     """Return the largest label of all clients.
 
     Raises:
-        ValueError: The targets are numbers.
+        ValueError: The targets are continuous values instead of class labels.
     """
     if y.is_floating_point() and bool(((y != 0) & (y != 1)).any()):
         raise ValueError(
@@ -72,7 +72,7 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
 
 
 def check_class(key: str, given: int, last: int) -> None:
-    """Raise ValueError for a class that no client has."""
+    """Raise ValueError if the class in the setting `attack.<key>` exceeds the largest label."""
     if given > last:
         raise ValueError(f"attack.{key} must be a class from 0 to {last}, got {given}")
 
@@ -116,7 +116,11 @@ class Backdoor(DataAttack, UpdateAttack):
 
     @property
     def requires(self) -> frozenset[Guarantee]:
-        """Nothing if `boost` is 1; with `boost=None` also a barrier, for the cohort's weights."""
+        """The guarantees that the attack needs from the strategy.
+
+        An unscaled update (`boost=1`) needs none. `boost=None` reads the cohort's weights, so it
+        needs synchronous rounds in addition to `UpdateAttack.requires`.
+        """
         if self.boost == 1:
             return frozenset()
         return super().requires | ({Guarantee.BARRIER} if self.boost is None else set())
@@ -152,7 +156,10 @@ class Backdoor(DataAttack, UpdateAttack):
         return known.own * (self.boost or 1 / known.weight), state
 
     def _marked(self, pictures: Tensor, x: Tensor) -> Tensor:
-        """Return copies with the trigger at the lower right; x [n, C, H, W] defines white."""
+        """Return copies of the images with the trigger, a white square, at the lower right.
+
+        For float images, white is the per-channel maximum of all inputs x [n, C, H, W].
+        """
         marked = pictures.clone()
         white = x.amax((0, 2, 3)).view(-1, 1, 1) if x.is_floating_point() else 255
         marked[..., -self.size :, -self.size :] = white

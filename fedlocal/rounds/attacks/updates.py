@@ -118,7 +118,10 @@ class ALIE(UpdateAttack):
 
 
 def compute_alie_z(honest: int, dishonest: int) -> float:
-    """Return the paper's z: the largest at which most rows are still further out; at least 0.
+    """Return the ALIE paper's z for these numbers of honest and Byzantine clients.
+
+    It is the largest shift, in standard deviations and at least 0, at which the attackers and the
+    honest updates that lie further from the mean still form a majority.
 
     >>> round(compute_alie_z(26, 24), 4), round(compute_alie_z(20, 5), 4), compute_alie_z(8, 2)
     (1.4261, 0.2533, 0.0)
@@ -161,8 +164,10 @@ class MinMax(UpdateAttack):
         mean = known.honest.mean(0)
         if self.direction == "deviation":
             p = -honest.std(0) if len(honest) > 1 else torch.zeros_like(mean)
+        elif self.direction == "unit":
+            p = -mean
         else:
-            p = -mean if self.direction == "unit" else -mean.sign()
+            p = -mean.sign()
         if not bool(p.any()):
             return mean.unsqueeze(0), state
         p = p / length(p)
@@ -170,9 +175,10 @@ class MinMax(UpdateAttack):
 
 
 def _find_largest_gamma(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
-    """Return the largest gamma >= 0 with |mean + gamma p - row| <= the honest diameter, [].
+    """Return the largest step gamma >= 0 of the min-max attack along the unit vector p [P].
 
-    For each row it is the larger root of a quadratic equation; p [P] has length 1.
+    The distance of mean + gamma p to each of the honest updates [n, P] must not exceed the largest
+    distance between two of them. Each update bounds gamma by the larger root of a quadratic.
     """
     longest = squared_distances(honest).max().to(honest)
     away = mean - honest
@@ -184,10 +190,11 @@ def _find_largest_gamma(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
 class MimicState(NamedTuple):
     """State of `Mimic`.
 
-    rounds: Rounds of the attack so far.
-    mean: Mean of the honest updates over the warm-up, [P].
-    direction: Estimate of the direction in which honest updates differ most, [P].
-    target: Id of the client that is copied; -1 before the first round.
+    Attributes:
+        rounds: Rounds of the attack so far.
+        mean: Mean of the honest updates over the warm-up, [P].
+        direction: Estimate of the direction in which honest updates differ most, [P].
+        target: Id of the client that is copied; -1 before the first round.
     """
 
     rounds: int
@@ -236,7 +243,7 @@ class Mimic(UpdateAttack):
 
 
 def _step_power_iteration(state: MimicState, known: Overheard) -> MimicState:
-    """Return the state after a step of the power iteration."""
+    """Update the running mean and the direction of greatest variance of the honest updates."""
     t = state.rounds
     mean = (t * state.mean + known.honest.mean(0)) / (t + 1)
     before = state.direction

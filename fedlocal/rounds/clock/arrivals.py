@@ -1,4 +1,4 @@
-"""The real order of an asynchronous run: its events, their file, and the clocks that select it."""
+"""Read and write the event log of a real asynchronous run, and replay it as a clock."""
 
 import csv
 from collections.abc import Iterable, Iterator
@@ -19,7 +19,7 @@ _COLUMNS = HEADER.split(",")
 
 
 class EventKind(StrEnum):
-    """A dispatch opens a request to a client, and each other kind closes it."""
+    """Kind of a server event: a dispatch opens a request to a client, any other kind closes it."""
 
     DISPATCH = "dispatch"
     ARRIVAL = "arrival"
@@ -29,7 +29,14 @@ class EventKind(StrEnum):
 
 
 class Event(NamedTuple):
-    """An event at the server, with its measured time and the local steps of its request."""
+    """One line of an asynchronous server's event log.
+
+    Attributes:
+        seconds: Measured time of the event.
+        kind: What happened to the request.
+        client: Id of the client.
+        steps: Local steps of the request.
+    """
 
     seconds: float
     kind: EventKind
@@ -44,14 +51,14 @@ class RealClock(Clock):
 
 @dataclass(frozen=True)
 class StoredClock(RealClock):
-    """The events of an earlier run.
+    """A clock that replays the recorded events of an earlier asynchronous run.
 
     Attributes:
         digest: Identifies the events in a run's record.
         events: The events in their order.
-        sizes: The training examples of that run's clients; None for a site that never joined, and
+        sizes: Number of training examples of each client; None for a site that never joined, and
             empty without the run's summary.
-        is_too_short: True if the run that follows the events has asked for more rounds.
+        is_too_short: Whether the replaying run has requested more rounds than were recorded.
     """
 
     digest: str = ""
@@ -86,6 +93,7 @@ def read_arrivals(path: str | Path) -> Clock:
 
 
 def _read_sizes(folder: Path) -> tuple[float | None, ...]:
+    """Read each client's number of examples from a run's summary; () without a summary."""
     file = folder / SUMMARY
     with explain_parse_errors(file, "the summary of a run"):
         sizes = read_json(file).get("client_weights", ()) if file.exists() else ()
@@ -93,12 +101,12 @@ def _read_sizes(folder: Path) -> tuple[float | None, ...]:
 
 
 def format_events(events: Iterable[Event]) -> str:
-    """Return the lines of events, without the header."""
+    """Format events as the lines of `arrivals.csv`, without the header."""
     return "".join(f"{one.seconds:.3f},{one.kind},{one.client},{one.steps}\n" for one in events)
 
 
 def parse_events(text: str, file: Path) -> list[Event]:
-    """Return the events in the text of a file; raise FileRefused unless a run can have them."""
+    """Parse the text of `arrivals.csv`; raise FileRefused for invalid or misordered events."""
     events = list[Event]()
     busy = set[int]()
     with explain_parse_errors(file, "the order of arrivals"):
@@ -108,7 +116,9 @@ def parse_events(text: str, file: Path) -> list[Event]:
             except ValueError as error:
                 raise ValueError(f"line {number} is not an event: {error}") from None
             is_earlier = bool(events) and event.seconds < events[-1].seconds
-            if is_earlier or (event.kind is EventKind.DISPATCH) == (event.client in busy):
+            # A request can be opened only for an idle client, and closed only for a busy one.
+            opens_request = event.kind is EventKind.DISPATCH
+            if is_earlier or opens_request == (event.client in busy):
                 raise ValueError(f"line {number} is out of order; lines were sorted or removed")
             busy ^= {event.client}
             events.append(event)
@@ -138,11 +148,13 @@ def _find_header(lines: list[str]) -> tuple[int, str]:
 
 
 def _split_line(line: str, separator: str) -> list[str]:
+    """Split a CSV line into cells without surrounding whitespace."""
     cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
     return [cell.strip() for cell in cells]
 
 
 def _parse_event(cells: dict[str, str]) -> Event:
+    """Parse one row, given as cells by column name; raise ValueError for an invalid cell."""
     kind = cells["event"].lower()
     if kind not in list(EventKind):
         raise ValueError(f"event must be one of {', '.join(EventKind)}, got {cells['event']!r}")
@@ -155,6 +167,7 @@ def _parse_event(cells: dict[str, str]) -> Event:
 
 
 def _parse_number(cells: dict[str, str], column: str, least: int, is_whole: bool) -> float:
+    """Parse a column's cell as a finite number >= `least`, and an integer if `is_whole`."""
     with suppress(ValueError):
         value = float(cells[column])
         if least <= value < inf and (value.is_integer() or not is_whole):

@@ -43,7 +43,7 @@ class Law(ABC):
         return np.array([self.steps(n, c, round_index, seed).sum() for n, c in each])
 
     def check(self, num_clients: int) -> None:  # noqa: B027
-        """Report before a run if the distribution does not suit the number of clients."""
+        """Warn or raise, before a run, if the distribution does not suit the number of clients."""
 
 
 @dataclass(frozen=True)
@@ -152,15 +152,13 @@ class Clock:
         steps = self.seconds_per_step
         latency = self.latency_seconds
         bandwidth = self.bandwidth_bytes
-        if not all(
-            _is_true_for_all(times, lambda s: (s >= 0) & (s < inf)) for times in (steps, latency)
-        ):
+        if not (_are_valid_times(steps) and _are_valid_times(latency)):
             raise ValueError(
                 "clock.seconds_per_step and clock.latency_seconds must be >= 0 and finite, got"
                 f" {steps} and {latency}"
             )
         each = self.seconds_per_example
-        if each is not None and not _is_true_for_all(each, lambda s: (s >= 0) & (s < inf)):
+        if each is not None and not _are_valid_times(each):
             raise ValueError(
                 f"clock.seconds_per_example must be >= 0 and finite, got {each}; null (None) means"
                 " that clock.seconds_per_step is for batch_size examples"
@@ -231,7 +229,15 @@ class Clock:
     def steps_within(
         self, seconds: FloatArray, clients: IntArray, most: IntArray, round_index: int, seed: int
     ) -> IntArray:
-        """Return how many of its `most` [S] steps each client completes in `seconds` [S]."""
+        """Return how many local steps each client completes within a time limit, [S].
+
+        Args:
+            seconds: Time limit of each client, [S].
+            clients: Client ids, [S].
+            most: Maximum number of steps of each client, [S].
+            round_index: Index of the round.
+            seed: Random seed of the run.
+        """
         times = self._steps(clients, most, round_index, seed)
         means = self._means(clients, seed)
         # The small allowance keeps ten steps of 0.01 within 0.1.
@@ -251,12 +257,13 @@ class Clock:
 
     @property
     def _law(self) -> Law:
+        """The distribution of step times, with a name resolved to its `Law`."""
         return self.law if isinstance(self.law, Law) else NAMED[self.law]
 
     def _steps(
         self, clients: IntArray, counts: IntArray, round_index: int, seed: int
     ) -> list[FloatArray]:
-        """Return the length of each client's steps in units of its mean, a list of [count]."""
+        """Draw the durations of each client's `counts` steps, in units of its mean step time."""
         return [
             self._law.steps(int(count), int(client), round_index, seed)
             for client, count in zip(clients, counts, strict=True)
@@ -280,7 +287,7 @@ class Clock:
 
 
 def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) -> FloatArray:
-    """Return travel plus compute time, or their maximum where they overlap."""
+    """Return transfer time plus compute time, or their maximum if they are `overlapped`."""
     return np.maximum(travel, compute) if overlapped else travel + compute
 
 
@@ -290,8 +297,14 @@ def _of(values: float | Sequence[float], clients: IntArray) -> FloatArray:
     return each[clients.astype(np.int64) % len(each)]
 
 
+def _are_valid_times(seconds: float | Sequence[float]) -> bool:
+    """Return whether a time, or each time in a non-empty list, is finite and >= 0."""
+    return _is_true_for_all(seconds, lambda times: (times >= 0) & (times < inf))
+
+
 def _is_true_for_all(
     values: float | Sequence[float], holds: Callable[[FloatArray], NDArray[np.bool_]]
 ) -> bool:
+    """Return whether a number, or each number in a non-empty list, satisfies a condition."""
     each = np.atleast_1d(np.asarray(values, dtype=np.float64))
     return len(each) > 0 and bool(holds(each).all())

@@ -32,12 +32,17 @@ _TYPES = {
 
 @dataclass(frozen=True, kw_only=True)
 class FittedClock(Clock):
-    """A clock for one model, batch size, runtime and number of processes, which share one link.
+    """A clock that predicts wall-clock round times, fitted to measured runs.
+
+    It is valid for one model, batch size, runtime and number of processes, which share one link.
 
     Attributes:
         runtime: "distributed" or "deployed".
         processes: Number of ranks or sites.
-        model: See `Workload`, also for `batch_size`, `clients` and `step`.
+        model: Number and dtype of the trained parameters, and a digest of all shapes.
+        batch_size: The distinct batch sizes of the measured runs; "0" for full batches.
+        clients: Number of clients of the measured runs.
+        step: Names of the components that computed the measured local steps.
         seconds_per_round: Fixed cost of a round, which includes the latency.
         seconds_per_step: Time of one client's local step.
         bandwidth_bytes: Bytes per second of all processes and both directions together.
@@ -77,7 +82,7 @@ class FittedClock(Clock):
         super().__post_init__()
 
     def bind(self, workload: Workload) -> "FittedClock":
-        """Return the clock of a run; raise ValueError if the fit does not cover that run."""
+        """Return a copy that times this workload; raise ValueError if the fit does not cover it."""
         for name in ("model", "batch_size"):
             if getattr(workload, name) != getattr(self, name):
                 raise ValueError(
@@ -124,7 +129,7 @@ class FittedClock(Clock):
 
 
 def write_clock(clock: FittedClock, path: Path) -> None:
-    """Write the file that `read_clock` reads."""
+    """Write a fitted clock as the JSON file that `read_clock` reads."""
     entries = {"format": FORMAT} | {key: getattr(clock, key) for key in _TYPES}
     write_atomically(path, json.dumps(entries, indent=2) + "\n")
 
@@ -159,4 +164,5 @@ def read_clock(path: str | Path, bandwidth_bytes: float | None = None) -> Fitted
 
 
 def _has_type(value: object, kind: Any) -> bool:
+    """Return `isinstance(value, kind)`, except that a bool never matches."""
     return isinstance(value, kind) and not isinstance(value, bool)

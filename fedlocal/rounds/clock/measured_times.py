@@ -41,7 +41,7 @@ class Trace(Law):
 
     @classmethod
     def of(cls, table: ArrayLike) -> "Trace":
-        """Return the trace of a table [rounds, clients].
+        """Create a trace from a table of step times, [rounds, clients].
 
         Raises:
             ValueError: An empty table, another shape, or negative or non-finite times.

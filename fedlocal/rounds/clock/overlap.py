@@ -1,4 +1,4 @@
-"""Time a method as a barrier if its communication cannot overlap with the local steps.
+"""Time a strategy as a barrier if its communication cannot overlap with the local steps.
 
 Messages overlap with the local steps where a round begins without the result of the one before.
 Most built-in aggregation rules apply a round's updates at its end, and the next round waits.
@@ -19,7 +19,7 @@ log = get_logger(__name__)
 
 
 def resolve_timing(strategy: Strategy) -> Strategy:
-    """Return a strategy with a barrier, if each round waits for the messages of the one before."""
+    """Replace overlapped timing by a barrier, and warn, if the aggregation rule cannot overlap."""
     if strategy.timing is not Timing.OVERLAPPED or not _is_aggregation_blocking(strategy):
         return strategy
     log.warning(
@@ -31,6 +31,10 @@ def resolve_timing(strategy: Strategy) -> Strategy:
 
 
 def _is_aggregation_blocking(strategy: Strategy) -> bool:
+    """Return whether a round must wait for the aggregation of the previous round.
+
+    Unless the aggregation rule declares this, built-in rules block and custom rules do not.
+    """
     if (waits := Hooks(strategy).waits) is not None:
         return waits
     file = Path(getattr(sys.modules[type(strategy.mixing).__module__], "__file__", None) or "")

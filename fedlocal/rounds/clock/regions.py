@@ -54,9 +54,8 @@ def compute_region_transfer(clock: Clock, nbytes: IntArray) -> FloatArray:
     >>> compute_region_transfer(clock, np.array([50, 50, 0]))
     array([5.05, 0.55, 0.  ])
     """
-    return np.where(
-        nbytes > 0, _build_link_clock(clock).travel_seconds(np.arange(len(nbytes)), nbytes), 0.0
-    )
+    seconds = _build_link_clock(clock).travel_seconds(np.arange(len(nbytes)), nbytes)
+    return np.where(nbytes > 0, seconds, 0.0)
 
 
 def compute_region_end_times(
@@ -70,7 +69,7 @@ def compute_region_end_times(
         clock: Clock of the run.
         record: A round with regions.
         seed: Seed of the run.
-        begins: Second at which each region begins it, [G].
+        begins: Second at which each region begins the round, [G].
     """
     assert record.regions is not None
     of_clients, up, down = record.regions

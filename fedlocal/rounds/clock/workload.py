@@ -15,9 +15,9 @@ PROCESS_NAMES = {"distributed": "ranks", "deployed": "sites"}
 
 
 class Workload(NamedTuple):
-    """The facts about a run that a fitted clock needs besides the ledger, equal in all runtimes.
+    """The sizes of a run's model and messages, from which a fitted clock predicts round times.
 
-    A range is the shortest and the longest length in bytes.
+    They supplement the ledger, and are equal in all runtimes. A range is [minimum, maximum] bytes.
 
     Attributes:
         model: Number and dtype of the trained parameters, and a digest of all shapes.
@@ -28,13 +28,13 @@ class Workload(NamedTuple):
         downlink: Kind of the broadcast's compressor; "" for none.
         has_states: Whether clients have states, which tie them to a rank.
         ledger_copies: Mean number of receivers for which the ledger counts an upload.
-        upload_range: An upload to a server.
-        broadcast_range: A broadcast of a server.
+        upload_range: Size of an upload to a server.
+        broadcast_range: Size of a broadcast of a server.
         shares_broadcast: Whether one broadcast serves all clients of a site.
-        gradient_bytes: A gradient that is exchanged before the local steps; 0 for none.
-        message_range: A client's message to another rank; zeros if the ranks send sums.
-        sum_bytes: The sum of the updates; 0 if the ranks send messages.
-        report_bytes: Everything else that a client gives to the other ranks, after its steps.
+        gradient_bytes: Size of a gradient that is exchanged before the local steps; 0 for none.
+        message_range: Size of a client's message to another rank; zeros if the ranks send sums.
+        sum_bytes: Size of the sum of the updates; 0 if the ranks send messages.
+        report_bytes: Size of everything else that a client sends to other ranks after its steps.
         sums_reports: Whether the ranks add up these reports.
         overlaps: Whether the ranks' messages or sums travel during the local steps.
     """
@@ -87,10 +87,10 @@ def read_workload(summary: dict[str, Any]) -> Workload:
 
 
 def count_load(workload: Workload, record: RoundRecord, runtime: str, processes: int) -> RoundLoad:
-    """Return the load of a round on this many ranks or sites."""
+    """Count the steps, encodings and bytes of a round on this number of ranks or sites."""
     answered = record.steps > 0
     if not answered.any():
-        return RoundLoad(1, 0, Counter(), 0, 0)
+        return RoundLoad(exchanges=1, steps=0, encodings=Counter(), early_bytes=0, late_bytes=0)
     shortest, longest = workload.upload_range
     uploads = np.clip(record.uplink_bytes[answered] / workload.ledger_copies, shortest, longest)
     if runtime == "distributed":
@@ -108,11 +108,15 @@ def count_load(workload: Workload, record: RoundRecord, runtime: str, processes:
     if workload.downlink:
         encodings[workload.downlink] += 1 if workload.shares_broadcast else workload.clients
     steps = int(np.bincount(places, record.steps).max())
-    return RoundLoad(exchanges, steps, encodings, early, late)
+    return RoundLoad(exchanges, steps, encodings, early_bytes=early, late_bytes=late)
 
 
 def _count_rank_bytes(workload: Workload, uploads: FloatArray, ranks: int) -> tuple[float, float]:
-    """Return the early and the late bytes. A message travels N - 1 times, a sum twice as often."""
+    """Return the bytes that ranks exchange during the local steps, and all their other bytes.
+
+    `uploads` are the bytes of each client's upload. Among N ranks a message travels N - 1 times,
+    and a sum twice as often.
+    """
     omitted = workload.upload_range[1] - uploads
     shortest, longest = workload.message_range
     updates = float(np.maximum(longest - omitted, shortest).sum()) + 2 * workload.sum_bytes

@@ -59,10 +59,10 @@ class BatchScorer:
     Attributes:
         task: Calls the model on a batch.
         loss: The run's loss.
-        decision: What outputs and targets mean.
+        decision: How to interpret outputs and targets, for example as logits and class labels.
         metrics: The metrics of this set.
         place: Round and set, for messages about metrics that fail.
-        is_pooled: Whether the set is a client's, whose score needs the states of the metrics.
+        is_pooled: Whether to return the metrics' states, for pooling over the clients' test sets.
     """
 
     task: Task
@@ -73,7 +73,10 @@ class BatchScorer:
     is_pooled: bool = False
 
     def score(self, model: nn.Module, batches: Iterable[Any], sizes: list[int]) -> ClientScore:
-        """Return the scores on all batches; a scalar from `forward` is weighted by `sizes`."""
+        """Evaluate a model on all batches.
+
+        `sizes` are the batch sizes, which weight the losses of a `forward` that returns a scalar.
+        """
         pairs = (self.task.compute_tensors(model, batch) for batch in batches)
         if self.loss is take_scalar_loss:
             values = [float(self.loss(*pair)) for pair in pairs]
@@ -85,16 +88,19 @@ class BatchScorer:
             score = self._score_in_parts(chain([first], pairs))
         else:
             score = self._score_together([first, *pairs])
-        return score._replace(values=add_perplexity(score.values, self.loss, first[1]))
+        _, first_targets = first
+        return score._replace(values=add_perplexity(score.values, self.loss, first_targets))
 
     def _evaluate(self, pair: Pair) -> Evaluated:
+        """Combine a batch's outputs and targets with the rule that derives predictions."""
         return interpret_outputs(self.decision, self.loss, *pair)
 
     def _compute_loss(self, pair: Pair) -> Tensor:
-        return call_widened(self.loss, pair[0], pair[1].clone())
+        output, targets = pair
+        return call_widened(self.loss, output, targets.clone())
 
     def _needs_parts(self, first: Pair, count: int) -> bool:
-        """Return whether to sum over `count` batches, since their outputs may not fit in memory."""
+        """Return whether to accumulate scores per batch, as all outputs may not fit in memory."""
         output, targets = first
         # `forward` may have flattened the sequences.
         is_mean = is_mean_over_tokens(self.loss, targets[None]) or type(self.loss) is CrossEntropy
@@ -107,6 +113,7 @@ class BatchScorer:
         return is_plain or count > compute_max_batch_size(output.numel())
 
     def _score_in_parts(self, pairs: Iterable[Pair]) -> ClientScore:
+        """Accumulate the scores batch by batch, without holding all outputs in memory."""
         counts = MetricCounts(self.metrics.metrics.values())
 
         def score_part(pair: Pair) -> PartScores:
@@ -120,6 +127,7 @@ class BatchScorer:
         return build_client_score(values | self.metrics.compute_by(counts.value, self.place), count)
 
     def _score_together(self, pairs: list[Pair]) -> ClientScore:
+        """Concatenate the outputs and targets of all batches, and score them at once."""
         if len({(output.shape[1:], targets.shape[1:]) for output, targets in pairs}) > 1:
             return self._score_unequal(pairs)
         outputs, targets = zip(*pairs, strict=True)
@@ -146,10 +154,12 @@ class BatchScorer:
         for name in self.metrics:
             joined = self._join_for_metric(name, batches)
             scores[name] = self.metrics.compute_one(name, joined, self.place)
-            states |= self.metrics.states(joined, name) if self.is_pooled else {}
+            if self.is_pooled:
+                states |= self.metrics.states(joined, name)
         return build_client_score(scores, count, **states)
 
     def _join_for_metric(self, name: str, batches: UnequalBatches) -> Evaluated:
+        """Join batches of unequal shapes in the form that suits a metric: padded or flattened."""
         metric = self.metrics.metrics[name]
         flat = batches.flat
         has_classes = flat.rule is not None and flat.rule.axis is not None
@@ -166,8 +176,11 @@ class BatchScorer:
         if has_known_weights(self.loss) and getattr(self.loss, "reduction", "mean") == "mean":
             weights = [sum_target_weights(self.loss, targets) for _, targets in pairs]
         else:
-            each = zip(parts, pairs, strict=True)
-            raw = UnequalBatches([part._replace(outputs=a, targets=b) for part, (a, b) in each])
+            raw_parts = [
+                part._replace(outputs=output, targets=targets)
+                for part, (output, targets) in zip(parts, pairs, strict=True)
+            ]
+            raw = UnequalBatches(raw_parts)
             if padded := raw.pad_for(lambda part: float(self._compute_loss(part[:2]))):
                 return self._compute_loss(padded[:2])
             self.metrics.warn_of_unequal_batches("the loss", "is a mean over the batches")
@@ -177,7 +190,8 @@ class BatchScorer:
             scores, _ = score_predictions(
                 lambda *_, pair=pair: self._compute_loss(pair), part, NO_METRICS, ""
             )
-            total += weight * (scores["loss"] or 0.0) if weight else 0.0
+            if weight:
+                total += weight * (scores["loss"] or 0.0)
         return torch.tensor(total / (sum(weights) or 1), dtype=torch.float64)
 
 
@@ -193,7 +207,19 @@ def score_task(
     place: str = "",
     is_pooled: bool = False,
 ) -> ClientScore:
-    """Score a built-in method whose objective has a task; see `score` and `BatchScorer`."""
+    """Evaluate a strategy's model through `objective.task`, which takes batches of any structure.
+
+    Args:
+        objective: Model, loss and task.
+        x: The shared parameters, [P].
+        parts: Personal parameters and buffers of the model.
+        examples: The set to evaluate on.
+        batch_size: Maximum number of examples in a batch.
+        seed: Seed of models and losses that draw random numbers in eval mode.
+        metrics: Metrics besides loss and accuracy.
+        place: Round and set, for messages about metrics that fail.
+        is_pooled: Whether to return the metrics' states, for pooling over clients.
+    """
     assert objective.task is not None
     if not len(examples.x):
         return ClientScore(dict.fromkeys(("loss", "accuracy", *metrics)), {})
@@ -202,7 +228,12 @@ def score_task(
     model = build_model(objective, x, parts)
     batches = cut_batches(objective.task, to_example_set(objective, examples), batch_size)
     scorer = BatchScorer(
-        objective.task, objective.loss, objective.decision, metrics, place, is_pooled
+        task=objective.task,
+        loss=objective.loss,
+        decision=objective.decision,
+        metrics=metrics,
+        place=place,
+        is_pooled=is_pooled,
     )
     with objective.drawn_from(torch.tensor(seed, device=x.device)), follow_torch_seed():
         score = scorer.score(model, batches, batches.sizes)
@@ -213,7 +244,7 @@ def score_task(
 
 
 def build_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
-    """Return a new model in eval mode with copies of these values; frozen parameters are shared."""
+    """Build a model in eval mode from copies of x [P] and `parts`; frozen weights are shared."""
     model = copy_modules(objective.evaluated)
     with training_mode(model):
         named = objective.layout.tensors_by_name(*tree_map(torch.clone, (x, parts)))
@@ -227,5 +258,7 @@ def to_example_set(objective: Objective, examples: Examples) -> ExampleSet:
 
 
 def build_client_score(scores: Scores, count: Count, /, **states: Any) -> ClientScore:
-    """Return scores with the states of their metrics, including that of the accuracy."""
-    return ClientScore(scores, states | {"accuracy": count._asdict()} if count.counted else states)
+    """Bundle scores with the metrics' states; `count` is stored as the state of the accuracy."""
+    if count.counted:
+        states["accuracy"] = count._asdict()
+    return ClientScore(scores, states)

@@ -24,7 +24,7 @@ from fedlocal.rounds.evaluations.model_outputs import compute_batch, create_eval
 
 
 def has_perplexity(objective: Objective) -> bool:
-    """Return whether the objective's loss `is_token_likelihood`."""
+    """Return whether the loss is a mean negative log-likelihood of tokens."""
     return is_token_likelihood(objective.loss, objective.sample_targets)
 
 
@@ -63,10 +63,22 @@ def part_size(
     batch_size: int,
     metrics: OwnMetrics,
 ) -> int | None:
-    """Return the batch size for a set that `can_be_summed`; None if it is scored whole."""
+    """Return how many examples to score at a time, so that their outputs fit in memory.
+
+    The loss and the metrics must satisfy `can_be_summed`. None means that the set is scored whole.
+
+    Args:
+        objective: Model and loss.
+        x: The shared parameters, [P].
+        local: Personal parameters and buffers of the model.
+        inputs: Inputs of the set, [n, ...].
+        batch_size: Upper bound of the result.
+        metrics: Metrics besides loss and accuracy.
+    """
     if len(inputs) < 2:
         return None
-    first = compute_batch(objective, x, local, inputs[:1], create_evaluation_key(objective, 0, x))
+    key = create_evaluation_key(objective, seed=0, like=x)
+    first = compute_batch(objective, x, local, inputs[:1], key=key)
     size = compute_max_batch_size(first.numel())
     if len(inputs) <= size or first.dim() <= objective.y.dim():
         return None
@@ -74,7 +86,8 @@ def part_size(
         # Metrics treat targets with a single score each as labels, which have no per-class counts.
         return None
     size = min(size, batch_size)
-    if objective.random[1]:
+    _, is_random_in_eval = objective.random
+    if is_random_in_eval:
         return size
     # A model's output may depend on the batch size, and this may change during a run.
     compute = partial(objective.output, x, local, inputs[: max(size, 2)], ())

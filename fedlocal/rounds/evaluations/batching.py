@@ -1,4 +1,4 @@
-"""The batches of an evaluation, for both kinds of method.
+"""Split an evaluation set into batches, for a `Strategy` or a `fedlocal.Method`.
 
 A `DataLoader` keeps its batches. Other sets are cut into batches of at most `evaluate.batch_size`
 examples and `NUMBERS` logits, unless the model's outputs depend on their batch.
@@ -25,7 +25,7 @@ def compute_max_batch_size(logits: int) -> int:
 
 
 def cut_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBatches:
-    """Return the batches on which a model is evaluated; `batch_size` is that of `Evaluate`."""
+    """Split examples into evaluation batches, limited by `batch_size` and the outputs' size."""
     size = min(batch_size, compute_max_batch_size(task.logit_count))
     batches = OrderedBatches(examples, size, task.is_rowwise)
     if not task.is_rowwise:
@@ -36,7 +36,10 @@ def cut_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBat
 
 
 def warn_of_whole_set(owner: object, batch_size: int) -> None:
-    """Warn that a chosen batch size is exceeded, once for the task or objective of a run."""
+    """Warn that a set is evaluated as one batch, which exceeds the user's `batch_size`.
+
+    The warning appears once for each `owner`, which is the task or the objective of a run.
+    """
     if batch_size == DEFAULT_BATCH_SIZE or owner in _warned:
         return
     _warned.add(owner)

@@ -17,9 +17,9 @@ def choose_best_models(
 
     Args:
         sim: The run.
-        anchor: The models, [J, P]. Ties go to the first model.
+        anchor: The global models, [J, P]. Ties go to the first model.
         plan: Plan with the members.
-        parts: Other parts of the members' models, every tensor [S, ...].
+        parts: Personal parameters and buffers of the members, every tensor [S, ...].
     """
     count = len(plan.members)
     losses = [compute_training_losses(sim, plan, x.expand(count, -1), parts) for x in anchor]

@@ -23,7 +23,7 @@ from fedlocal.vectors.trees import Tree, is_absent, is_present, take, tree_map
 
 
 def consensus(sim: Simulation, state: RunState) -> Tensor:
-    """Return the model [P] that is evaluated.
+    """Return the consensus model [P]: the single model that represents the run in evaluations.
 
     This is the aggregation rule's output model, if the rule defines one; otherwise the shared
     global model, or the mean of the honest clients' models.
@@ -45,12 +45,13 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
 
 
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
-    """Return the mean of the honest clients' models, of which each rank adds its own, [P]."""
+    """Return the mean [P] of the honest clients' models, by an all-reduce of each rank's sum."""
     models = sim.population.models(sim, state)
     own = ranks.select_own(sim.honest)
     total = widen_to_float32(torch.zeros_like(sim.start))
-    for rows in split_row_indices(len(own), len(total)) if len(own) else ():
-        total += models[own[rows]].sum(0, dtype=total.dtype)
+    if len(own):
+        for rows in split_row_indices(len(own), len(total)):
+            total += models[own[rows]].sum(0, dtype=total.dtype)
     return (ranks.add_up(total) / len(sim.honest)).to(sim.start.dtype)
 
 
@@ -73,7 +74,7 @@ def client_models(sim: Simulation, state: RunState) -> Tensor:
 
 
 def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
-    """See `client_models`; large models that depend on client states are computed lazily."""
+    """Return each client's model, [K, P]; lazily if they are large and depend on client states."""
     strategy = sim.strategy
     count = len(sim.clients)
     if isinstance(anchor := state.server.anchor, SharedRows) and not has_per_client_models(sim):
@@ -94,11 +95,13 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
         return torch.from_numpy(everyone).to(sim.start.device)
     parts = sim.population.own(sim, state)
 
-    def choices(ids: IntArray) -> Tensor:
+    def choose_models(ids: IntArray) -> Tensor:
         own = take(parts, torch.from_numpy(ids))
         return choose_best_models(sim, state.server.anchor, plan_evaluation(state, ids), own)
 
-    return torch.cat([choices(ids) for ids in split_row_indices(len(everyone), len(sim.start))])
+    return torch.cat(
+        [choose_models(ids) for ids in split_row_indices(len(everyone), len(sim.start))]
+    )
 
 
 def _of_table(
@@ -109,11 +112,19 @@ def _of_table(
 
 
 def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
-    """Return the plan by which these clients evaluate a model after a round, without steps."""
-    nothing = np.zeros_like(ids)
-    steps = nothing
-    nobody = nothing > 0
-    return RoundPlan(state.round_index, state.steps, ids, ids, steps, nobody, scores=scores)
+    """Return a plan without local steps, by which clients evaluate a model after a round.
+
+    With `scores`, the clients are asked for their scores on their test sets.
+    """
+    return RoundPlan(
+        round_index=state.round_index,
+        first_step=state.steps,
+        invited=ids,
+        members=ids,
+        steps=np.zeros_like(ids),
+        current=np.zeros_like(ids, dtype=bool),
+        scores=scores,
+    )
 
 
 def derive_client_models(strategy: Strategy, states: ClientState, received: Tensor) -> Tensor:
@@ -128,13 +139,13 @@ def derive_client_models(strategy: Strategy, states: ClientState, received: Tens
 def derive_personalized_models(
     companion: Companion | None, states: ClientState, received: Tensor, parts: LocalParts
 ) -> tuple[Tensor, LocalParts] | None:
-    """Return the clients' personalized models, [S, P], and the other parts of these models.
+    """Return the clients' personalized models, [S, P], and the `LocalParts` of these models.
 
     Args:
         companion: The strategy's personalization component; None if it has none.
         states: States of the clients, every tensor [S, ...].
-        received: Shared model that each would receive, [S, P].
-        parts: Other parts of the shared model, every tensor [S, ...].
+        received: Shared model that each client would receive, [S, P].
+        parts: Personal parameters and buffers of the shared model, every tensor [S, ...].
     """
     if companion is None:
         return None

@@ -78,7 +78,7 @@ class OwnMetrics:
         return find_metric_direction(column, {**self.metrics, **self.of_model})
 
     def is_of_model(self, name: str) -> bool:
-        """Return whether a `ModelMetric` may have a score of this name; only its call can tell."""
+        """Return whether a `ModelMetric` may return a score of this name, judging by its prefix."""
         return any(f"{name}_".startswith(f"{metric}_") for metric in self.of_model)
 
     def compute(self, evaluated: Evaluated, place: str) -> dict[str, float | None]:
@@ -94,11 +94,14 @@ class OwnMetrics:
         return self.compute_by(lambda metric: value_of(metric, evaluated), place)
 
     def compute_one(self, name: str, evaluated: Evaluated, place: str) -> float | None:
-        """Compute one metric; see `compute`."""
+        """Compute one metric on a set; None if it fails. `place` names the set in messages."""
         return self._value(name, lambda metric: value_of(metric, evaluated), place)
 
     def warn_of_unequal_batches(self, name: str, effect: str) -> None:
-        """Warn once in a run that a score of its held-out sets may depend on their batches."""
+        """Warn once per run that the score `name` may depend on the evaluation batches.
+
+        `effect` is the part of the message that says how the score is computed instead.
+        """
         if self is NO_METRICS or name in self._unequal:
             return
         self._unequal.add(name)
@@ -110,7 +113,10 @@ class OwnMetrics:
         )
 
     def compute_by(self, value: Callable[[Any], float], place: str) -> dict[str, float | None]:
-        """See `compute`; `value` computes one metric on the set."""
+        """Return `value(metric)` for each metric by name; None for a metric that fails.
+
+        `place` names the round and the set in messages.
+        """
         return {name: self._value(name, value, place) for name in self}
 
     @property
@@ -119,22 +125,21 @@ class OwnMetrics:
         return [name for name in self if _has_state(self.metrics[name])]
 
     def states(self, evaluated: Evaluated, only: str | None = None) -> dict[str, State]:
-        """Return the state of each metric that sums over examples; others are left out.
+        """Compute the state of each metric whose states can be summed over sets of examples.
 
-        It is {} where the model has no prediction for an example. `only` selects one metric.
+        A state is {} if the model has no prediction for an example. `only` selects one metric.
         """
         names = [name for name in self.pooled if only in (None, name)]
         if not evaluated.is_defined:
             return {name: {} for name in names if self._summable.get(name, True)}
         states = {}
         for name in names:
-            arguments = self.metrics[name], *evaluated[:2]
+            metric = self.metrics[name]
             # A metric without a value may have a state: a client has too few examples for it.
             with suppress(Exception):
-                if self._sums(name, *arguments):
-                    states[name] = {
-                        key: value.tolist() for key, value in _state(*arguments).items()
-                    }
+                if self._sums(name, metric, evaluated.outputs, evaluated.targets):
+                    state = _state(metric, evaluated.outputs, evaluated.targets)
+                    states[name] = {key: value.tolist() for key, value in state.items()}
         return states
 
     def of_states(self, name: str, states: Sequence[State]) -> float | None:
@@ -157,8 +162,10 @@ class OwnMetrics:
         """Return whether a metric's state on a set is the sum over its halves; tested once."""
         if name in self._summable:
             return self._summable[name]
-        if alone := len(targets) == 1:
-            outputs, targets = (torch.cat([t, t]) for t in (outputs, targets))
+        alone = len(targets) == 1
+        if alone:
+            outputs = torch.cat([outputs, outputs])
+            targets = torch.cat([targets, targets])
         half = len(targets) // 2
         halves = [
             _state(metric, outputs[part], targets[part])
@@ -202,17 +209,19 @@ def value_of(metric: Any, evaluated: Evaluated) -> float:
     """Compute one metric on a whole set; NaN where the model has no prediction for an example.
 
     Raises:
-        Undefined: It has no value on these examples.
-        TypeError: It does not return a number.
+        Undefined: The metric has no value on these examples.
+        TypeError: The metric does not return a number.
     """
     if not evaluated.is_defined:
         return nan
     if isinstance(metric, Metric):
         return metric.of(evaluated)
     # Copies: a function may write to what it is given.
-    arguments = evaluated.outputs.clone(), evaluated.targets.clone()
-    result = call_widened(partial(_by_update, metric) if _has_state(metric) else metric, *arguments)
-    # Numbers may have diverged although none is NaN.
+    outputs = evaluated.outputs.clone()
+    targets = evaluated.targets.clone()
+    function = partial(_by_update, metric) if _has_state(metric) else metric
+    result = call_widened(function, outputs, targets)
+    # Regression outputs may have diverged although none is NaN.
     defined = evaluated.rule is not None or evaluated.outputs.isfinite().all()
     if isnan(value := convert_number(result)) and defined:
         raise Undefined("it returned nan")
@@ -270,6 +279,7 @@ def _is_state_additive(whole: dict[str, Any], halves: list[dict[str, Any]]) -> b
 
 
 def _has_state(metric: Any) -> bool:
+    """Return whether a metric is stateful, with the interface of torchmetrics."""
     return all(callable(getattr(metric, part, None)) for part in ("update", "compute", "reset"))
 
 

@@ -17,7 +17,10 @@ _BLOCK = 2**22
 
 
 def has_objective_column(sim: Simulation) -> bool:
-    """Return whether the run has an L2 term, and no extension has taken the column's name."""
+    """Return whether the run reports `train_objective`, the training loss plus the L2 term.
+
+    It does if there is an L2 term, and no extension has a column of that name.
+    """
     if not sim.once(_sum_coefficients):
         return False
     return not any(TRAIN_OBJECTIVE in extension.columns(sim) for extension in sim.extensions)

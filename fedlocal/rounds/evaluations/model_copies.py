@@ -29,7 +29,9 @@ from fedlocal.rounds.simulation import Simulation
 def score_model_copies(
     sim: Simulation, x: Tensor, parts: LocalParts, examples: Examples, place: str
 ) -> Scores:
-    """Return the scores of the run's model metrics for one model on one set.
+    """Compute each `ModelMetric` on one set, with a fresh copy of the model (x [P], `parts`).
+
+    `place` names the round and the set in messages.
 
     Raises:
         ValueError: A metric has changed frozen parameters that were too large to copy.
@@ -44,7 +46,9 @@ def score_model_copies(
     batches = cut_batches(task, to_example_set(objective, examples), size)
     load = partial(_copy_model, objective, x, parts)
     checksums = compute_checksums(objective.evaluated)
-    scores = compute_model_metrics(sim.metrics, load, batches, sim.seed, x.device, place)
+    scores = compute_model_metrics(
+        sim.metrics, load, batches, seed=sim.seed, device=x.device, place=place
+    )
     if changed := find_changed_parameter(objective.evaluated, checksums):
         raise ValueError(
             f"{place}: a ModelMetric has changed the frozen parameter {changed}, and there is no"
@@ -57,10 +61,11 @@ def _build_pair_task(objective: Objective, x: Tensor, parts: LocalParts, inputs:
     """Build the `Task` that `cut_batches` needs for a model of plain pairs (x, y)."""
     if not objective.separable or has_own_batches(inputs):
         return Task(is_rowwise=objective.separable)
-    return Task(logit_count=outputs(objective, x, parts, inputs[:1], 1).numel())
+    return Task(logit_count=outputs(objective, x, parts, inputs[:1], batch_size=1).numel())
 
 
 def _copy_model(objective: Objective, x: Tensor, parts: LocalParts) -> nn.Module:
+    """Build a model that a metric may modify, from copies of x [P] and `parts`."""
     model = share_frozen(objective.evaluated)
     unshare_frozen(model, objective.evaluated)
     parameters = dict(model.named_parameters())

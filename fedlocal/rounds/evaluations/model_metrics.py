@@ -53,6 +53,10 @@ def _run_model_metric(
     taken: Collection[str],
     place: str,
 ) -> Scores:
+    """Call one `ModelMetric` and return its scores: None on failure, NaN for a diverged model.
+
+    The scores must not have any of the names `taken`. `place` names the set in messages.
+    """
     known = metrics.score_names.get(name, [name])
     if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
         return dict.fromkeys(known, nan)
@@ -70,7 +74,7 @@ def _run_model_metric(
 
 
 def _name_scores(name: str, result: Any, taken: Collection[str]) -> Scores:
-    """Return a metric's result by the names of its scores.
+    """Convert a metric's number or dict to scores by name; the names `taken` are rejected.
 
     >>> _name_scores("rank", {"ndcg@10": 0.5}, ())
     {'rank_ndcg_10': 0.5}

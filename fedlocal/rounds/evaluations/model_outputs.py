@@ -43,30 +43,26 @@ def outputs(
 ) -> Tensor:
     """Compute the model's outputs on all inputs, [n, ...], in batches of at most `batch_size`.
 
-    `split_rows` states the exceptions. All outputs are NaN if a parameter is not finite.
+    The model has the shared parameters x [P], and the personal parameters and buffers
+    `other_parts`. A `DataLoader` keeps its batches, and a model whose outputs depend on their batch
+    gets the whole set; see `split_rows`. All outputs are NaN if a parameter is not finite.
     """
     key = create_evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
         few = compute_batch(objective, x, other_parts, inputs[:2], key)
         return few.new_full((len(inputs), *few.shape[1:]), nan)
     output = partial(compute_batch, objective, x, other_parts, key=key)
-    draws_per_batch = objective.random[1] and objective.separable and len(inputs) > batch_size
+    _, is_random_in_eval = objective.random
+    draws_per_batch = is_random_in_eval and objective.separable and len(inputs) > batch_size
     if has_own_batches(inputs) or draws_per_batch:
         batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.separable)
         keys = (key if is_absent(key) else key + number for number in range(len(batches)))
         return torch.cat([output(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
     if objective.rowwise and is_absent(key) and _is_cpu_convolution(objective, inputs):
-        # Cores that share a batch wait for one another at every operation, and for long where other
-        # programs run. So each takes batches of its own, unless the model has code of the user,
-        # which may keep state.
-        cores = torch.get_num_threads() if has_only_known_code(objective.evaluated) else 1
-        shared = cores < torch.get_num_threads()
-        each = partial(_channels_last, objective, x, other_parts, cores)
-        # A model may depend on the layout, or fail.
-        with suppress(RuntimeError):
-            size = batch_size if shared else min(batch_size, PICTURES)
-            joined = _compute_in_batches(each, output, inputs, size)
+        joined = _try_channels_last(
+            objective, x, other_parts, inputs, batch_size=batch_size, compute_reference=output
+        )
     if objective.separable and joined is None:
         joined = _compute_in_batches(
             lambda parts: [*map(output, parts)], output, inputs, batch_size
@@ -78,14 +74,40 @@ def outputs(
     return output(inputs)
 
 
+def _try_channels_last(
+    objective: Objective,
+    x: Tensor,
+    parts: LocalParts,
+    inputs: Tensor,
+    batch_size: int,
+    compute_reference: Callable[[Tensor], Tensor],
+) -> Tensor | None:
+    """Compute a CNN's outputs in channels-last format, which is faster on the CPU.
+
+    Return None if one batch is enough, or the model fails or disagrees with `compute_reference`.
+    """
+    # Cores that share a batch wait for one another at every operation, and for long where other
+    # programs run. So each core takes separate batches, unless the model has code of the user,
+    # which may keep state.
+    cores = torch.get_num_threads() if has_only_known_code(objective.evaluated) else 1
+    cores_share_batches = cores < torch.get_num_threads()
+    size = batch_size if cores_share_batches else min(batch_size, PICTURES)
+    compute_batches = partial(_channels_last, objective, x, parts, cores)
+    # A model may depend on the layout, or fail.
+    with suppress(RuntimeError):
+        return _compute_in_batches(compute_batches, compute_reference, inputs, size)
+    return None
+
+
 def compute_batch(
     objective: Objective, x: Tensor, parts: LocalParts, inputs: Tensor, key: Tree
 ) -> Tensor:
-    """Return the output on one batch, [n, ...]."""
+    """Return the model's output on one batch, [n, ...]; `key` seeds a model that is random."""
     return restore_batch_axis(objective.output(x, parts, inputs, key), inputs)
 
 
 def _is_cpu_convolution(objective: Objective, inputs: Tensor) -> bool:
+    """Return whether the inputs are images on the CPU and the model has a `Conv2d` layer."""
     layers = objective.evaluated.modules()
     on_cpu = inputs.device.type == "cpu" and inputs.dim() == 4
     return on_cpu and any(isinstance(layer, nn.Conv2d) for layer in layers)
@@ -97,10 +119,16 @@ def _compute_in_batches(
     inputs: Tensor,
     size: int,
 ) -> Tensor | None:
-    """Compute outputs in batches of `size`, by `each`.
+    """Compute a model's outputs in batches, and verify that batching does not change them.
 
-    Return None if one batch is enough, or if `usual` gives different outputs for the first examples
-    alone.
+    Args:
+        each: Returns the outputs of a list of batches.
+        usual: Returns the output of one batch, to check the first examples against.
+        inputs: All inputs, [n, ...].
+        size: Batch size.
+
+    Returns:
+        The concatenated outputs; None if one batch is enough, or if the check fails.
     """
     if len(inputs) <= size:
         return None
@@ -128,7 +156,7 @@ def _compute_in_batches(
 def _channels_last(
     objective: Objective, x: Tensor, parts: LocalParts, cores: int, batches: Sequence[Tensor]
 ) -> list[Tensor]:
-    """Compute the outputs of each batch of images, with the channels last."""
+    """Compute the outputs of batches of images in channels-last format, on `cores` threads."""
     copies = [replace(objective, evaluated=share_frozen(objective.evaluated)) for _ in range(cores)]
     laid_out: dict[int, Tensor] = {}
 
@@ -157,4 +185,5 @@ class _ViewsAsCopies(TorchFunctionMode):
 
 def create_evaluation_key(objective: Objective, seed: int, like: Tensor) -> Tree:
     """Return the random key for eval mode; () if evaluation draws no random numbers."""
-    return torch.tensor(seed, device=like.device) if objective.random[1] else ()
+    _, is_random_in_eval = objective.random
+    return torch.tensor(seed, device=like.device) if is_random_in_eval else ()

@@ -84,7 +84,7 @@ class Evaluate:
         check_integer("evaluate.fine_tune_steps", self.fine_tune_steps, 0)
 
     def subset(self, x: Tensor, y: Tensor, held: IntArray, seed: int) -> "Examples":
-        """Return the clients' examples that the train loss is measured on."""
+        """Select the examples for the train loss; `held` indexes the clients' rows of x and y."""
         held = select_train_rows(self, held, seed)
         if len(held) == len(x):
             return Examples(x, y)
@@ -92,7 +92,7 @@ class Evaluate:
 
 
 def select_train_rows(evaluate: Evaluate, held: IntArray, seed: int) -> IntArray:
-    """Return the sorted part of the clients' examples that the train loss is measured on."""
+    """Sample at most `evaluate.train_examples` of the clients' rows `held`, for the train loss."""
     if not 0 < evaluate.train_examples < len(held):
         return held
     rng = generator(seed, Purpose.EVALUATION)
@@ -106,12 +106,17 @@ class Examples(NamedTuple):
     y: Tensor
 
 
-# Values by metric, None where one is not defined: loss, accuracy, and the run's own.
+# Values by metric, None where one is not defined: loss, accuracy, and custom metrics.
 Scores = dict[str, float | None]
 
 
 class ClientScore(NamedTuple):
-    """Scores of a client, and the states of the metrics that can be summed over clients."""
+    """The result of evaluating one client.
+
+    Attributes:
+        values: Loss, accuracy and other scores, by name.
+        states: States of the metrics that can be summed over clients, by name.
+    """
 
     values: Scores
     states: dict[str, State]
@@ -138,18 +143,23 @@ def score(
     Args:
         objective: Model and loss.
         x: The shared parameters, [P].
-        parts: The other parts of the model.
+        parts: Personal parameters and buffers of the model.
         examples: The set.
         batch_size: Number of examples that the model sees at once.
         seed: Seed of models and losses that draw random numbers in eval mode.
         metrics: Metrics besides loss and accuracy.
         place: Round and set, for messages about metrics that fail.
     """
-    if summed := score_in_parts(objective, x, parts, examples, batch_size, seed, metrics, place):
-        return summed[0]
-    output = outputs(objective, x, parts, examples.x, batch_size, seed)
+    accumulated = score_in_parts(
+        objective, x, parts, examples, batch_size, seed=seed, metrics=metrics, place=place
+    )
+    if accumulated:
+        scores, _ = accumulated
+        return scores
+    output = outputs(objective, x, parts, examples.x, batch_size=batch_size, seed=seed)
     evaluated = evaluated_on(objective, output, examples.y)
-    return add_r2(score_outputs(objective, evaluated, metrics, place, seed)[0], evaluated)
+    scores, _ = score_outputs(objective, evaluated, metrics, place=place, seed=seed)
+    return add_r2(scores, evaluated)
 
 
 def score_in_parts(
@@ -162,9 +172,13 @@ def score_in_parts(
     metrics: OwnMetrics = NO_METRICS,
     place: str = "",
 ) -> tuple[Scores, Count] | None:
-    """Compute the scores with the outputs of one part at a time; None if there is no need.
+    """Evaluate a model on one part of a set at a time, to bound memory and to skip padding.
 
-    None also where the loss or a metric needs all outputs at once. See `score` and `score_outputs`.
+    The arguments are those of `score`.
+
+    Returns:
+        The scores, and the counts of correct and of all predictions. None if the set need not be
+        split, or if the loss or a metric needs all outputs at once.
     """
     trimmed = [] if metrics.metrics else _trimmed(objective, examples)
     groups = trimmed or [examples]
@@ -177,18 +191,18 @@ def score_in_parts(
         return None
     counts = MetricCounts(metrics.metrics.values())
 
-    def scored(group: Examples, rows: slice) -> PartScores:
+    def score_part(group: Examples, rows: slice) -> PartScores:
         # Each part draws other random numbers.
         part_seed = seed + (rows.start or 0)
-        output = outputs(objective, x, parts, group.x[rows], batch_size, part_seed)
+        output = outputs(objective, x, parts, group.x[rows], batch_size=batch_size, seed=part_seed)
         evaluated = evaluated_on(objective, output, group.y[rows])
         if metrics.metrics:
             counts.add(evaluated)
-        values, count = score_outputs(objective, evaluated, NO_METRICS, "", part_seed)
+        values, count = score_outputs(objective, evaluated, NO_METRICS, place="", seed=part_seed)
         return PartScores(values, count, sum_target_weights(objective.loss, evaluated.targets))
 
     values, count = combine_part_scores(
-        scored(group, rows)
+        score_part(group, rows)
         for group, size in zip(groups, sizes, strict=True)
         for rows in _slice_parts(group.x, size)
     )
@@ -196,7 +210,13 @@ def score_in_parts(
 
 
 class PartScores(NamedTuple):
-    """Loss and accuracy of a part of a set, and the denominator of its mean loss."""
+    """The scores of one part of a set of examples.
+
+    Attributes:
+        values: Loss and accuracy, by name.
+        accuracy: Counts of correct and of all predictions.
+        weight: Denominator of the part's mean loss.
+    """
 
     values: Scores
     accuracy: Count
@@ -204,6 +224,7 @@ class PartScores(NamedTuple):
 
 
 def _slice_parts(inputs: Tensor, size: int | None) -> Iterable[slice]:
+    """Return slices of `size` examples, or a `DataLoader`'s batches; one slice for None."""
     if size is None:
         return [slice(None)]
     if has_own_batches(inputs):
@@ -218,7 +239,7 @@ def sum_target_weights(loss: Callable[..., Tensor], targets: Tensor) -> float:
 
 
 def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
-    """Return loss and accuracy of a set from those of its parts."""
+    """Combine the parts of a set: return its loss and accuracy, and the accuracy's counts."""
     # A set may have millions of parts, so one number of each is kept.
     first = next(parts)
     losses = array("d")
@@ -232,11 +253,12 @@ def combine_part_scores(parts: Iterator[PartScores]) -> tuple[Scores, Count]:
             losses.append(loss * (part.weight or 1))
             weight += part.weight
     mean = sum(losses) / (weight or 1) if weight or any(losses) else first.values["loss"]
-    return {"loss": mean, "accuracy": total.right / total.counted if total.counted else None}, total
+    accuracy = total.right / total.counted if total.counted else None
+    return {"loss": mean, "accuracy": accuracy}, total
 
 
 def _trimmed(objective: Objective, examples: Examples) -> list[Examples]:
-    """Return padded sequences in groups that are trimmed to one length; [] if none is trimmed."""
+    """Group sequences by length and trim their padding; [] if there is nothing to trim."""
     trimming = objective.trimming
     x, y = examples
     if trimming is None:
@@ -255,7 +277,7 @@ def add_r2(scores: Scores, evaluated: Evaluated) -> Scores:
 
 
 def add_perplexity(scores: Scores, loss: Callable[..., Tensor], targets: Tensor) -> Scores:
-    """Return the scores with the perplexity, if the loss has one; see `add_r2`."""
+    """Add the perplexity to the scores, if the loss has one; a user's value takes precedence."""
     if (value := scores["loss"]) is None or not is_token_likelihood(loss, targets):
         return scores
     return {"perplexity": compute_perplexity(value)} | scores
@@ -280,7 +302,11 @@ def evaluated_on(objective: Objective, output: Tensor, targets: Tensor) -> Evalu
 def score_outputs(
     objective: Objective, evaluated: Evaluated, metrics: OwnMetrics, place: str, seed: int
 ) -> tuple[Scores, Count]:
-    """Return `score_predictions` with the objective's loss and its random numbers."""
+    """Compute the objective's loss, the accuracy and `metrics` from a model's outputs.
+
+    Return the scores, and the counts of correct and of all predictions. `place` names the set in
+    messages, and `seed` seeds a loss that draws random numbers.
+    """
 
     def compute_loss(output: Tensor, targets: Tensor) -> Tensor:
         with objective.drawn_from(create_evaluation_key(objective, seed, output)):
@@ -298,7 +324,7 @@ def score_predictions(
     loss is None if it leaves out all elements.
 
     Returns:
-        The values, and the counts of the accuracy: none where it is not defined.
+        The scores, and the counts of correct and of all predictions (0 without an accuracy).
     """
     output, targets, rule = evaluated
     count = Count(0, 0) if rule is None else count_right(output, targets, rule)

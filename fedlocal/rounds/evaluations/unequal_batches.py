@@ -14,7 +14,7 @@ from fedlocal.utils.hook_error import HookError
 
 
 class UnequalBatches:
-    """The outputs of a set in two forms: padded to one shape, or with one row for each target."""
+    """Joins batches of unequal shapes, by padding them or by flattening to one row per target."""
 
     def __init__(self, parts: list[Evaluated]) -> None:
         self._parts = parts
@@ -38,15 +38,14 @@ class UnequalBatches:
         return self._parts[0]._replace(outputs=outputs, targets=targets)
 
     def pad_for(self, function: Callable[[Evaluated], float]) -> Evaluated | None:
-        """Return `padded` if the padding changes the function's value on no batch; else None."""
+        """Return the padded batches; None if padding changes the function's value on any batch."""
         if (padded := self.padded) is None:
             return None
         sizes = [len(part.targets) for part in self._parts]
-        each = zip(
-            self._parts, padded.outputs.split(sizes), padded.targets.split(sizes), strict=True
-        )
+        padded_outputs = padded.outputs.split(sizes)
+        padded_targets = padded.targets.split(sizes)
         has_value = False
-        for part, outputs, targets in each:
+        for part, outputs, targets in zip(self._parts, padded_outputs, padded_targets, strict=True):
             before = _try_metric(function, part)
             after = _try_metric(function, part._replace(outputs=outputs, targets=targets))
             if before is None and after is None:
@@ -57,7 +56,7 @@ class UnequalBatches:
         return padded if has_value else None
 
     def _find_padding(self) -> int | None:
-        """Return a target that is not counted, preferably the one that pads the batches already."""
+        """Return a target value that scores ignore, preferably the batches' padding; or None."""
         forms = {(part.rule, part.outputs.dim(), part.targets.dim()) for part in self._parts}
         rule = self._parts[0].rule
         if rule is None or len(forms) > 1 or not self._parts[0].targets.dtype.is_signed:
@@ -69,6 +68,7 @@ class UnequalBatches:
 
 
 def _try_metric(function: Callable[[Evaluated], float], part: Evaluated) -> float | None:
+    """Return a metric's value on a batch; None if it raises an error or returns NaN."""
     try:
         value = function(part)
     except Exception:  # Functions of users may raise anything.
@@ -87,6 +87,7 @@ def _pad_and_concatenate(tensors: list[Tensor], value: int) -> Tensor:
 
 
 def _flatten(part: Evaluated) -> Evaluated:
+    """Reshape a batch's outputs and targets to one row per target."""
     output, targets, rule = part
     if rule is not None and rule.axis is not None:
         if targets.shape == output.shape:

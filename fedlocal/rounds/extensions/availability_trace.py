@@ -35,8 +35,9 @@ class Trace(Availability):
     Attributes:
         name: Name of the file, for messages.
         entries: Entry of the trace that each interval belongs to, [N], ascending.
-        starts, ends: Seconds at which it begins and ends, [N].
-        periods: Seconds after which it repeats, [N]; infinity for never.
+        starts: Second at which each interval begins, [N].
+        ends: Second at which each interval ends, [N].
+        periods: Seconds after which each interval repeats, [N]; infinity for never.
         count: Number of entries, which the clients take in turn; None if entry i is client i.
     """
 
@@ -166,16 +167,17 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
     if repeat_seconds is not None:
         periods = np.full(len(entries), float(repeat_seconds))
     return Trace(
-        path,
-        entries[order],
-        starts[order],
-        ends[order],
-        periods[order],
-        count,
+        name=path,
+        entries=entries[order],
+        starts=starts[order],
+        ends=ends[order],
+        periods=periods[order],
+        count=count,
         wait_seconds=wait_seconds,
     )
 
 
+# The entry, start, end and period of each interval; see `Trace`.
 Columns = tuple[IntArray, FloatArray, FloatArray, FloatArray]
 
 
@@ -203,8 +205,10 @@ def _read_table_trace(file: Path) -> tuple[Columns, int | None]:
     ids = clients.to_numpy() if by_id else clients.factorize()[0]
     if ids.min() < 0:
         raise FileRefused(f"{file} names client {ids.min()}, but client ids start at 0")
-    times = starts.to_numpy(np.float64), ends.to_numpy(np.float64), np.full(len(ids), inf)
-    return (ids.astype(np.int64), *times), None if by_id else int(ids.max()) + 1
+    periods = np.full(len(ids), inf)
+    columns = ids.astype(np.int64), starts.to_numpy(np.float64), ends.to_numpy(np.float64), periods
+    count = None if by_id else int(ids.max()) + 1
+    return columns, count
 
 
 def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
@@ -216,7 +220,8 @@ def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
         if not isinstance(stored, Mapping) or not stored:
             raise ValueError("no clients")
         for entry, device in enumerate(stored.values()):
-            comes, goes = _numbers(device["active"]), _numbers(device["inactive"])
+            comes = _numbers(device["active"])
+            goes = _numbers(device["inactive"])
             period = _numbers([device["finish_time"]])[0]
             # A client whose first event is a departure starts online. One may never depart.
             if goes.min(initial=inf) < comes.min(initial=inf):
@@ -243,6 +248,7 @@ class _Plain(pickle.Unpickler):
 
 
 def _load_plain_pickle(file: Path) -> Any:
+    """Load a pickle of built-in containers and numbers, without running any code in it."""
     advice = "only dictionaries, lists and numbers are read; write them as JSON"
     with explain_parse_errors(file, "a pickled trace", advice):
         return _Plain(io.BytesIO(read_bytes(file))).load()

@@ -24,33 +24,40 @@ LEAVE_OUT = "fedlocal.rounds.extensions.guard.leave_out"
 
 def points_of(sim: Simulation) -> RoundHooks:
     """Collect the hooks of a run's extensions, and wrap the user's hooks in checks."""
+    return RoundHooks._make(_collect_overrides(sim, point) for point in RoundHooks._fields)
 
-    def method(extension: Extension, point: str) -> Callable[..., Any]:
-        call = getattr(extension, point)
-        is_ours = call.__module__.startswith("fedlocal.")
-        return call if is_ours else getattr(Checked(extension, point), point)
 
-    return RoundHooks(
-        *(
-            tuple(
-                method(each, point) for each in sim.extensions if list_overridden_hooks(each, point)
-            )
-            for point in RoundHooks._fields
-        )
-    )
+def _collect_overrides(sim: Simulation, point: str) -> tuple[Callable[..., Any], ...]:
+    """Return the extensions' methods that override the hook named `point`, in calling order."""
+    hooks = []
+    for extension in sim.extensions:
+        if list_overridden_hooks(extension, point):
+            hook = getattr(extension, point)
+            is_built_in = hook.__module__.startswith("fedlocal.")
+            hooks.append(hook if is_built_in else getattr(Checked(extension, point), point))
+    return tuple(hooks)
 
 
 @dataclass(frozen=True)
 class Checked:
-    """Wraps one hook of an extension: copies small arrays, raises ValueError for bad results."""
+    """Calls one hook of a user's extension, and raises ValueError for an invalid result.
+
+    The public methods mirror the hooks of `Extension`. A hook receives copies of small arrays.
+
+    Attributes:
+        extension: The user's extension.
+        point: Name of the hook.
+    """
 
     extension: Extension
     point: str
 
     def available(self, sim: Simulation, state: RunState, clients: IntArray) -> IntArray:
+        """Call the hook `available`, which must return a subset of the clients."""
         return np.sort(self._ids(self._call(sim, state, state, clients.copy()), clients))
 
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
+        """Call the hook `plan`, which may only remove members and change their local steps."""
         copy = plan._replace(members=plan.members.copy(), steps=plan.steps.copy())
         made = self._same(self._call(sim, state, state, copy), plan, "members", "steps")
         members = self._ids(made.members, plan.members)
@@ -64,12 +71,14 @@ class Checked:
         return plan._replace(members=members[order], steps=steps[order].astype(np.int64))
 
     def train(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
+        """Call the hook `train`, which may only remove members from the plan."""
         made = self.plan(sim, state, plan)
         if (made.steps != plan.steps_of(made.members)).any():
             self._refuse("changed the steps, which are counted already; do that in plan")
         return made
 
     def examples(self, sim: Simulation, plan: RoundPlan, drawn: list[IntArray]) -> list[IntArray]:
+        """Call the hook `examples`, which must give each member only examples that it holds."""
         made = self._call(sim, None, plan, [rows.copy() for rows in drawn])
         if not isinstance(made, Sequence) or [*map(np.shape, made)] != [*map(np.shape, drawn)]:
             self._refuse("must return an array for each member, in the shape that it was given")
@@ -81,19 +90,22 @@ class Checked:
     def arrive(
         self, sim: Simulation, state: RunState, plan: RoundPlan, answers: Answers
     ) -> Arrival:
+        """Call the hook `arrive`, which may only change the values of the uploads."""
         made = self._call(sim, state, state, plan, answers)
         if not (type(made) is tuple and len(made) == 2):
             self._refuse("must return the state and the answers")
-        uploads = self._same(made[1], answers, "uploads").uploads
-        if [x.shape for x in leaves(uploads or ())] != [
-            x.shape for x in leaves(answers.uploads or ())
-        ]:
+        new_state, new_answers = made
+        uploads = self._same(new_answers, answers, "uploads").uploads
+        new_shapes = [x.shape for x in leaves(uploads or ())]
+        old_shapes = [x.shape for x in leaves(answers.uploads or ())]
+        if new_shapes != old_shapes:
             self._refuse(f"changed the shape of the uploads; in accept use {LEAVE_OUT}")
-        return self._same(made[0], state), made[1]
+        return self._same(new_state, state), new_answers
 
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
+        """Call the hook `accept`, which may remove updates but not modify them."""
         updates = "answers", "received", "left_out"
-        made = self._outcome(sim, now, updates, ("clients",))
+        made = self._outcome(sim, now, outcome_fields=updates, state_fields=("clients",))
         is_same = all(getattr(made, name) is getattr(now, name) for name in updates)
         uploads = None if made.received is None else made.received.uploads
         is_fewer = len(made.answers.members) < len(now.answers.members)
@@ -106,9 +118,11 @@ class Checked:
         return made
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
-        return self._outcome(sim, now, (), ("divergence",))
+        """Call the hook `finish`, which may store its state, add columns or end the run."""
+        return self._outcome(sim, now, outcome_fields=(), state_fields=("divergence",))
 
     def measure(self, sim: Simulation, now: Outcome, due: bool) -> Mapping[str, float | None]:
+        """Call the hook `measure`, which must return numbers for declared columns."""
         made = self._call(sim, now.after, now, due)
         if not isinstance(made, Mapping):
             self._refuse(f"returned {type(made).__name__}, not a dict of columns")
@@ -126,11 +140,15 @@ class Checked:
         return made
 
     def _outcome(
-        self, sim: Simulation, now: Outcome, of_round: Sequence[str], of_state: Sequence[str]
+        self,
+        sim: Simulation,
+        now: Outcome,
+        outcome_fields: Sequence[str],
+        state_fields: Sequence[str],
     ) -> Outcome:
         """Call the hook, and check that it changes only the permitted outcome and state fields."""
-        made = self._same(self._call(sim, now.after, now), now, "after", "columns", *of_round)
-        self._same(made.after, now.after, "extensions", *of_state)
+        made = self._same(self._call(sim, now.after, now), now, "after", "columns", *outcome_fields)
+        self._same(made.after, now.after, "extensions", *state_fields)
         new = {name: x for name, x in made.columns.items() if x is not now.columns.get(name, made)}
         return made._replace(columns={**now.columns, **self._columns(sim, new)})
 
@@ -142,7 +160,10 @@ class Checked:
             if name not in named:
                 self._refuse(f"gave the column {name}, which its method columns does not name")
             try:
-                numbers[name] = x if x is None else int(x) if isinstance(x, Integral) else float(x)
+                if x is None:
+                    numbers[name] = None
+                else:
+                    numbers[name] = int(x) if isinstance(x, Integral) else float(x)
             except (TypeError, ValueError, RuntimeError):
                 self._refuse(f"gave {type(x).__name__} for the column {name}, not a number")
         return numbers
@@ -168,4 +189,5 @@ class Checked:
         return ids.astype(np.int64)
 
     def _refuse(self, what: str) -> NoReturn:
+        """Raise ValueError that names the extension, its hook and the problem."""
         raise ValueError(f"{type(self.extension).__name__}.{self.point} {what}")

@@ -39,7 +39,7 @@ OF_UPDATES = {"drift_norm", "update_cosine"}
 
 
 def names_of(given: bool | str | Sequence[str]) -> tuple[str, ...]:
-    """Return the names of the requested columns; true selects all, false none.
+    """Convert the setting `diagnostics` to column names; True selects all, False none.
 
     Raises:
         ValueError: Unknown column.
@@ -58,7 +58,11 @@ def names_of(given: bool | str | Sequence[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True)
 class Diagnostics(Extension):
-    """Measures the columns with these names."""
+    """Measures client heterogeneity, such as gradient diversity and client drift.
+
+    Attributes:
+        names: The metric columns to compute, among the keys of `NAMES`.
+    """
 
     names: tuple[str, ...]
     takes_full_gradients: ClassVar[bool] = True
@@ -73,12 +77,12 @@ class Diagnostics(Extension):
 def diagnose(
     sim: Simulation, state: RunState, received: ReceivedUpdates | None, due: bool
 ) -> dict[str, float | None]:
-    """Compute the requested columns.
+    """Compute the heterogeneity diagnostics that the run requests, by column name.
 
     Args:
         sim: The run.
         state: State after the round.
-        received: Updates that the server applied in it; None for none.
+        received: Updates that the server applied in the round; None for none.
         due: Whether the round has an evaluation; others have the columns of the updates only.
     """
     asked = (sim.find(Diagnostics) or Diagnostics(())).names
@@ -106,8 +110,14 @@ def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
         return None
     x = consensus(sim, state)
     clients = sim.honest
-    nothing = np.zeros_like(clients)
-    plan = RoundPlan(0, 0, clients, clients, nothing, nothing > 0)
+    plan = RoundPlan(
+        round_index=0,
+        first_step=0,
+        invited=clients,
+        members=clients,
+        steps=np.zeros_like(clients),
+        current=np.zeros_like(clients, dtype=bool),
+    )
     parts = take(parts, torch.from_numpy(clients))
     return compute_cohort_gradients(sim, plan, x.expand(len(clients), -1), parts)
 
@@ -123,6 +133,7 @@ def _decode_honest_updates(sim: Simulation, received: ReceivedUpdates) -> Tensor
 
 
 def _summarize_gradients(gradients: Tensor | None) -> dict[str, float | None]:
+    """Return the diversity and the variance of the clients' gradients [K, P], by column name."""
     if gradients is None:
         return {}
     total = float(gradients.sum(0).square().sum())
@@ -134,6 +145,7 @@ def _summarize_gradients(gradients: Tensor | None) -> dict[str, float | None]:
 
 
 def _summarize_updates(updates: Tensor) -> dict[str, float | None]:
+    """Return the mean norm of the updates [S, P] and their mean cosine with the mean update."""
     if len(updates) == 0:
         return {}
     mean = updates.mean(0)

@@ -21,7 +21,7 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True)
 class Polls(Extension):
-    """Counts the bytes of polling clients before a round: the model down, and the loss up."""
+    """Counts the bytes of loss polls before sampling: clients get the model and send a loss."""
 
     def is_in(self, sim: Simulation) -> bool:
         return sim.hooks.polls_losses and has_cohorts(sim)
@@ -31,21 +31,23 @@ class Polls(Extension):
         server = now.before.server
         clients = np.union1d(record.clients, now.plan.asked)
         models = server.anchor[: max(sim.messages.shared, 1)]
-        messages = (models, server.buffers), sim.start[:1]
-        down, up = (nbytes(build_dense_layout(one), sim.start.dtype) for one in messages)
+        dtype = sim.start.dtype
+        model_bytes = nbytes(build_dense_layout((models, server.buffers)), dtype)
+        loss_bytes = nbytes(build_dense_layout(sim.start[:1]), dtype)
         asked = np.isin(clients, now.plan.asked)
         invited = np.isin(clients, record.clients)
 
-        def with_others(values: IntArray, each: int = 0) -> IntArray:
-            numbers = each * asked
+        def add_polled_clients(values: IntArray, per_poll: int = 0) -> IntArray:
+            """Extend the sampled clients' values to `clients`, adding `per_poll` for each poll."""
+            numbers = per_poll * asked
             numbers[invited] += values
             return numbers
 
         record = record._replace(
             clients=clients,
-            steps=with_others(record.steps),
-            uplink_bytes=with_others(record.uplink_bytes, up),
-            downlink_bytes=with_others(record.downlink_bytes, down),
+            steps=add_polled_clients(record.steps),
+            uplink_bytes=add_polled_clients(record.uplink_bytes, loss_bytes),
+            downlink_bytes=add_polled_clients(record.downlink_bytes, model_bytes),
         )
         reached = np.union1d(now.answers.reached, now.plan.asked)
         return now._replace(record=record, answers=now.answers._replace(reached=reached))
@@ -73,8 +75,7 @@ class SamplerFeedback(Extension):
             losses = uploads.loss.cpu().double().numpy()[in_time]
             norms = length(changes).cpu().double().numpy()[in_time]
         sizes = sim.clients.sizes[clients]
-        passes = plan.steps_of(clients)
-        passes = passes / sim.epochs[clients]
+        passes = plan.steps_of(clients) / sim.epochs[clients]
         attendance = Attendance(
             round_index=plan.round_index,
             invited=plan.invited,
@@ -112,7 +113,7 @@ class EnoughUpdates(Extension):
 
 @dataclass(frozen=True)
 class Epsilon(Extension):
-    """Reports the epsilon that the rounds so far have spent."""
+    """Reports the privacy budget (epsilon) that the rounds so far have spent, as a column."""
 
     def columns(self, sim: Simulation) -> dict[str, bool | None]:
         return {} if sim.account is None else {EPSILON: False}

@@ -23,7 +23,8 @@ def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
         if is_late.any():
             seconds = sim.timer.client_seconds(now.record, sim.seed)
             last = float(seconds[np.isin(now.record.clients, plan.late)].max())
-            kept = LateUpdates(_part(received, is_late, age=1), last - plan.duration_bounds[1])
+            _, deadline = plan.duration_bounds
+            kept = LateUpdates(_part(received, is_late, age=1), seconds=last - deadline)
         if not is_late.all():
             counted.append(_part(received, ~is_late))
     received = _concatenate_updates(sim, plan.round_index, counted)
@@ -31,7 +32,7 @@ def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
 
 
 def _part(received: ReceivedUpdates, rows: NDArray[np.bool_], age: int = 0) -> ReceivedUpdates:
-    """Select the given rows; their weights are computed later."""
+    """Select updates by a mask, and add `age` rounds of staleness; weights are computed later."""
     ids = torch.from_numpy(rows).to(received.noise.device)
     uploads, noise, read, steps, sums = take(_tensors(received), ids)
     info = received.info._replace(read=read, steps=steps, step_sums=sums)
@@ -41,14 +42,13 @@ def _part(received: ReceivedUpdates, rows: NDArray[np.bool_], age: int = 0) -> R
 def _concatenate_updates(
     sim: Simulation, round_index: int, all_received: list[ReceivedUpdates]
 ) -> ReceivedUpdates | None:
-    """Join updates into those of this round."""
+    """Join groups of updates for this round's aggregation, with new weights; None for no group."""
     if not all_received:
         return None
     last = all_received[-1].info
     members = np.concatenate([received.members for received in all_received])
-    uploads, noise, read, steps, sums = concatenate(
-        [_tensors(received) for received in all_received]
-    )
+    tensors = [_tensors(received) for received in all_received]
+    uploads, noise, read, steps, sums = concatenate(tensors)
     counts = torch.from_numpy(sim.weight_counts[members])
     weights = sim.strategy.mixing.weigh(counts, steps.cpu().double())
     ages = np.concatenate([received.ages for received in all_received])
@@ -69,7 +69,7 @@ def _concatenate_updates(
 
 
 def _tensors(received: ReceivedUpdates) -> Tree:
-    """Return the tensors of the updates that have one row per client."""
+    """Return the per-client tensors: uploads, noise, and `Round.read`, `steps` and `step_sums`."""
     return (
         received.uploads,
         received.noise,

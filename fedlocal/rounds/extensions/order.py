@@ -62,7 +62,7 @@ ORDER = (
     Epsilon,
     Diagnostics,
 )
-# Extensions without options, which the method's components or the data ask for.
+# Extensions without options, which the strategy's components or the data ask for.
 IMPLIED = (
     RegionLinks(),
     StillBusy(),
@@ -76,7 +76,7 @@ IMPLIED = (
 
 
 def attach_extensions(sim: Simulation, users: Sequence[Extension]) -> Simulation:
-    """Return the run with the active extensions among these, in their fixed order.
+    """Return the run with its active extensions, from `users` and `IMPLIED`, in calling order.
 
     Raises:
         ValueError: An extension is incompatible with the run.
@@ -99,6 +99,7 @@ def list_custom_extensions(sim: Simulation) -> list[Extension]:
 
 
 def _find_order_index(extension: Extension) -> int:
+    """Return an extension's position in `ORDER`; all custom extensions share one position."""
     kinds = [kind for kind in ORDER if kind is not Extension and isinstance(extension, kind)]
     return ORDER.index(kinds[0] if kinds else Extension)
 
@@ -106,9 +107,16 @@ def _find_order_index(extension: Extension) -> int:
 def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
     """Refuse an extension that would not be called, or would make the run's numbers wrong."""
     name = f"extension {type(extension).__name__}"
+    _check_custom_hooks(sim, extension, name)
+    _check_custom_columns(sim, extension, name)
+    _check_custom_guarantees(sim, extension, name)
+
+
+def _check_custom_hooks(sim: Simulation, extension: Extension, name: str) -> None:
+    """Raise ValueError if an extension's hooks are misspelled, missing or unusable in this run."""
     points = list_overridden_hooks(extension, *RoundHooks._fields)
     for method, value in vars(type(extension)).items():
-        meant = get_close_matches(method, RoundHooks._fields, 1, 0.85)
+        meant = get_close_matches(method, RoundHooks._fields, n=1, cutoff=0.85)
         if meant and meant[0] not in points and callable(value) and not method.startswith("_"):
             raise ValueError(f"{name} has {method}, which is not called; did you mean {meant[0]}?")
     if not points:
@@ -120,6 +128,10 @@ def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
         )
     if not has_cohorts(sim) and (lacking := list_overridden_hooks(extension, *OF_COHORTS)):
         raise ValueError(f"{name} has {lacking[0]}, which an asynchronous round does not call")
+
+
+def _check_custom_columns(sim: Simulation, extension: Extension, name: str) -> None:
+    """Raise ValueError if an extension's metric columns are malformed or already in use."""
     others = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
     columns = extension.columns(sim)
     if not isinstance(columns, Mapping) or {*map(type, columns.values())} - {bool, type(None)}:
@@ -133,6 +145,10 @@ def _check_custom_extension(sim: Simulation, extension: Extension) -> None:
         raise ValueError(
             f"{name} names the column {column}, which is taken; give the column another name"
         )
+
+
+def _check_custom_guarantees(sim: Simulation, extension: Extension, name: str) -> None:
+    """Raise ValueError if an extension may break a guarantee that the strategy requires."""
     for slot, component in sim.strategy.components():
         for broken in sorted(component.requires & extension.breaks, key=str):
             raise ValueError(

@@ -47,17 +47,26 @@ class AtQuorum(Extension):
         t = plan.round_index
         overlapped = sim.strategy.timing is Timing.OVERLAPPED
         up, down = compute_max_traffic(sim, plan)
-        work = RoundRecord(t, who, plan.steps, up, down, overlapped, delay=sim.hooks.delay)
+        work = RoundRecord(
+            round_index=t,
+            clients=who,
+            steps=plan.steps,
+            uplink_bytes=up,
+            downlink_bytes=down,
+            overlapped=overlapped,
+            delay=sim.hooks.delay,
+        )
         # Messages that travel during the steps come neither before nor after them.
         waits = not (work.overlapped or work.delay)
-        begins, upload = (waits * clock.travel_seconds(who, each) for each in (down, up))
+        begins = waits * clock.travel_seconds(who, down)
+        upload = waits * clock.travel_seconds(who, up)
         finishes = begins + _compute_training_seconds(sim, state, plan)
         stop = quorum.stop(finishes, len(plan.invited))
         steps = clock.steps_within(stop - begins, who, plan.steps, t, sim.seed)
         # A client that stops before its first shared step has nothing to send.
         kept = steps > sim.personal_steps
         sent = clock.client_seconds(work._replace(steps=steps), sim.seed)
-        # Those that were stopped worked until then, and nobody waits for those that failed.
+        # Stopped clients worked until the stop, and the round does not wait for failed clients.
         stopped = np.minimum(finishes, stop) + kept * upload
         end = float(max(stopped.max(), sent[kept].max(initial=0.0)))
         return plan._replace(members=who[kept], steps=steps[kept], duration_bounds=(end, end))

@@ -30,11 +30,13 @@ SAME = 1 + 1e-12
 
 
 class Traffic(NamedTuple):
-    """State of the regions' links; every array is [G].
+    """State of the links between the G regional servers and the global server.
 
-    up, down: Messages that have arrived at the global server, and at each region.
-    seconds: With a barrier, when each region ended the last round. Else when the message on its
-        link arrives; infinity for none.
+    Attributes:
+        up: Number of each region's messages that have arrived at the global server, [G].
+        down: Number of messages that have arrived at each region, [G].
+        seconds: In a synchronous run, the time at which each region ended the last round, [G].
+            Otherwise the arrival time of the message on each link; infinity for no message.
     """
 
     up: IntArray
@@ -86,21 +88,17 @@ class RegionLinks(Extension):
             sent = _sent(sim, now.after)
             after = Traffic(sent, sent, before.seconds)
         size = sim.messages.model.nbytes
-        moved = size * (after.up - before.up), size * (after.down - before.down)
-        record = now.record._replace(regions=RegionRecord(sim.once(regions_of), *moved))
+        regions = RegionRecord(
+            sim.once(regions_of),
+            uplink_bytes=size * (after.up - before.up),
+            downlink_bytes=size * (after.down - before.down),
+        )
+        record = now.record._replace(regions=regions)
         if has_cohorts(sim):
-            after = after._replace(
-                seconds=compute_region_end_times(sim.timer, record, sim.seed, before.seconds)
-            )
-            now = now._replace(after=now.after._replace(sim_seconds=float(after.seconds.max())))
-        alone = has_cohorts(sim) and len(after.up) == 1
-        is_last = now.after.round_index == sim.rounds or has_spent_budget(sim.goal, now.after)
-        if is_last and not (after.up.any() or alone):
-            log.warning(
-                "nothing has reached the global server in %d rounds, so the evaluated model is the"
-                " initial model; lower strategy.global_every, or raise rounds",
-                now.after.round_index,
-            )
+            end_times = compute_region_end_times(sim.timer, record, sim.seed, before.seconds)
+            after = after._replace(seconds=end_times)
+            now = now._replace(after=now.after._replace(sim_seconds=float(end_times.max())))
+        _warn_if_never_aggregated(sim, now.after, after)
         totals = size * int(after.up.sum()), size * int(after.down.sum())
         columns = dict(zip(REGION_BYTES, totals, strict=True))
         return self.keep(now._replace(record=record), after).with_columns(**columns)
@@ -127,6 +125,18 @@ class RegionLinks(Extension):
                 arrives[region] = inf
         kept = {**dict(state.extensions), get_stored_name(self): Traffic(up, down, arrives)}
         return state._replace(server=server, extensions=kept)
+
+
+def _warn_if_never_aggregated(sim: Simulation, state: RunState, traffic: Traffic) -> None:
+    """Warn after the last round if no region's model has reached the global server."""
+    is_single_region = has_cohorts(sim) and len(traffic.up) == 1
+    is_last_round = state.round_index == sim.rounds or has_spent_budget(sim.goal, state)
+    if is_last_round and not (traffic.up.any() or is_single_region):
+        log.warning(
+            "nothing has reached the global server in %d rounds, so the evaluated model is the"
+            " initial model; lower strategy.global_every, or raise rounds",
+            state.round_index,
+        )
 
 
 def _first(arrives: FloatArray) -> int:

@@ -41,11 +41,13 @@ def split_root_dataset(
 
 @dataclass(frozen=True, eq=False)
 class ServerTrains(Extension):
-    """Gives the aggregation rule `Round.own`: the model's change on the server's own examples.
+    """Trains the global model on the server's root dataset in each round, as FLTrust needs.
+
+    The aggregation rule receives the resulting update as `Round.own`.
 
     Attributes:
-        root: The examples.
-        is_private: Whether its steps on them have noise, as those of clients do.
+        root: The server's examples.
+        is_private: Whether the server's steps use DP-SGD, as the clients' steps do.
     """
 
     root: Examples = field(repr=False)
@@ -107,7 +109,7 @@ def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> 
     if is_present(state.server.buffers):
         client = client._replace(own=client.own._replace(buffers=state.server.buffers))
     broadcast = Broadcast(state.server.anchor, alone.strategy.inner.control(sim.start), ())
-    _, uploads = train_cohort(
-        alone, repeat(client, 1), broadcast, build_cohort_work(alone, own_plan)
-    )
+    states = repeat(client, 1)
+    work = build_cohort_work(alone, own_plan)
+    _, uploads = train_cohort(alone, states, broadcast, work)
     return uploads.message.values[0]

@@ -31,8 +31,8 @@ class SentStacks(Extension):
             return now
         layout = sim.strategy.downlink.layout(len(sim.start))
         dtype = sim.start.dtype
-        omitted = nbytes(layout, dtype) - count_bytes_per_message(
-            now.before.broadcast, layout, dtype, 1
-        )
+        full_bytes = nbytes(layout, dtype)
+        sent_bytes = count_bytes_per_message(now.before.broadcast, layout, dtype, 1)
+        omitted = full_bytes - sent_bytes
         down = now.record.downlink_bytes - omitted * now.plan.current
         return now._replace(record=now.record._replace(downlink_bytes=down))

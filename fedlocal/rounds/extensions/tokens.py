@@ -13,10 +13,10 @@ TOKENS = "tokens"
 
 @dataclass(frozen=True)
 class TrainedTokens(Extension):
-    """Counts the tokens of all clients so far: steps in the ledger x windows of a batch x length.
+    """Counts the tokens that all clients have trained on: steps x batch size x sequence length.
 
     Positions count whether or not the loss ignores their targets. A step counts once, however many
-    gradients its method takes.
+    gradients the strategy takes.
     """
 
     def is_in(self, sim: Simulation) -> bool:

@@ -38,11 +38,13 @@ DIGITS = 4
 
 @dataclass(frozen=True)
 class Cohorts(ABC):
-    """An observer's knowledge of the cohorts, which determines the privacy accountant.
+    """Base class of the sampling assumptions under which epsilon is computed.
+
+    What an observer knows of the cohorts determines the privacy accountant.
 
     Attributes:
         num_clients: K, number of clients of the run.
-        participation: q, the share of them in a round.
+        participation: q, fraction of the clients that is sampled in a round.
     """
 
     num_clients: int
@@ -51,12 +53,12 @@ class Cohorts(ABC):
     @property
     @abstractmethod
     def relation(self) -> str:
-        """The difference between two neighboring datasets."""
+        """Description of the neighboring relation: how two neighboring datasets differ."""
 
     @property
     @abstractmethod
     def text(self) -> str:
-        """The sampling as it runs, for reports."""
+        """Description of the sampling scheme, for the privacy report."""
 
     @property
     def expected(self) -> float:
@@ -65,17 +67,21 @@ class Cohorts(ABC):
 
     @property
     def accountant(self) -> str:
-        """The kind of accountant."""
+        """Description of the accounting technique, for the privacy report."""
         return EXACT
 
     @abstractmethod
     def curve(self, noise: float, delta: float) -> Curve:
-        """Return epsilon as a function of the number of rounds, given z > 0."""
+        """Return epsilon as a function of the number of rounds, for a noise multiplier > 0."""
 
 
 @dataclass(frozen=True)
 class PoissonCohorts(Cohorts):
-    """Each client joins with probability q, and at most `bound` are kept; None keeps all."""
+    """Accounting for Poisson sampling: each client joins a round with probability q.
+
+    Attributes:
+        bound: Maximum cohort size; None for no limit.
+    """
 
     bound: int | None = None
 
@@ -128,7 +134,7 @@ class PoissonCohorts(Cohorts):
 
 @dataclass(frozen=True)
 class CohortsOfOneSize(Cohorts):
-    """Cohorts of `size` clients each."""
+    """Base class of the sampling assumptions in which every cohort has `size` clients."""
 
     size: int = 1
 
@@ -139,7 +145,10 @@ class CohortsOfOneSize(Cohorts):
 
 @dataclass(frozen=True)
 class FixedSizeCohorts(CohortsOfOneSize):
-    """A random subset of S clients: replacing one of them moves the sum by up to 2 C."""
+    """Accounting for uniform sampling of `size` clients without replacement.
+
+    Replacing one client changes the sum by up to twice the clipping norm.
+    """
 
     @property
     def relation(self) -> str:
@@ -178,7 +187,11 @@ class FixedSizeCohorts(CohortsOfOneSize):
 
 @dataclass(frozen=True)
 class KnownCohorts(CohortsOfOneSize):
-    """Public cohorts, which give no privacy amplification by sampling."""
+    """Accounting for public cohorts, which give no privacy amplification by sampling.
+
+    Attributes:
+        name: Class name of the sampling rule, for the privacy report.
+    """
 
     name: str = ""
 
@@ -197,9 +210,11 @@ class KnownCohorts(CohortsOfOneSize):
 class PrivacyCost(NamedTuple):
     """A privacy cost outside training: something that a run learns from the clients' examples.
 
-    what: A short description. epsilon: Its cost; infinite for a release without noise, None if it
-    is not counted. instead: An alternative without privacy cost. delta: Its part of the account's
-    delta.
+    Attributes:
+        what: Short description of the released information.
+        epsilon: The cost; infinite for a release without noise, None if it is not counted.
+        instead: Advice on an alternative without privacy cost.
+        delta: The amount that is added to the account's delta.
     """
 
     what: str
@@ -234,7 +249,7 @@ class Account:
         return None if spent is None else spent + sum(self._prices)
 
     def of_rounds(self, rounds: int) -> float | None:
-        """Return epsilon of the rounds alone; None without noise, which gives no guarantee."""
+        """Return the epsilon of the training rounds alone; None (no guarantee) without noise."""
         if self.noise == 0:
             return None
         return _compute_epsilon(self.cohorts, self.noise, self.delta, rounds) if rounds else 0.0
@@ -260,6 +275,7 @@ class Account:
 
     def report(self, rounds: int) -> dict[str, Any]:
         """Return the privacy report after this number of rounds: the guarantee and assumptions."""
+        rounds_per_client = rounds * self.cohorts.expected / self.cohorts.num_clients
         return {
             **self.facts,
             "epsilon": self.epsilon(rounds),
@@ -271,9 +287,7 @@ class Account:
             "sampling": self.cohorts.text,
             "clients": self.cohorts.num_clients,
             "expected_clients_in_a_round": self.cohorts.expected,
-            "expected_rounds_of_a_client": rounds
-            * self.cohorts.expected
-            / self.cohorts.num_clients,
+            "expected_rounds_of_a_client": rounds_per_client,
             "rounds": rounds,
             "noise": self.noise,
         }
@@ -298,13 +312,13 @@ def _composed(one: Any) -> Callable[[int], Any]:
     """
     powers = [one]
 
-    def of(rounds: int) -> Any:
+    def compose(rounds: int) -> Any:
         while len(powers) < rounds.bit_length():
             powers.append(powers[-1].compose(powers[-1]))
         parts = [power for k, power in enumerate(powers) if rounds >> k & 1]
         return reduce(lambda first, second: first.compose(second), parts)
 
-    return of
+    return compose
 
 
 def build_unamplified_curve(noise: float, delta: float) -> Curve:
@@ -356,7 +370,8 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
                 f" {rounds} rounds; use at least {least:.2g}, or fewer rounds"
             )
     while excess(low) < 0:
-        low, high = low - log(2), low
+        high = low
+        low = low - log(2)
         if low < log(LEAST):
             raise ValueError(
                 f"{given} would need less noise than {LEAST:g}, which protects nobody; use an"

@@ -19,7 +19,12 @@ RELEASED = (
 
 
 class PrivateMethod(NamedTuple):
-    """The private version of a method, and its accounting unless `applied` creates that later."""
+    """A differentially private strategy with its privacy accounting.
+
+    Attributes:
+        strategy: The private version of the run's strategy.
+        account: The accounting; None if `Privacy.applied` creates it later.
+    """
 
     strategy: Strategy
     account: Account | None
@@ -50,7 +55,7 @@ class Privacy(ABC):
         """
 
     def applied(self, sim: "Simulation") -> "Simulation":
-        """Return the simulation with the mechanism's changes outside the strategy."""
+        """Apply the mechanism outside the strategy, as to the gradients; return the new run."""
         return sim
 
     @abstractmethod
@@ -100,7 +105,10 @@ class GaussianNoise(Privacy):
     def account(
         self, cohorts: Cohorts, strategy: Strategy, rounds: int, facts: Mapping[str, Any]
     ) -> Account:
-        """Return the run's privacy accounting, with the noise given or calibrated to epsilon."""
+        """Return the run's privacy accounting, with the noise given or calibrated to epsilon.
+
+        `facts` are additional entries of the privacy report.
+        """
         noise = 1.0 if self.noise is None else self.noise
         if self.epsilon is not None:
             planned = self.rounds or rounds
@@ -109,5 +117,6 @@ class GaussianNoise(Privacy):
         return Account(cohorts, noise, self.delta, facts, budget=self.epsilon)
 
     def _check_clip(self) -> None:
+        """Raise ValueError for invalid clipping settings."""
         advice = "; the median norm of the clipped updates or gradients is a usual choice"
         check_number("privacy.clip", self.clip, advice, above=0)

@@ -13,7 +13,7 @@ def limit_rounds_to_budget(sim: Simulation) -> Simulation:
     """Return the run without the rounds that would exceed the goal's target epsilon.
 
     Raises:
-        ValueError: The first round exceeds it.
+        ValueError: The first round exceeds the target.
     """
     goal = sim.goal
     if goal.metric != EPSILON or sim.account is None:

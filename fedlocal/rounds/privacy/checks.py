@@ -62,7 +62,7 @@ def check_strategy(strategy: Strategy) -> None:
 
 
 def check_reports(strategy: Strategy) -> None:
-    """Raise ValueError for parts of a method that read gradients or losses of the clients."""
+    """Raise ValueError for strategy components that read gradients or losses of the clients."""
     correction = strategy.correction
     period = strategy.period
     sampling = strategy.sampling
@@ -113,8 +113,11 @@ def check_columns(sim: "Simulation") -> None:
     """Raise ValueError if a measurement on the clients' examples decides when the run ends."""
     goal = sim.goal
     best = sim.keep_best
-    read = [("goal.metric", goal.column)] if goal.is_set else []
-    read += [("checkpoint.best", best.column)] if best is not None else []
+    read = []
+    if goal.is_set:
+        read.append(("goal.metric", goal.column))
+    if best is not None:
+        read.append(("checkpoint.best", best.column))
     for key, column in read:
         if column in COST_FIELDS:
             _refuse(f"{key}={column}", "the costs of the sampled clients", "rounds")
@@ -162,16 +165,16 @@ def check_gradients(sim: "Simulation") -> None:
 
 
 def _count_step_gradients(sim: "Simulation") -> int:
-    """Return how many gradients of a mini-batch the method reads in a local step."""
+    """Return how many gradients of a mini-batch the strategy reads in a local step."""
     points: list[Tensor] = []
 
-    def counted(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
+    def record_gradient(x: Tensor, parts: LocalParts, batch: Batch) -> StepGradient:
         points.append(x)
         return no_gradient(x, parts, batch)
 
     server = init_server(sim.strategy, sim.start, len(sim.clients), sim.averaged_buffers)
     with sim.watch.trial(reports=False):
-        build_sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, counted)
+        build_sample_upload(sim.strategy, sim.personal, sim.fresh_client(), server, record_gradient)
     return len(points)
 
 
@@ -188,8 +191,9 @@ def check_per_example_gradients(sim: "Simulation") -> None:
     normed = any(
         isinstance(part, BATCH_NORMS) and part.training for part in objective.model.modules()
     )
+    _, is_random_in_eval = objective.random
     # Random outputs cannot show whether examples depend on each other.
-    if normed or not (objective.rowwise or objective.random[1]):
+    if normed or not (objective.rowwise or is_random_in_eval):
         raise ValueError(
             f"the model's output for one example depends on other examples of the batch; {mend}"
         )
@@ -252,7 +256,9 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
 
 def _select_diverse_rows(targets: Tensor) -> Tensor:
     """Return the indices of diverse rows of the targets [n, ...], including rare values."""
-    values, firsts, count = [], [], 0
+    values = []
+    firsts = []
+    count = 0
     for block in iterate_target_blocks(targets):
         found, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)
         values.append(found)
@@ -262,7 +268,8 @@ def _select_diverse_rows(targets: Tensor) -> Tensor:
         found, first = np.unique(np.concatenate(values), return_index=True)
         values = [found]
         firsts = [np.concatenate(firsts)[first]]
-    kinds, rows = (np.linspace(0, n - 1, KINDS).astype(int) for n in (len(firsts[0]), count))
+    kinds = np.linspace(0, len(firsts[0]) - 1, KINDS).astype(int)
+    rows = np.linspace(0, count - 1, KINDS).astype(int)
     chosen = np.union1d(firsts[0][kinds], rows)
     return torch.from_numpy(chosen).to(targets.device)
 
@@ -295,9 +302,9 @@ def find_resume_obstacle(sim: "Simulation", before: str, now: str, restarts: boo
 
     Args:
         sim: The run.
-        before: Version of fedlocal that began it.
-        now: Version that resumes it.
-        restarts: Whether its mechanism can be restarted.
+        before: Version of fedlocal that began the run.
+        now: Version that resumes the run.
+        restarts: Whether the privacy mechanism can be restarted.
     """
     if sim.account is None or restarts:
         return ""
@@ -319,6 +326,14 @@ def _has_leaves(tree: Tree) -> bool:
 
 
 def _refuse(what: str, release: str, mend: str, besides: str = "the clipped sum") -> NoReturn:
+    """Raise ValueError for a setting that releases data which the accounting does not cover.
+
+    Args:
+        what: The offending setting.
+        release: The data that the setting reads.
+        mend: The setting to use instead.
+        besides: The release that the accounting does cover.
+    """
     raise ValueError(
         f"{what} reads {release} in addition to {besides}, which privacy does not account for; use"
         f" {mend}"

@@ -35,11 +35,11 @@ class NoisySum(GaussianNoise):
 
     @abstractmethod
     def cohorts(self, sampling: Sampling, num_clients: int, participation: float) -> Cohorts:
-        """Return what an observer knows of the cohorts of this sampling."""
+        """Return the assumptions under which epsilon is computed for this sampling rule."""
 
     @abstractmethod
     def mean(self, cohorts: Cohorts, noise: float) -> PrivateMean:
-        """Return the private aggregation rule for these cohorts."""
+        """Return the aggregation rule that clips updates and adds noise with this multiplier."""
 
     def facts(self) -> dict[str, Any]:
         """Return the entries of the privacy report that do not come from the accounting."""
@@ -126,6 +126,7 @@ class ClientPrivacy(NoisySum):
         self._check_place()
 
     def _check_place(self) -> None:
+        """Raise ValueError if `place`, who adds the noise, is unknown or has a conflict."""
         if self.place not in ("server", "clients"):
             raise ValueError(f"privacy.place must be server or clients, got {self.place!r}")
         if self.answers is not None:

@@ -43,13 +43,15 @@ FORESEEN = UniformSampling, PoissonSampling, RoundRobin, Fixed
 
 @dataclass(frozen=True, eq=False)
 class LocalBatches(Cohorts):
-    """Each example joins a batch with probability B / n_i, independently of the others.
+    """Accounting for DP-SGD, whose local mini-batches are Poisson samples.
+
+    Each of client i's n_i examples joins a batch independently with probability B / n_i.
 
     Clients share no example, so epsilon is the largest of all clients, each for its own steps.
 
     Attributes:
-        rates: B / n_i, at most 1, of each client, [K].
-        taken: The steps that each has taken.
+        rates: Sampling rate B / n_i, at most 1, of each client, [K].
+        taken: Counts the local steps of each client.
         expected_clients: Expected number of clients in a round.
     """
 
@@ -127,7 +129,7 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
     epochs = np.append(sim.epochs, 1 / rates[server])
     foreseen = is_sampled_like(sampling, *FORESEEN) and availability_of(sim) == Availability()
 
-    def of_round(round_index: int) -> tuple[IntArray, IntArray]:
+    def count_round_steps(round_index: int) -> tuple[IntArray, IntArray]:
         clients = everyone
         if foreseen:
             clients = sampling.cohort(len(everyone), share, seed, round_index)
@@ -138,7 +140,7 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
         num_clients=len(everyone),
         participation=sim.participation,
         rates=rates,
-        taken=Tally(len(sizes), of_round),
+        taken=Tally(len(sizes), count_round_steps),
         expected_clients=sim.participation * len(everyone),
     )
 
@@ -182,7 +184,8 @@ class ExamplePrivacy(GaussianNoise):
         mixing = sim.strategy.mixing
         public = isinstance(mixing, FLTrust) and mixing.public
         server = None if public else sim.find(ServerTrains)
-        sim = sim if server is None else sim.having(replace(server, is_private=True))
+        if server is not None:
+            sim = sim.having(replace(server, is_private=True))
         largest = int(count_private_examples(sim).max())
         if self.delta >= 1 / largest:
             raise ValueError(
@@ -229,10 +232,10 @@ def _create_site_account(
         " counts and the scores of evaluate.clients are not counted",
     }
     return SiteAccount(
-        batches,
-        noise if privacy.epsilon is None else inf,
-        privacy.delta,
-        facts,
+        cohorts=batches,
+        noise=noise if privacy.epsilon is None else inf,
+        delta=privacy.delta,
+        facts=facts,
         budget=privacy.epsilon,
         rates=batches.rates,
         planned=batches.taken,

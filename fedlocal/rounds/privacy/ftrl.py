@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class EpochsOfCohorts(CohortsOfOneSize):
-    """Public cohorts, with tree-aggregated noise over `epoch` rounds in which no client repeats.
+    """Accounting for DP-FTRL: public cohorts, with tree-aggregated noise in each epoch.
 
     Attributes:
+        epoch: Number of rounds that one tree covers, in which no client repeats.
         other: Name of a custom sampling rule, which may select any client in every round;
             "" for none.
     """
@@ -47,7 +48,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
 
     @cached_property
     def sums(self) -> Tally:
-        """Numbers of noisy sums that each contain one update of each client.
+        """Counts, for each client, the noisy sums (tree nodes) that contain one of its updates.
 
         A sum with r updates of a client reveals as much as r * r sums with a single update.
 
@@ -56,7 +57,8 @@ class EpochsOfCohorts(CohortsOfOneSize):
         updates.
         """
 
-        def completed(round_index: int) -> tuple[IntArray, int]:
+        def count_node_releases(round_index: int) -> tuple[IntArray, int]:
+            """Return the clients in the node that a round completes, and the releases of each."""
             done = round_index % self.epoch + 1
             rounds = done & -done
             if self.other:
@@ -64,7 +66,7 @@ class EpochsOfCohorts(CohortsOfOneSize):
             last = (round_index + 1) * self.size
             return np.arange(last - rounds * self.size, last) % self.num_clients, 1
 
-        return Tally(self.num_clients, completed)
+        return Tally(self.num_clients, count_node_releases)
 
 
 @dataclass(frozen=True)
@@ -101,7 +103,9 @@ class TreePrivacy(NoisySum):
             )
         size = cohort_size(num_clients, participation)
         other = "" if is_sampled_like(sampling, RoundRobin) else type(sampling).__name__
-        return EpochsOfCohorts(num_clients, participation, size, num_clients // size, other)
+        return EpochsOfCohorts(
+            num_clients, participation, size, epoch=num_clients // size, other=other
+        )
 
     def mean(self, cohorts: Cohorts, noise: float) -> PrivateMean:
         assert isinstance(cohorts, EpochsOfCohorts)

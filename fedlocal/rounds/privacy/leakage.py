@@ -32,7 +32,7 @@ _REMEDIES = {
 
 
 def build_non_private_cost(what: Sequence[str]) -> PrivacyCost:
-    """Return the infinite privacy cost of noise-free preprocessing statistics; see `Dataset`."""
+    """Return the infinite privacy cost of the noise-free preprocessing statistics named `what`."""
     mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
     named = ", ".join(what)
     return PrivacyCost(named, inf, _REMEDIES.get(named, mend))

@@ -34,11 +34,12 @@ RESTARTS = "restarts"
 
 
 class Restart(NamedTuple):
-    """A resume under another version, or on nodes.
+    """A resume of a private run with new noise, under another version or on remote nodes.
 
-    after_round: Round of the checkpoint, after which the new attempt begins.
-    charged_until: Last round that the interrupted attempt may have computed.
-    version: Version of fedlocal that resumed the run.
+    Attributes:
+        after_round: Round of the checkpoint, after which the new attempt begins.
+        charged_until: Last round that the interrupted attempt may have computed.
+        version: Version of fedlocal that resumed the run.
     """
 
     after_round: int
@@ -77,6 +78,7 @@ class RestartedAccount(Account):
 
 
 def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
+    """Return the privacy report's entries on restarts."""
     return {
         "rounds_charged_twice": sum(each.charged_until - each.after_round for each in restarts),
         RESTARTS: [each._asdict() for each in restarts],
@@ -84,7 +86,7 @@ def _report_restarts(restarts: Sequence[Restart]) -> dict[str, Any]:
 
 
 def can_restart(sim: Simulation) -> bool:
-    """Return whether both the noise and the account of a private run are fedlocal's own."""
+    """Return whether a private run can restart with new noise, as only built-in mechanisms can."""
     if sim.account is None or type(sim.account) is not Account:
         return isinstance(sim.account, SiteAccount)
     cohorts = type(sim.account.cohorts)
@@ -98,7 +100,10 @@ def can_restart(sim: Simulation) -> bool:
 
 
 def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
-    """Return the run in its last attempt. With a privacy budget it may have fewer rounds."""
+    """Return the run with the seed of its last restart, and an account of all attempts.
+
+    With a privacy budget, the returned run may have fewer rounds.
+    """
     if sim.account is None or not restarts:
         return sim
     planned = account = sim.account
@@ -108,7 +113,7 @@ def apply_restarts(sim: Simulation, restarts: Sequence[Restart]) -> Simulation:
         return replace(sim, account=replace(account, facts=facts))
     settings = {field.name: getattr(planned, field.name) for field in fields(Account)}
     attempt = sim
-    releases = _build_release_counter(sim, 0, 0)
+    releases = _build_release_counter(sim, first=0, spent=0)
     for count, restart in enumerate(restarts, 1):
         history = tuple(restarts[:count])
         attempt = _set_restart_seed(sim, _seed(sim.seed, history), restart.after_round)
@@ -127,6 +132,7 @@ def _seed(seed: int, restarts: Sequence[Restart]) -> int:
 
 
 def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulation:
+    """Return the run with this seed for its private random draws from `first_round` on."""
     strategy = sim.strategy
     if isinstance(strategy.mixing, PrivateMean):
         strategy = replace(strategy, mixing=replace(strategy.mixing, restart=(seed, first_round)))
@@ -136,9 +142,12 @@ def _set_restart_seed(sim: Simulation, seed: int, first_round: int) -> Simulatio
 def _build_release_counter(
     attempt: Simulation, first: int, spent: IntArray | int
 ) -> Callable[[int], IntArray]:
-    """Return `RestartedAccount.releases` of an attempt that begins after round `first`.
+    """Return a function from a round to the number of noisy releases of all attempts until then.
 
-    `spent` are the releases of the earlier attempts.
+    Args:
+        attempt: The run in its latest attempt.
+        first: Round after which this attempt begins.
+        spent: Releases of the earlier attempts, per client or one number for all.
     """
     assert attempt.account is not None
     cohorts = attempt.account.cohorts
@@ -153,7 +162,14 @@ def _build_release_counter(
 
 
 def _find_last_allowed_round(planned: Account, charged: Account, done: int, most: int) -> int:
-    """Return the last round, at most `most`, that the budget allows after `done` rounds."""
+    """Return the last round of a restarted run that its privacy budget allows.
+
+    Args:
+        planned: The account without restarts.
+        charged: The account that includes the rounds which were computed twice.
+        done: Number of finished rounds.
+        most: Upper bound of the result.
+    """
     if planned.budget is None or most <= done:
         return most
     # A run that was made longer exceeds its budget by the user's choice.

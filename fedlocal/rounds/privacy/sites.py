@@ -29,7 +29,7 @@ class RequestedSteps:
     """The steps that the server has requested in a run, including repeated requests.
 
     Attributes:
-        steps: Their number at each site, [K].
+        steps: Number of local steps at each site, [K].
         last_round: Last round for which a request was sent.
     """
 
@@ -39,7 +39,7 @@ class RequestedSteps:
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class SiteAccount(Account):
-    """An account whose epsilon is the largest of all sites.
+    """DP-SGD accounting with a noise multiplier per site; epsilon is the maximum over sites.
 
     Attributes:
         rates: Sampling rate of each site, by the row counts that are known here, [K].
@@ -56,7 +56,7 @@ class SiteAccount(Account):
     requested: RequestedSteps | None = None
 
     def calibrate(self, client: int) -> SiteNoise:
-        """Return the noise for one site's rows and steps; see `calibrate_noise`."""
+        """Return a site's sampling rate and noise, calibrated to the target epsilon, if any."""
         rate = float(self.rates[client])
         if self.calibration is None:
             return SiteNoise(float(self.noise), rate)
@@ -78,28 +78,36 @@ class SiteAccount(Account):
         return super().report(rounds) | {"sites": self._report_sites(rounds) if self.sites else []}
 
     def _report_sites(self, rounds: int) -> list[Mapping[str, Any]]:
+        """Return each site's name, noise, sampling rate, steps and epsilon, for the report."""
         steps = self._count_steps(rounds)
         outside = sum(one.epsilon or 0 for one in self.learnt)
         each = zip(self.sites, steps.tolist(), self.compute_epsilons(steps), strict=True)
         return [
-            {"name": name, "noise": noise, "sampling_rate": rate, "steps": count}
-            | {"epsilon": epsilon + outside if noise else None}
+            {
+                "name": name,
+                "noise": noise,
+                "sampling_rate": rate,
+                "steps": count,
+                "epsilon": epsilon + outside if noise else None,
+            }
             for (name, (noise, rate)), count, epsilon in each
         ]
 
     def _count_steps(self, rounds: int) -> IntArray:
+        """Return each site's local steps, [K]: the requested steps if known, else the planned."""
         return self.planned.after(rounds) if self.requested is None else self.requested.steps
 
     @cached_property
     def _curves(self) -> Callable[[SiteNoise], Curve]:
+        """A cached function from a site's noise to its epsilon as a function of steps."""
+
         # The shared cache may be too small for all sites.
         @cache
         def find_curve(site: SiteNoise) -> Curve:
             if site.noise == 0:
                 return lambda steps: inf
-            return cache(
-                compute_epsilon_curve(PoissonCohorts(1, site.rate), site.noise, self.delta)
-            )
+            sampling = PoissonCohorts(1, site.rate)
+            return cache(compute_epsilon_curve(sampling, site.noise, self.delta))
 
         return find_curve
 

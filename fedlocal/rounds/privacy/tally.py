@@ -8,10 +8,10 @@ from fedlocal.utils.arrays import IntArray
 
 
 class Tally:
-    """Number of releases that each client is part of, such as local steps or noisy sums.
+    """Counts the noisy releases, such as DP-SGD steps or sums, that use each client's data.
 
     Args:
-        num_clients: K.
+        num_clients: Number of clients, K.
         of_round: Returns the clients of a round's releases, [S], each once, and how many releases
             there are of each, [S] or one number.
     """
@@ -25,9 +25,10 @@ class Tally:
         self._counts = np.zeros(num_clients, dtype=np.int64)
 
     def after(self, rounds: int) -> IntArray:
-        """Return the counts after so many rounds, [K]."""
+        """Return each client's number of releases after this number of rounds, [K]."""
         if rounds < self._rounds:
-            self._rounds, self._counts = 0, np.zeros_like(self._counts)
+            self._rounds = 0
+            self._counts = np.zeros_like(self._counts)
         for round_index in range(self._rounds, rounds):
             clients, releases = self._of_round(round_index)
             self._counts[clients] += releases

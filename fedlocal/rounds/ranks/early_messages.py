@@ -29,12 +29,12 @@ def encode_early(
     put_messages: Callable[[IntArray, Tree, Tensor], None],
     spill: str | None,
 ) -> ClientTable | None:
-    """Encode the members' start models, a block at a time.
+    """Encode the members' start models before the local steps, a block of clients at a time.
 
     Args:
         cohort: The members.
         states: Table with their states.
-        work: Their work.
+        work: Their local steps, learning rates and compression noise.
         put_messages: Receives the indices of some members, their messages and their noise.
         spill: Folder for the returned table; None keeps it in memory.
 
@@ -77,7 +77,6 @@ def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]
 
 def _choose_block_size(sim: Simulation) -> int:
     """Return how many messages are encoded at once; a user's component may not support vmap."""
-    is_custom = find_custom_components(sim.strategy.mixing) or find_custom_components(
-        sim.strategy.uplink
-    )
+    strategy = sim.strategy
+    is_custom = find_custom_components(strategy.mixing) or find_custom_components(strategy.uplink)
     return 1 if is_custom else count_rows_per_block(len(sim.start))

@@ -19,7 +19,7 @@ Form = Literal["sums", "messages", "states"]
 
 
 class Exchange(NamedTuple):
-    """The exchange of a round.
+    """What the ranks send each other in a round, and when.
 
     Attributes:
         form: With "sums", the ranks add up their decoded messages. With "messages", each rank sends
@@ -33,7 +33,7 @@ class Exchange(NamedTuple):
 
 
 def choose_exchange(sim: Simulation) -> Exchange:
-    """Return the exchange of a run, which is the same for any number of ranks."""
+    """Choose what the ranks send each other and when, independently of the number of ranks."""
     if not has_cohorts(sim) or list_state_readers(sim):
         return Exchange("states", overlaps=False)
     overlaps = sim.strategy.timing is Timing.OVERLAPPED and not find_overlap_obstacle(sim)
@@ -54,7 +54,7 @@ def _are_messages_smaller(sim: Simulation) -> bool:
 
 
 def count_sum_bytes(sim: Simulation) -> int:
-    """Return the length of a sum of updates, whose numbers have at least 32 bits."""
+    """Return the size in bytes of a sum of updates, which has at least 32 bits per entry."""
     return len(sim.start) * max(4, sim.start.element_size())
 
 

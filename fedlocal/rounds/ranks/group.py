@@ -1,4 +1,4 @@
-"""The exchanges between the ranks of a run, on `torch.distributed`.
+"""Collective communication between the ranks of a run, on `torch.distributed`.
 
 All ranks must call the methods that communicate, and in the same order.
 """
@@ -30,7 +30,7 @@ _SHORT = 1 << 16
 
 
 class _ByteCounter:
-    """Counts the payload bytes that all ranks together have sent, without any message of its own.
+    """Counts the payload bytes that all ranks have sent, without extra communication.
 
     Only rank 0 has the complete count, since it takes part in every transfer.
     """
@@ -84,7 +84,7 @@ def from_first(value: T) -> T:
 
 @explain_lost_ranks()
 def gather_values(value: T) -> list[T]:
-    """Return the value of each rank."""
+    """All-gather a picklable value: return the values of all ranks, in rank order."""
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     for each in values:
@@ -107,7 +107,7 @@ def share_warnings() -> None:
 
 @dataclass(frozen=True)
 class Ranks:
-    """The processes of a run, as one of them sees them.
+    """This process's view of the process group, with its collective operations.
 
     Attributes:
         rank: Index of this process.
@@ -134,22 +134,29 @@ class Ranks:
         return clients[clients % self.size == self.rank]
 
     def select_rows(self, shares: list[IntArray]) -> IntArray:
-        """Return this rank's share of some rows; see `gather_rows` for a rank without a share."""
+        """Return this rank's entry of `shares`, the row indices of each rank.
+
+        A rank without rows gets [0], a dummy row from which `gather_rows` learns the shapes.
+        """
         return shares[self.rank] if len(shares[self.rank]) else np.array([0])
 
     def map_clients(self, clients: IntArray, compute: Callable[[IntArray], list[T]]) -> list[T]:
         """Return a value for each client; each rank computes the values of its own clients."""
         own = self.select_own(clients)
-        values = [one for part in gather_values(compute(own) if len(own) else []) for one in part]
+        values_by_rank = gather_values(compute(own) if len(own) else [])
+        values = [value for rank_values in values_by_rank for value in rank_values]
         return [values[place] for place in np.argsort(np.concatenate(self.divide(clients)))]
 
     def add_up(self, part: Tensor) -> Tensor:
-        """Return the sum of a tensor over the ranks, with equal bits on all; `part` may change."""
+        """All-reduce: return a tensor's sum over the ranks, bitwise equal on all of them.
+
+        `part` may be overwritten.
+        """
         return self.start_sum(part)()
 
     @explain_lost_ranks()
     def start_sum(self, part: Tensor) -> Callable[[], Tensor]:
-        """Start `add_up` in the background, and return the function that waits for its result."""
+        """Start to sum a tensor over the ranks; return a function that waits for the sum."""
         total = part.to(self.via).contiguous()
         transfer = dist.all_reduce(total, dist.ReduceOp.SUM, self.group, True)
         # In a ring, each part of a sum travels N - 1 times to be added, and as often to be shared.
@@ -171,7 +178,7 @@ class Ranks:
 
         Args:
             own: Rows of this rank, every tensor [n, ...]. A rank without a share gives any one row,
-                which says what the others send.
+                which provides the shapes and dtypes that the other ranks send.
             shares: Indices among the S rows of each rank's rows.
         """
         return self.start_gathering_rows(own, shares)()
@@ -202,7 +209,7 @@ class Ranks:
     def start_gathering_bytes(
         self, own: Tensor, lengths: list[int] | None = None
     ) -> Callable[[], list[Tensor]]:
-        """Start to send bytes to all ranks, and return the function that waits for each rank's.
+        """Start an all-gather of bytes; return a function that waits for the bytes of each rank.
 
         Args:
             own: The bytes of this rank.
@@ -269,6 +276,7 @@ class Ranks:
 
     @explain_lost_ranks()
     def _gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
+        """All-gather equally many integers from each rank, in rank order."""
         own = torch.tensor(numbers, dtype=torch.int64)
         parts = [torch.empty_like(own) for _ in range(self.size)]
         dist.all_gather(parts, own)
@@ -277,7 +285,7 @@ class Ranks:
 
 
 class SpansRanks(ABC):
-    """A population of which this process trains and evaluates only a share."""
+    """Base class of client populations that are divided between the ranks of a distributed run."""
 
     ranks: Ranks
 
@@ -285,7 +293,7 @@ class SpansRanks(ABC):
 def map_clients(
     population: object, clients: IntArray, compute: Callable[[IntArray], list[T]]
 ) -> list[T]:
-    """Return `compute(clients)`; see `Ranks.map_clients` for a population that spans ranks."""
+    """Return `compute(clients)`, one value per client; in a distributed run the ranks split it."""
     if isinstance(population, SpansRanks):
         return population.ranks.map_clients(clients, compute)
     return compute(clients)

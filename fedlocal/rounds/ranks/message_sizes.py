@@ -20,13 +20,13 @@ from fedlocal.vectors.trees import Tree, expand, leaves, tree_map
 
 
 class MessageSize(NamedTuple):
-    """The length of a message without its reports, in bytes.
+    """The size of one client's encoded update between ranks, without the accompanying reports.
 
     Attributes:
-        shortest: Without its optional parts.
-        longest: With all of them.
-        is_packed: Whether it is packed into the bits of its layout; otherwise its tensors travel.
-        fits_layout: False if packing would shorten it, but change its values.
+        shortest: Bytes without the message's optional parts.
+        longest: Bytes with all optional parts.
+        is_packed: Whether the message is bit-packed by its layout; otherwise its tensors are sent.
+        fits_layout: False if packing would shorten the message, but change its values.
     """
 
     shortest: int
@@ -50,7 +50,7 @@ def measure_message(sim: Simulation) -> MessageSize:
 
 
 def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tree] | None:
-    """Return `count` messages packed, and unpacked again; None if that changes any value.
+    """Bit-pack `count` messages: return the bytes and the unpacked messages, or None if lossy.
 
     The codes of a diverged update may not fit their fields, and a user's compressor may declare
     fewer bits than its tensors need.
@@ -66,13 +66,14 @@ def pack_exactly(sim: Simulation, messages: Tree, count: int) -> tuple[bytes, Tr
 
 
 def unpack_messages(sim: Simulation, data: memoryview, count: int) -> Tree:
-    """Return the messages of `pack_exactly`, on the CPU."""
+    """Unpack `count` messages from the bytes of `pack_exactly` into tensors on the CPU."""
     sample, _ = sim.messages.upload.sample
     layout, _ = sim.messages.upload.layout
     return unpack_rows(data, layout, sample, sim.start.dtype, count)
 
 
 def _can_pack_probe(sim: Simulation) -> bool:
+    """Return whether the encoding of a synthetic update survives bit packing unchanged."""
     try:
         message = _encode_probe(sim)
     except Exception:

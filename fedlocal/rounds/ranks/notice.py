@@ -17,11 +17,11 @@ from fedlocal.slots.inner.desynced import get_sync_periods
 def describe_simulated_savings(
     sim: Simulation, exchange: Exchange, state_readers: Sequence[str]
 ) -> str:
-    """Return one line on what the ranks send beyond the ledger, or wait for; "" if nothing.
+    """Describe the simulated savings of bytes and time that real ranks lack; "" if none.
 
     Args:
         sim: The run.
-        exchange: Its exchange.
+        exchange: What the ranks send each other, and when.
         state_readers: The features for which every rank receives all new client states.
     """
     parts = []
@@ -33,6 +33,7 @@ def describe_simulated_savings(
 
 
 def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+    """Yield a phrase for each saving of bytes that the ledger counts but the ranks lack."""
     mixing = sim.strategy.mixing
     size = sim.once(measure_message)
     if not size.fits_layout:
@@ -56,6 +57,7 @@ def _list_byte_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
 
 
 def _list_time_savings(sim: Simulation, exchange: Exchange) -> Iterator[str]:
+    """Yield a phrase for each saving of time that the clock simulates but the ranks lack."""
     if not has_cohorts(sim):
         yield "asynchrony (ranks follow the simulated order of arrivals)"
     is_overlapped = sim.strategy.timing is Timing.OVERLAPPED or sim.hooks.delay

@@ -38,14 +38,14 @@ class TensorOutbox:
         self._stack.put(rows, messages)
 
     def send(self) -> Receive:
-        """Start the transfer; all ranks must call this together."""
+        """Start the transfer, on all ranks together; return a function that waits for it."""
         wait = self._ranks.start_gathering_rows(self._stack.rows, self._shares)
         everyone = np.arange(sum(map(len, self._shares)))
         return lambda: iter([(everyone, wait())])
 
 
 class PackedOutbox:
-    """Packs messages as they arrive, and unpacks one block at a time; see `TensorOutbox`."""
+    """Sends a rank's messages to all ranks, bit-packed as they arrive and unpacked by block."""
 
     def __init__(
         self, sim: Simulation, ranks: Ranks, shares: list[IntArray], steps: IntArray
@@ -64,14 +64,14 @@ class PackedOutbox:
         self._unpackable: list[Tree] = []
 
     def put(self, rows: IntArray, messages: Tree) -> None:
-        """See `TensorOutbox.put`."""
+        """Add the messages [n, ...] that have these indices in this rank's share."""
         if len(self._orders[self._ranks.rank]) == 0:
             return
         for places, block in self._blocks.completed_by(rows, messages):
             self._payload += self._serialize(block, len(places))
 
     def send(self) -> Receive:
-        """See `TensorOutbox.send`."""
+        """Start the transfer, on all ranks together; return a function that waits for it."""
         lengths = self._measure_payloads()
         if lengths is not None:
             self._payload += bytes(lengths[self._ranks.rank] - len(self._payload))
@@ -105,6 +105,7 @@ class PackedOutbox:
         return _PREFIX.pack(False, 0)
 
     def _read_blocks(self, rank: int, payload: Tensor) -> Iterator[tuple[IntArray, Tree]]:
+        """Unpack a rank's payload; yield each block's indices in the cohort and its messages."""
         order = self._orders[rank]
         is_own = rank == self._ranks.rank
         data = payload.cpu().numpy().data
@@ -116,7 +117,7 @@ class PackedOutbox:
             end = start + length
             if not is_packed:
                 own = self._unpackable.pop(0) if is_own else ()
-                messages = like(self._sample, self._ranks.move([*leaves(own)], rank, None))
+                messages = like(self._sample, self._ranks.move([*leaves(own)], rank, target=None))
             elif is_own and places[-1] == order[-1]:
                 messages = self._last_block
             else:
@@ -127,7 +128,7 @@ class PackedOutbox:
 def create_outbox(
     sim: Simulation, ranks: Ranks, shares: list[IntArray], steps: IntArray
 ) -> TensorOutbox | PackedOutbox:
-    """Return the outbox of a round.
+    """Create the outbox that sends this rank's encoded messages to all ranks in one round.
 
     Args:
         sim: The run.

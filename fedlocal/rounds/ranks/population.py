@@ -23,7 +23,7 @@ from fedlocal.vectors.trees import Tree
 
 @dataclass(frozen=True)
 class OnRanks(InProcess, SpansRanks):
-    """K clients that are divided between ranks; `training.py` trains their cohorts.
+    """A client population that is divided between ranks; `training.py` trains its cohorts.
 
     `RunState.clients` is a `PartialTable`, unless clients have no state or callbacks may read all
     states. The numbers of a run are the same with both kinds of table.
@@ -37,14 +37,14 @@ class OnRanks(InProcess, SpansRanks):
     threads: int = field(default=1, kw_only=True)
 
     def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
-        """See `Population.revert`."""
+        """Restore the states of the clients `ids` from `before`, where this rank holds them."""
         held = self.ranks.select_own(ids) if isinstance(clients, PartialTable) else ids
         return super().revert(clients, before, held) if len(held) else clients
 
     def gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
-        """See `Population.gradients`."""
+        """Return the members' ids [S] and full gradients [S, P], gathered from all ranks."""
         shares = self.ranks.divide(plan.members)
         own = sim.start.unsqueeze(0)
         if len(places := shares[self.ranks.rank]):
@@ -52,12 +52,12 @@ class OnRanks(InProcess, SpansRanks):
         return plan.members, self.ranks.gather_rows(own.to(sim.start.dtype), shares)
 
     def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
-        """See `Population.losses`."""
+        """Return the training loss of each of these clients, gathered from all ranks."""
         compute = partial(super().losses, sim, state)
         return np.array(self.ranks.map_clients(ids, lambda own: compute(own).tolist()))
 
     def models(self, sim: Simulation, state: RunState) -> Tensor:
-        """See `Population.models`. Models that depend on client states are `LazyRows`."""
+        """Return each client's model, [K, P]; as `LazyRows` if they depend on client states."""
         if not has_per_client_models(sim):
             return super().models(sim, state)
 
@@ -67,11 +67,11 @@ class OnRanks(InProcess, SpansRanks):
         return cast(Tensor, LazyRows(np.arange(len(sim.clients)), compute))
 
     def own(self, sim: Simulation, state: RunState) -> Tree:
-        """See `Population.own`. Only the rows of this rank's clients can be read."""
+        """Return all clients' personal parameters and buffers; only this rank's can be read."""
         return self.lazy_parts(sim, state)
 
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
-        """See `Population.scores`."""
+        """Return these clients' test scores by id, gathered from all ranks."""
         compute = partial(super().scores, sim, state)
         scores = self.ranks.map_clients(ids, lambda own: [*compute(own).values()])
         return dict(zip(ids.tolist(), scores, strict=True))

@@ -42,7 +42,7 @@ class StateFile:
         return shutil.disk_usage(self._folder or gettempdir()).free > nbytes
 
     def store(self, pieces: Iterable[tuple[IntArray, Tree]]) -> list[tuple[IntArray, Tree]]:
-        """Return pairs of client ids and contiguous states on the CPU, now mapped from a file."""
+        """Write (client ids, contiguous CPU states) pairs to a file; return them memory-mapped."""
         with TemporaryFile(dir=self._folder, prefix="fedlocal-") as file:
             written = [
                 (ids, tree_map(lambda _: None, states), [_append(file, t) for t in leaves(states)])
@@ -60,11 +60,14 @@ class StateFile:
 
     def evict(self) -> None:
         """Remove the pages that were read from the process; a later read loads them again."""
-        for mapping in self._mappings if hasattr(mmap, "MADV_DONTNEED") else ():
+        if not hasattr(mmap, "MADV_DONTNEED"):
+            return
+        for mapping in self._mappings:
             mapping.madvise(mmap.MADV_DONTNEED)
 
 
 def _append(file: IO[bytes], tensor: Tensor) -> _Place:
+    """Write a tensor's bytes at the next aligned offset, and return its location in the file."""
     file.write(bytes(-file.tell() % ALIGNMENT))
     place = _Place(file.tell(), tensor.shape, tensor.dtype)
     if tensor.numel():
@@ -73,6 +76,7 @@ def _append(file: IO[bytes], tensor: Tensor) -> _Place:
 
 
 def _map(mapping: mmap.mmap, place: _Place) -> Tensor:
+    """Return the tensor at a location of the memory-mapped file, without copying it."""
     offset, shape, dtype = place
     if shape.numel() == 0:
         return torch.empty(shape, dtype=dtype)

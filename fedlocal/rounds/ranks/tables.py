@@ -29,7 +29,7 @@ class PartialTable(ClientTable):
     ranks: Ranks
 
     def take(self, ids: IntArray) -> Tree:
-        """See `ClientTable.take`."""
+        """Return the states of these clients; raise RuntimeError for another rank's client."""
         if len(self.ranks.select_own(ids)) < len(ids):
             raise RuntimeError(f"rank {self.ranks.rank} reads the state of another rank's client")
         return super().take(ids)
@@ -59,7 +59,11 @@ def distribute_states(
     if divides:
         empty = PartialTable(empty.fresh, (), empty.block, empty.row, ranks)
         targets = enumerate(stored[share] for share in ranks.divide(stored))
-    pieces = (piece for target, ids in targets for piece in _move(table, ids, ranks, 0, target))
+    pieces = (
+        piece
+        for target, ids in targets
+        for piece in _move(table, ids, ranks, source=0, target=target)
+    )
     return _store_state_chunks(empty, pieces, spill, BufferPool())
 
 
@@ -68,7 +72,7 @@ def replicate_states(
 ) -> ClientTable:
     """Return a complete table with the new states of the members that other ranks have trained."""
     shares = [members[share] for share in ranks.divide(members)]
-    pieces = _receive(table, shares, ranks, None)
+    pieces = _receive(table, shares, ranks, target=None)
     return _store_state_chunks(table, pieces, spill, pool)
 
 
@@ -86,6 +90,7 @@ def collect_states(
     shares = gather_values(list_stored_clients(table))
     pieces = _receive(table, shares, table.ranks, target)
     if target not in (None, table.ranks.rank):
+        # Consuming the generator sends this rank's states.
         for _ in pieces:
             pass
         return table
@@ -102,7 +107,8 @@ def collect_states(
     block = table.block.copy()
     row = table.row.copy()
     for number, (ids, _) in enumerate(received, len(table.blocks)):
-        block[ids], row[ids] = number, np.arange(len(ids))
+        block[ids] = number
+        row[ids] = np.arange(len(ids))
     return ClientTable(table.fresh, (*table.blocks, *(one for _, one in received)), block, row)
 
 
@@ -111,7 +117,9 @@ def _receive(
 ) -> Iterator[Piece]:
     """Let each rank send the states of its share; yield those that arrive from other ranks."""
     for source, ids in enumerate(shares):
-        for piece in () if source == target else _move(table, ids, ranks, source, target):
+        if source == target:
+            continue
+        for piece in _move(table, ids, ranks, source=source, target=target):
             if source != ranks.rank:
                 yield piece
 
@@ -134,6 +142,7 @@ def _move(
 def _store_state_chunks(
     table: ClientTable, pieces: Iterable[Piece], spill: str | None, pool: BufferPool
 ) -> ClientTable:
+    """Return the table with these states written to it; on disk if `spill` names a folder."""
     writer = TableWriter(table, spill, pool)
     for ids, states in pieces:
         writer.put(ids, _copy_to_table_device(states, table))

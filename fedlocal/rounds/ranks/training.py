@@ -24,7 +24,13 @@ from fedlocal.vectors.trees import Tree
 def train_share(
     sim: Simulation, population: OnRanks, state: RunState, plan: RoundPlan
 ) -> tuple[ClientTable, Answers]:
-    """See `Population.train`. All ranks must call this together, and get the same answers."""
+    """Train this rank's share of the cohort, and exchange the uploads with the other ranks.
+
+    All ranks must call this together.
+
+    Returns:
+        The new client states, and the answers of the whole cohort, which are equal on all ranks.
+    """
     ranks = population.ranks
     members = plan.members
     table = state.clients
@@ -39,10 +45,12 @@ def train_share(
     positions = read_positions(sim, state, cohort.plan.members)
     work = build_cohort_work(sim, plan, lazy=True, places=places, positions=positions)
 
-    uploads = _create_uploads(sim, population, state, plan, shares, cohort.choice)
+    uploads = _create_uploads(
+        sim, population, state, plan, shares=shares, local_choices=cohort.choice
+    )
     early = None
     if sim.once(choose_exchange).overlaps:
-        early = encode_early(cohort, before, work, uploads.put_messages, population.spill)
+        early = encode_early(cohort, before, work, uploads.put_messages, spill=population.spill)
         uploads.send_messages()
     after = train_groups(cohort, before, work, uploads.put, early)
     answers = Answers(members, plan.invited, *uploads.receive())
@@ -59,10 +67,15 @@ def _create_uploads(
     state: RunState,
     plan: RoundPlan,
     shares: list[IntArray],
-    own_choices: Tree,
+    local_choices: Tree,
 ) -> RankUploads:
+    """Create the collector that exchanges a round's uploads, as encoded messages or as sums.
+
+    `shares` are the cohort indices of each rank's members. `local_choices` says which global model
+    each of this rank's members has chosen, if clients choose one.
+    """
     if sim.once(single_update_readers):
-        return EncodedMessages(sim, plan, None, population, shares)
+        return EncodedMessages(sim, plan, sums=None, population=population, shares=shares)
     ranks = population.ranks
     exchange = sim.once(choose_exchange)
     sums = UploadSums(
@@ -70,10 +83,10 @@ def _create_uploads(
         state,
         plan,
         plan.members,
-        choice=ranks.gather_rows(own_choices, shares),
+        choice=ranks.gather_rows(local_choices, shares),
         places=ranks.select_rows(shares),
         separates_messages=exchange.overlaps or exchange.form == "messages",
     )
     if exchange.form == "messages":
-        return EncodedMessages(sim, plan, sums, population, shares)
+        return EncodedMessages(sim, plan, sums=sums, population=population, shares=shares)
     return DenseSums(sums, ranks, shares)

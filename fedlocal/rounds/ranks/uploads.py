@@ -25,7 +25,10 @@ from fedlocal.vectors.trees import Tree, take
 
 
 class RankUploads(ABC):
-    """The uploads of one round. In all methods, `rows` [n] are indices in this rank's share."""
+    """Collects this rank's uploads in one round, and exchanges them with the other ranks.
+
+    In all methods, `rows` [n] are indices in this rank's share of the cohort.
+    """
 
     @abstractmethod
     def put_messages(self, rows: IntArray, messages: Tree, noise: Tensor) -> None:
@@ -45,7 +48,7 @@ class RankUploads(ABC):
 
 
 class DenseSums(RankUploads):
-    """Each rank decodes its own messages, and the ranks add up their sums."""
+    """Exchanges uploads by all-reduce: each rank decodes and sums its clients' messages."""
 
     def __init__(self, sums: UploadSums, ranks: Ranks, shares: list[IntArray]) -> None:
         self._sums = sums
@@ -68,7 +71,7 @@ class DenseSums(RankUploads):
 
 
 class EncodedMessages(RankUploads):
-    """Every rank receives all encoded messages."""
+    """Exchanges uploads by all-gather: every rank receives all encoded messages."""
 
     def __init__(
         self,
@@ -109,12 +112,14 @@ class EncodedMessages(RankUploads):
         return self._add_up(self._uploads, receive_messages)
 
     def _stack(self, own: Stack, receive_messages: Receive) -> tuple[Upload, Tensor]:
+        """Return the uploads of all members, stacked [S, ...], and their compression noise."""
         members = self._plan.members
         reports = self._population.ranks.gather_rows(own.rows, self._shares)
         messages = gathered(receive_messages(), len(members))
         return reports._replace(message=messages), self._draw_noise(members)
 
     def _add_up(self, sums: UploadSums, receive_messages: Receive) -> tuple[Upload, Tensor]:
+        """Add the messages of all ranks to `sums`; return the summed uploads and their noise."""
         # The weights may depend on what the clients of other ranks report.
         sums.join(self._population.ranks, self._shares)
         width = count_rows_per_block(len(self._sim.start))
@@ -128,11 +133,13 @@ class EncodedMessages(RankUploads):
         return sums.result()
 
     def _draw_noise(self, clients: IntArray) -> Tensor:
+        """Redraw the random numbers with which these clients have encoded their messages."""
         return draw_uplink_noise(self._sim, self._plan.round_index, clients)
 
 
 @contextmanager
 def _limit_threads(count: int) -> Iterator[None]:
+    """Let torch use at most `count` threads within the context."""
     before = torch.get_num_threads()
     if before <= count:
         yield
