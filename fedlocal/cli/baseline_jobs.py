@@ -112,8 +112,8 @@ class _Matcher:
             key for key in _list_conditions(baseline_training.cfg) if key not in explicit_keys
         ]:
             self.lines[
-                f"the baseline {name} also runs with the {', '.join(conditions)} that a config file sets;"
-                " settings on the command line apply only to the methods"
+                f"the baseline {name} also runs with the {', '.join(conditions)} that a config"
+                " file sets; settings on the command line apply only to the methods"
             ] = None
         optimizer = match_optimizer(job_training, baseline_training)
         if is_tuned and optimizer:

@@ -70,7 +70,7 @@ def prepare_guarded_job(
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
         exit_codes: List to which the exit code of a failed job is appended.
-        deferred_signals: Deferred signals of jobs that run together; None if the job defers them itself.
+        deferred_signals: Signals of jobs that run together; None if the job defers them itself.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
         inherited: The command's warnings, for a job in a process that is not forked.
     """
@@ -103,7 +103,7 @@ def prepare_job(
 
     Args:
         cfg: The job's configuration, which must be Hydra's current one.
-        deferred_signals: Deferred signals of jobs that run together; None if the job defers them itself.
+        deferred_signals: Signals of jobs that run together; None if the job defers them itself.
         stacked: Whether the job trains in one batch with other jobs of its sweep.
     """
     # Before the slow imports: Hydra has just written its records.

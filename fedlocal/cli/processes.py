@@ -57,8 +57,8 @@ def run_in_processes(
 
     Args:
         jobs: The jobs, which begin in this order.
-        num_parallel: Number of parallel jobs, each with its share of the cores and of a GPU's memory.
-        on_killed: Returns the result of a job whose process was killed, given its index and exit code.
+        num_parallel: Number of parallel jobs, each with its share of the cores and GPU memory.
+        on_killed: Returns the result of a killed job, given its index and exit code.
         assigns_gpus: Whether each job gets the least busy GPU, for a `device` without an index.
 
     Raises:

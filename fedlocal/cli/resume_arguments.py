@@ -76,8 +76,8 @@ def _drop_gpu_overrides(original: list[str], new_device: str) -> list[str]:
     for argument in original:
         if override_key(argument) == "device" and not _is_gpu_override(argument):
             raise ConfigError(
-                f"{new_device} would change the resumed run (it has {argument}); a run can only move"
-                " from one GPU to another"
+                f"{new_device} would change the resumed run (it has {argument}); a run can only"
+                " move from one GPU to another"
             )
     return [argument for argument in original if not _is_gpu_override(argument)]
 

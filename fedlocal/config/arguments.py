@@ -171,7 +171,8 @@ def defer_key_lookup_to_jobs(arguments: Sequence[str]) -> list[str]:
         if target := next((one for one in arguments if parse_target_group(one) in groups), None):
             group = parse_target_group(target)
             raise ValueError(
-                f"{target} would replace every {group} of this search; search over {group}=own alone"
+                f"{target} would replace every {group} of this search;"
+                f" search over {group}=own alone"
             )
         return [*arguments]
     return [_wrap_in_choice(one) for one in arguments]

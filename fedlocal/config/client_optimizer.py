@@ -170,8 +170,8 @@ def _build_adamw_replacement(cfg: DictConfig, original: InnerOptimiser) -> Inner
     if type(original) not in (AdamW, LayeredAdamW):
         raise ValueError(
             f"this option of inner= replaces AdamW, but the local optimizer of"
-            f" {cfg.strategy._target_} is {type(original).__name__}; use inner=sgd, adam or adamw, or"
-            " strategy=diloco or adamw"
+            f" {cfg.strategy._target_} is {type(original).__name__}; use inner=sgd, adam or"
+            " adamw, or strategy=diloco or adamw"
         )
     make = instantiate_group("inner", cfg.inner, _convert_="all", _partial_=True)
     return make(
