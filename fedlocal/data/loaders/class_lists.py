@@ -31,26 +31,28 @@ def list_numberings(sets: Mapping[str, Any]) -> list[Numbering]:
     return _collect_numberings(sets, {})
 
 
-def _collect_numberings(sets: Mapping[str, Any], known: dict[int, Numbering]) -> list[Numbering]:
+def _collect_numberings(sets: Mapping[str, Any], cache: dict[int, Numbering]) -> list[Numbering]:
     """Return the distinct class numberings of datasets that are keyed by display name.
 
-    `known` caches each dataset's numbering by `id`, since many subsets may share one dataset.
+    `cache` caches each dataset's numbering by `id`, since many subsets may share one dataset.
     """
     distinct = dict[object, Numbering]()
-    for name, given in sets.items():
-        for one in _find_numberings(name, given, known):
-            distinct.setdefault((one.is_strict, *one.numbers.items()), one)
+    for name, dataset in sets.items():
+        for numbering in _find_numberings(name, dataset, cache):
+            distinct.setdefault((numbering.is_strict, *numbering.numbers.items()), numbering)
     return [*distinct.values()]
 
 
 def compare_parquet_classes(files: Sequence[Path]) -> None:
     """Warn if the Hugging Face metadata of Parquet files number the classes differently."""
     files = [file for file in dict.fromkeys(files) if file.suffix == ".parquet" and file.is_file()]
-    found = {file: _read_parquet_classes(file) for file in files} if len(files) > 1 else {}
-    for column in dict.fromkeys(column for names in found.values() for column in names):
+    classes_by_file = (
+        {file: _read_parquet_classes(file) for file in files} if len(files) > 1 else {}
+    )
+    for column in dict.fromkeys(column for names in classes_by_file.values() for column in names):
         numberings = (
             Numbering(f"{file}, column {column}", number_names(names.get(column, ())))
-            for file, names in found.items()
+            for file, names in classes_by_file.items()
         )
         _warn_of_difference(numberings, "store the names themselves, or use dataset=huggingface")
 
@@ -59,74 +61,74 @@ def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
     """Log the first disagreement between two class numberings, followed by `advice`."""
     earlier = list[Numbering]()
     names = set[str]()
-    for one in numberings:
+    for numbering in numberings:
         for other in earlier:
-            if difference := find_difference(other, one):
+            if difference := find_difference(other, numbering):
                 log.warning("%s; labels are joined by number, so %s", difference, advice)
                 return
         # Thousands of clients are not compared in pairs.
-        if one.numbers.keys() - names:
-            earlier.append(one)
-            names.update(one.numbers)
+        if numbering.numbers.keys() - names:
+            earlier.append(numbering)
+            names.update(numbering.numbers)
 
 
-def _find_numberings(name: str, given: Any, known: dict[int, Numbering]) -> list[Numbering]:
-    """Return the class numberings of the datasets that `given` wraps, or else of `given` itself.
+def _find_numberings(name: str, dataset: Any, cache: dict[int, Numbering]) -> list[Numbering]:
+    """Return the class numberings of the datasets that `dataset` wraps, or else of `dataset` itself.
 
     The result is empty if a `target_transform` may renumber the labels. `name` is the dataset's
-    name in messages, and `known` caches numberings by `id`.
+    name in messages, and `cache` caches numberings by `id`.
     """
-    if _has_target_transform(given):
+    if _has_target_transform(dataset):
         return []
     parts = {}
-    if isinstance(given, Subset | DataLoader):
-        parts = {name: given.dataset}
-    elif isinstance(given, ConcatDataset):
-        parts = {f"part {number} of {name}": one for number, one in enumerate(given.datasets)}
-    if id(given) not in known:
-        known[id(given)] = _read_numbering(name, given)
-    own = known[id(given)]
-    if not own.numbers or any(map(_has_target_transform, parts.values())):
-        return _collect_numberings(parts, known)
-    read = getattr(type(given), "__getitem__", None)
-    keeps_labels = read in (None, Subset.__getitem__, ConcatDataset.__getitem__)
-    return (keeps_labels and _collect_numberings(parts, known)) or [own]
+    if isinstance(dataset, Subset | DataLoader):
+        parts = {name: dataset.dataset}
+    elif isinstance(dataset, ConcatDataset):
+        parts = {f"part {number} of {name}": one for number, one in enumerate(dataset.datasets)}
+    if id(dataset) not in cache:
+        cache[id(dataset)] = _read_numbering(name, dataset)
+    numbering = cache[id(dataset)]
+    if not numbering.numbers or any(map(_has_target_transform, parts.values())):
+        return _collect_numberings(parts, cache)
+    getitem = getattr(type(dataset), "__getitem__", None)
+    keeps_labels = getitem in (None, Subset.__getitem__, ConcatDataset.__getitem__)
+    return (keeps_labels and _collect_numberings(parts, cache)) or [numbering]
 
 
-def _read_numbering(name: str, given: Any) -> Numbering:
+def _read_numbering(name: str, dataset: Any) -> Numbering:
     """Read a dataset's class numbering from its `ClassLabel`, `class_to_idx` or `classes`.
 
     For compatibility, `is_strict` is set only for the forms that fedlocal 0.7 checked.
     """
-    if is_hugging_face(given):
-        is_transformed = given.format["type"] == "custom"
-        target = None if is_transformed else given.features.get(find_target(given))
+    if is_hugging_face(dataset):
+        is_transformed = dataset.format["type"] == "custom"
+        target = None if is_transformed else dataset.features.get(find_target(dataset))
         return Numbering(name, number_names(getattr(target, "names", None) or ()), is_strict=True)
-    stated = _read_attribute(given, "class_to_idx")
-    if isinstance(stated, Mapping) and all(map(_is_whole, stated.values())):
-        numbers = {str(key): int(number) for key, number in stated.items() if number >= 0}
-        is_wrapper = isinstance(given, Subset | DataLoader | ConcatDataset)
-        is_ordered = [*stated.values()] == [*range(len(stated))]
+    class_to_idx = _read_attribute(dataset, "class_to_idx")
+    if isinstance(class_to_idx, Mapping) and all(map(_is_whole, class_to_idx.values())):
+        numbers = {str(key): int(number) for key, number in class_to_idx.items() if number >= 0}
+        is_wrapper = isinstance(dataset, Subset | DataLoader | ConcatDataset)
+        is_ordered = [*class_to_idx.values()] == [*range(len(class_to_idx))]
         return Numbering(name, numbers, is_strict=is_ordered and not is_wrapper)
-    names = _read_attribute(given, "classes")
+    names = _read_attribute(dataset, "classes")
     names = names.tolist() if hasattr(names, "tolist") else names
     # The attribute may also be a count, the labels that occur, or the label of each example.
     are_names = isinstance(names, list | tuple) and all(isinstance(one, str) for one in names)
     return Numbering(name, number_names(names) if are_names and len({*names}) == len(names) else {})
 
 
-def _has_target_transform(given: Any) -> bool:
-    return _read_attribute(given, "target_transform") is not None
+def _has_target_transform(dataset: Any) -> bool:
+    return _read_attribute(dataset, "target_transform") is not None
 
 
 def _is_whole(number: object) -> bool:
     return isinstance(number, Integral) or (isinstance(number, float) and number.is_integer())
 
 
-def _read_attribute(given: Any, key: str) -> Any:
+def _read_attribute(dataset: Any, key: str) -> Any:
     # Training does not need the attribute, so a property that fails must not end the run.
     with suppress(Exception):
-        return getattr(given, key)
+        return getattr(dataset, key)
 
 
 def _read_parquet_classes(file: Path) -> dict[str, Sequence[str]]:

@@ -175,7 +175,7 @@ def as_dataset(
     return dataset
 
 
-def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
+def _check_client_lists(result: Any, name: str, is_site: bool) -> None:
     """Raise ValueError if a data function's lists of per-client datasets are malformed.
 
     `is_site` marks the function of one deployment site, which must not return lists at all.
@@ -185,7 +185,7 @@ def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
             f"dataset {name}: a site is one client, so its function cannot return a list of sets;"
             " return one training set or a tuple (training set, test set)"
         )
-    clients, *tests = made if isinstance(made, tuple) else (made,)
+    clients, *tests = result if isinstance(result, tuple) else (result,)
     are_tests = all(isinstance(one, list) or _is_set(one) for one in tests)
     if not isinstance(clients, list) or len(tests) > 1 or not are_tests:
         raise ValueError(
@@ -199,10 +199,10 @@ def _check_client_lists(made: Any, name: str, is_site: bool) -> None:
         )
 
 
-def _are_unusual_arrays(made: Any, opener: _Opener) -> bool:
+def _are_unusual_arrays(result: Any, opener: _Opener) -> bool:
     """Return whether a data function has returned (x, y) arrays that need collation."""
-    is_pair = opener.takes_any_targets and isinstance(made, tuple) and _is_set(made[:2])
-    return is_pair and opener.is_unusual(*opener.check_pair(made[:2], "dataset"))
+    is_pair = opener.takes_any_targets and isinstance(result, tuple) and _is_set(result[:2])
+    return is_pair and opener.is_unusual(*opener.check_pair(result[:2], "dataset"))
 
 
 def _warn_of_unseen_classes(dataset: Dataset) -> None:
@@ -212,8 +212,8 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
     if dataset.num_tokens is not None or not dataset.has_labels:
         # A rare next token is missing from the training part of most texts.
         return
-    seen = torch.bincount(dataset.y_train, minlength=dataset.num_classes)
-    unseen = dataset.y_test[seen[dataset.y_test] == 0]
+    train_counts = torch.bincount(dataset.y_train, minlength=dataset.num_classes)
+    unseen = dataset.y_test[train_counts[dataset.y_test] == 0]
     if len(unseen):
         log.warning(
             "dataset %s: %d test examples have classes without training examples, the first such"
@@ -224,25 +224,25 @@ def _warn_of_unseen_classes(dataset: Dataset) -> None:
         )
 
 
-def _list_sets(made: Any, has_forward: bool) -> Sequence[Any]:
+def _list_sets(result: Any, has_forward: bool) -> Sequence[Any]:
     """Return the training set and the optional test set in a data function's result.
 
     Each may be a list with one dataset per client. Any other result gives (). `has_forward` means
     that the examples will be collated, so (x, y) arrays become `TensorDataset`s.
     """
-    sets = made if isinstance(made, tuple) and not _is_set(made) else (made,)
+    sets = result if isinstance(result, tuple) and not _is_set(result) else (result,)
     if has_forward and len(sets) == len(PARTS):
         sets = tuple(sets[:2]), tuple(sets[2:])
-    if len(sets) not in (1, 2) or not (has_client_list(made) or all(map(_is_set, sets))):
+    if len(sets) not in (1, 2) or not (has_client_list(result) or all(map(_is_set, sets))):
         return ()
     if not has_forward:
-        return () if sets[0] is made and isinstance(made, tuple) else sets
+        return () if sets[0] is result and isinstance(result, tuple) else sets
     return [*map(_wrap_arrays, sets)]
 
 
-def _wrap_arrays(given: Any) -> Any:
+def _wrap_arrays(value: Any) -> Any:
     """Wrap an (x, y) tuple of arrays in a `TensorDataset`; return other values unchanged."""
-    return TensorDataset(*map(torch.as_tensor, given)) if isinstance(given, tuple) else given
+    return TensorDataset(*map(torch.as_tensor, value)) if isinstance(value, tuple) else value
 
 
 def _open_sets(
@@ -256,55 +256,64 @@ def _open_sets(
         opener: Loads or streams the examples.
         needs_ids: Returns whether the run asks for client ids; None for the data of one site.
     """
-    named = [name_sets(one, role, name) for one, role in zip(sets, ("train", "test"), strict=False)]
-    compare_dataset_classes(named[0] | named[-1])
+    named_sets = [
+        name_sets(one, role, name) for one, role in zip(sets, ("train", "test"), strict=False)
+    ]
+    compare_dataset_classes(named_sets[0] | named_sets[-1])
     with opener.cleanup:
-        opened = [opener.open_sets(one, bool(at)) for at, one in enumerate(named)]
+        opened = [opener.open_sets(one, bool(index)) for index, one in enumerate(named_sets)]
     roles = zip(("clients", "test"), opened, strict=False)
     lazy = {role: one.lazy for role, one in roles if one.lazy}
     origin = DataOrigin(lazy, opened[0].is_random, opener.has_drawn)
     are_plain = not any(isinstance(one.x, CollatedInputs) for one in opened)
     are_plain = are_plain and not opener.is_unusual(*opened[0][:2])
     if not are_plain:
-        opened = [_collate_sets(*each, opener) for each in zip(named, opened, strict=True)]
-    parts = [Part(named[at], opened[at], isinstance(one, list)) for at, one in enumerate(sets)]
-    clients = {} if needs_ids is None else find_clients(parts, name, needs_ids)
+        opened = [_collate_sets(*each, opener) for each in zip(named_sets, opened, strict=True)]
+    parts = [
+        Part(named_sets[index], opened[index], isinstance(one, list))
+        for index, one in enumerate(sets)
+    ]
+    client_fields = {} if needs_ids is None else find_clients(parts, name, needs_ids)
     if not are_plain:
         dataset = _join_collated(opened, name, origin)
-        return replace(dataset, categories=_find_categories(named[0], dataset), **clients)
-    warn_of_identifiers(*([*one.values()] for one in named))
+        return replace(
+            dataset, categories=_find_categories(named_sets[0], dataset), **client_fields
+        )
+    warn_of_identifiers(*([*one.values()] for one in named_sets))
     arrays = [part for one in opened for part in one[:2]]
     plain = convert_arrays(arrays, name, opener.least_classes, opener.expects_floats)
-    given = {one.name: getattr(plain, one.name) for one in fields(plain)}
-    return OpenedDataset(**given | clients, origin=origin)
+    field_values = {one.name: getattr(plain, one.name) for one in fields(plain)}
+    return OpenedDataset(**field_values | client_fields, origin=origin)
 
 
-def _collate_sets(named: Mapping[str, Any], opened: JoinedSets, opener: _Opener) -> JoinedSets:
-    """Reopen the datasets `named` with collated inputs, unless `opened` is already collated."""
+def _collate_sets(
+    sets_by_name: Mapping[str, Any], opened: JoinedSets, opener: _Opener
+) -> JoinedSets:
+    """Reopen the datasets `sets_by_name` with collated inputs, unless `opened` is already collated."""
     if isinstance(opened.x, CollatedInputs):
         return opened
-    wrapped = {key: _wrap_arrays(one) for key, one in named.items()}
+    wrapped = {key: _wrap_arrays(one) for key, one in sets_by_name.items()}
     return replace(opener, has_forward=True).open_sets(wrapped)
 
 
-def _find_categories(named: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
+def _find_categories(sets_by_name: Mapping[str, Any], dataset: Dataset) -> IntArray | None:
     """Return partition categories from the attribute `targets` of Hugging Face datasets, [n].
 
     The result is None if there is no such attribute, or if there is a label column. Only partitions
     use the categories. As targets, they would change the model, the validation set and the digest
     of commands that ran in earlier releases.
     """
-    sets = named.values()
+    sets = sets_by_name.values()
     if not any(map(is_hugging_face, walk_sets(sets))) or not has_attribute(sets, "targets"):
         return None
     try:
-        listed = read_attribute(named, dataset.x_train, "targets")
+        targets = read_attribute(sets_by_name, dataset.x_train, "targets")
     except ValueError as error:
         log.warning("partitions ignore the attribute `targets` of %s", error)
         return None
     if not dataset.has_labels:
-        return np.unique(listed, return_inverse=True)[1]
-    if listed.tolist() != dataset.y_train.tolist():
+        return np.unique(targets, return_inverse=True)[1]
+    if targets.tolist() != dataset.y_train.tolist():
         log.warning(
             "partitions ignore the attribute `targets` of dataset %s, and take its label column;"
             " to use the attribute, give that column another name and a plain integer type",
@@ -329,9 +338,9 @@ def _join_collated(opened: Sequence[JoinedSets], name: str, origin: DataOrigin) 
     return _CollatedDataset(name, opened[0].x, targets[0], x_test, y_test, classes, origin=origin)
 
 
-def _is_set(given: Any) -> bool:
+def _is_set(value: Any) -> bool:
     """Return whether a value is a dataset, a `DataLoader` or an (x, y) tuple of arrays."""
-    if isinstance(given, tuple):
-        arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in given)
-        return len(given) == 2 and all(arrays)
-    return is_dataset(given)
+    if isinstance(value, tuple):
+        arrays = (hasattr(part, "shape") and not is_hugging_face(part) for part in value)
+        return len(value) == 2 and all(arrays)
+    return is_dataset(value)

@@ -18,47 +18,53 @@ PARTS = ("x_train", "y_train", "x_test", "y_test")
 
 
 def convert_arrays(
-    made: Sequence[Any], name: str, least_classes: int, expects_floats: Callable[[Tensor], bool]
+    arrays: Sequence[Any], name: str, min_classes: int, expects_floats: Callable[[Tensor], bool]
 ) -> Dataset:
     """Build a `Dataset` from arrays, inferring the task as `as_dataset` describes.
 
     Args:
-        made: (x_train, y_train), or (x_train, y_train, x_test, y_test).
+        arrays: (x_train, y_train), or (x_train, y_train, x_test, y_test).
         name: The dataset's name.
-        least_classes: Minimum number of classes.
+        min_classes: Minimum number of classes.
         expects_floats: Returns whether the loss needs whole-number targets as floats, which
             suppresses the warning about such targets.
     """
-    if len(made) not in (2, 4):
+    if len(arrays) not in (2, 4):
         raise ValueError(
             f"dataset {name}: a loader returns a fedlocal.data.Dataset, (x_train, y_train) or"
-            f" (x_train, y_train, x_test, y_test), got {len(made)} parts; for your own clients,"
+            f" (x_train, y_train, x_test, y_test), got {len(arrays)} parts; for your own clients,"
             " return a list of torch Datasets"
         )
-    x_train, y_train, *rest = (
-        as_tensor(part, f"dataset {name}: {key}") for key, part in zip(PARTS, made, strict=False)
+    x_train, y_train, *test_arrays = (
+        as_tensor(part, f"dataset {name}: {key}") for key, part in zip(PARTS, arrays, strict=False)
     )
-    x_test, y_test = rest or (None, None)
+    x_test, y_test = test_arrays or (None, None)
     if are_token_targets(x_train, y_train):
-        size = _count_tokens(x_train, y_train, *rest)
-        return Dataset(name, x_train, y_train, x_test, y_test, size, num_tokens=size)
+        vocabulary_size = _count_tokens(x_train, y_train, *test_arrays)
+        return Dataset(
+            name, x_train, y_train, x_test, y_test, vocabulary_size, num_tokens=vocabulary_size
+        )
     if are_masks(x_train, y_train):
-        found = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
-        count = count_classes(found[found != NO_TOKEN].numpy(force=True), f"dataset {name}")
-        return Dataset(name, x_train, y_train, x_test, y_test, max(count, least_classes))
+        mask_values = torch.cat([y.unique().long() for y in (y_train, y_test) if y is not None])
+        count = count_classes(
+            mask_values[mask_values != NO_TOKEN].numpy(force=True), f"dataset {name}"
+        )
+        return Dataset(name, x_train, y_train, x_test, y_test, max(count, min_classes))
     targets = [_targets(name, y, expects_floats) for y in (y_train, y_test) if y is not None]
     if len({y.is_floating_point() for y in targets}) > 1:
-        given = " and y_test ".join(str(y.dtype) for y in targets)
+        dtypes = " and y_test ".join(str(y.dtype) for y in targets)
         raise ValueError(
-            f"dataset {name}: y_train is {given}; give both as integers for classes, or both as"
+            f"dataset {name}: y_train is {dtypes}; give both as integers for classes, or both as"
             " floats for regression"
         )
-    classes = None if targets[0].is_floating_point() else _infer_num_classes(name, targets)
-    classes = classes and max(classes, least_classes)
+    num_classes = None if targets[0].is_floating_point() else _infer_num_classes(name, targets)
+    num_classes = num_classes and max(num_classes, min_classes)
     are_tokens = x_train.dtype in (torch.int16, torch.int32, torch.int64)
-    size = _count_tokens(x_train, *rest[:1]) if are_tokens else None
+    vocabulary_size = _count_tokens(x_train, *test_arrays[:1]) if are_tokens else None
     test_targets = targets[1] if len(targets) > 1 else None
-    return Dataset(name, x_train, targets[0], x_test, test_targets, classes, num_tokens=size)
+    return Dataset(
+        name, x_train, targets[0], x_test, test_targets, num_classes, num_tokens=vocabulary_size
+    )
 
 
 def _count_tokens(*parts: Tensor) -> int:

@@ -44,44 +44,48 @@ class Part:
         return np.repeat(np.arange(len(self.named)), self.opened.sizes)
 
 
-def is_dataset(given: Any) -> bool:
+def is_dataset(value: Any) -> bool:
     """Return whether this is a `Dataset` of torch or Hugging Face, or a `DataLoader`."""
-    return isinstance(given, Dataset | DataLoader) or is_hugging_face(given)
+    return isinstance(value, Dataset | DataLoader) or is_hugging_face(value)
 
 
-def has_client_list(made: Any) -> bool:
+def has_client_list(result: Any) -> bool:
     """Return whether the result of a data function is or contains a list of datasets."""
-    parts = made if isinstance(made, tuple) else (made,)
+    parts = result if isinstance(result, tuple) else (result,)
     return any(isinstance(part, list) and any(map(is_dataset, part[:1])) for part in parts)
 
 
-def name_sets(given: Any, role: str, name: str) -> dict[str, Any]:
+def name_sets(sets: Any, role: str, name: str) -> dict[str, Any]:
     """Return a dataset, or a list of per-client datasets, as a dict keyed by display name.
 
     Args:
-        given: The dataset or the list.
+        sets: The dataset or the list.
         role: "train" or "test".
         name: Name of the whole dataset.
 
     Raises:
         ValueError: An entry of a list is no dataset, or is empty.
     """
-    if not isinstance(given, list):
-        return {f"the {role} set of dataset {name}": given}
-    named = {f"the {role} set of client {k} of dataset {name}": one for k, one in enumerate(given)}
-    for key, one in named.items():
-        if not is_dataset(one):
-            raise ValueError(f"{key} is a {type(one).__name__}; give a Dataset or a DataLoader")
-        if not isinstance(one, DataLoader) and not one:
+    if not isinstance(sets, list):
+        return {f"the {role} set of dataset {name}": sets}
+    sets_by_name = {
+        f"the {role} set of client {k} of dataset {name}": dataset for k, dataset in enumerate(sets)
+    }
+    for key, dataset in sets_by_name.items():
+        if not is_dataset(dataset):
+            raise ValueError(f"{key} is a {type(dataset).__name__}; give a Dataset or a DataLoader")
+        if not isinstance(dataset, DataLoader) and not dataset:
             raise ValueError(f"{key} has no examples; at least 1 is needed")
-    return named
+    return sets_by_name
 
 
-def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]) -> dict[str, Any]:
+def find_clients(
+    splits: Sequence[Part], name: str, needs_ids: Callable[[], bool]
+) -> dict[str, Any]:
     """Return the fields of an `OpenedDataset` that describe its clients.
 
     Args:
-        parts: The training examples, and the test examples if there are any.
+        splits: The training examples, and the test examples if there are any.
         name: The name of the dataset.
         needs_ids: Returns whether the run's settings ask for client ids. Only then is the
             attribute `client_ids` read, because earlier releases ignored it under other settings.
@@ -89,7 +93,7 @@ def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]
     Raises:
         ValueError: The run reads ids that are invalid.
     """
-    train, *tests = parts
+    train, *tests = splits
     if train.is_list:
         if len(train.named) == 2 and not tests and not needs_ids():
             log.warning(
@@ -97,7 +101,7 @@ def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]
                 " for a training set and a test set, return a tuple",
                 name,
             )
-        return _describe_listed_clients(parts, name)
+        return _describe_listed_clients(splits, name)
     if not train.has_ids:
         return {}
     if not needs_ids():
@@ -107,12 +111,12 @@ def find_clients(parts: Sequence[Part], name: str, needs_ids: Callable[[], bool]
             name,
         )
         return {}
-    return _describe_clients(*_number_ids(parts, name), name) | {"has_optional_ids": True}
+    return _describe_clients(*_number_ids(splits, name), name) | {"has_optional_ids": True}
 
 
-def _number_ids(parts: Sequence[Part], name: str) -> tuple[list[str], list[IntArray]]:
+def _number_ids(splits: Sequence[Part], name: str) -> tuple[list[str], list[IntArray]]:
     """Return the sorted client names, and the examples' client indices for each split with ids."""
-    ids = [read_attribute(part.named, part.opened.x, _IDS) for part in parts if part.has_ids]
+    ids = [read_attribute(split.named, split.opened.x, _IDS) for split in splits if split.has_ids]
     if len({one.dtype.kind for one in ids}) > 1:
         raise ValueError(
             f"dataset {name}: the training set has client_ids such as {ids[0][0].item()!r}, and the"
@@ -122,22 +126,22 @@ def _number_ids(parts: Sequence[Part], name: str) -> tuple[list[str], list[IntAr
     return names, np.split(numbers, [len(ids[0])])[: len(ids)]
 
 
-def _describe_listed_clients(parts: Sequence[Part], name: str) -> dict[str, Any]:
+def _describe_listed_clients(splits: Sequence[Part], name: str) -> dict[str, Any]:
     """Return the client fields of `Dataset` for a list with one dataset per client.
 
     Clients are numbered by list position. If each training set has a single, distinct value of
     `client_ids`, these values become the client names.
     """
-    positions = [part.positions for part in parts if part.is_list]
-    if parts[0].has_ids:
-        names, ids = _number_ids(parts, name)
-        firsts = ids[0][np.cumsum([0, *parts[0].opened.sizes[:-1]])]
+    positions = [split.positions for split in splits if split.is_list]
+    if splits[0].has_ids:
+        names, ids = _number_ids(splits, name)
+        first_ids = ids[0][np.cumsum([0, *splits[0].opened.sizes[:-1]])]
         position_of = np.full(len(names), -1)
-        position_of[firsts] = np.arange(len(firsts))
+        position_of[first_ids] = np.arange(len(first_ids))
         if np.array_equal(position_of[ids[0]], positions[0]):
-            owners = [*(position_of[one] for one in ids), *positions[len(ids) :]]
-            return _describe_clients([names[first] for first in firsts], owners, name)
-    if any(part.has_ids for part in parts):
+            client_ids = [*(position_of[one] for one in ids), *positions[len(ids) :]]
+            return _describe_clients([names[first] for first in first_ids], client_ids, name)
+    if any(split.has_ids for split in splits):
         log.warning(
             "the run ignores the client_ids of dataset %s, because its list defines the clients;"
             " the ids count only if each training set in the list has one id of its own",
@@ -153,9 +157,9 @@ def _describe_clients(
 
     `ids` holds the client indices of the training examples, and optionally of the test examples.
     """
-    described = {"client_names": names, "client_ids": ids[0]}
+    fields = {"client_names": names, "client_ids": ids[0]}
     if len(ids) == 1:
-        return described
+        return fields
     is_unknown = ~np.isin(ids[1], ids[0])
     if is_unknown.any():
         log.warning(
@@ -165,4 +169,4 @@ def _describe_clients(
             is_unknown.sum(),
             len(is_unknown),
         )
-    return described | {"test_client_ids": None if is_unknown.all() else ids[1]}
+    return fields | {"test_client_ids": None if is_unknown.all() else ids[1]}

@@ -84,18 +84,18 @@ def _preprocess_hospital(folder: Path, hospital: str) -> tuple[_Patients, _Patie
             f"dataset flamby_heart: {hospital} has {len(y)} patients without missing values, and"
             f" at least 4 are needed; {folder} should hold UCI's files as published"
         )
-    tested = np.isin(np.arange(len(y)), _choose_test_rows(y))
-    x = (x - x[~tested].mean(0)) / (x[~tested].std(0, ddof=1) + _EPSILON)
-    return _Patients(x[~tested], y[~tested]), _Patients(x[tested], y[tested])
+    is_test = np.isin(np.arange(len(y)), _choose_test_rows(y))
+    x = (x - x[~is_test].mean(0)) / (x[~is_test].std(0, ddof=1) + _EPSILON)
+    return _Patients(x[~is_test], y[~is_test]), _Patients(x[is_test], y[is_test])
 
 
 def _encode_complete_rows(table: FloatArray, y: NDArray[np.int64]) -> _Patients:
     """Return the 13 inputs and the labels of the patients who have a value in each kept column."""
     columns = dict(zip(COLUMNS, table.T, strict=True))
-    kept = ~np.isnan([columns[name] for name in (*_PLAIN, *_ONE_HOT)]).any(0)
+    is_complete = ~np.isnan([columns[name] for name in (*_PLAIN, *_ONE_HOT)]).any(0)
     levels = [columns[name] == level for name in _ONE_HOT for level in LEVELS[name][1:]]
     x = np.column_stack([*(columns[name] for name in _PLAIN), *levels])
-    return _Patients(x[kept], y[kept])
+    return _Patients(x[is_complete], y[is_complete])
 
 
 def _choose_test_rows(y: NDArray[np.int64]) -> IntArray:

@@ -30,8 +30,8 @@ class SingleSplit(NamedTuple):
         # An array of all rows' names would take more memory than the examples.
         encoded = self.table[column].dictionary_encode().combine_chunks()
         distinct = np.array(encoded.dictionary.to_pylist())
-        names, places = factorize_names(distinct, f"{self.source}: {column}")
-        return names, places[encoded.indices.to_numpy()]
+        names, name_indices = factorize_names(distinct, f"{self.source}: {column}")
+        return names, name_indices[encoded.indices.to_numpy()]
 
 
 def load_single_split(

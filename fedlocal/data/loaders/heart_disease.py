@@ -100,14 +100,14 @@ def heart_disease(
     splits = [stratified_split(y, test_fraction, seed) for y in labels]
     if test_rows is not None:
         ends = np.cumsum([len(y) for y in labels])
-        tested = np.split(np.isin(np.arange(ends[-1]), test_rows), ends[:-1])
-        splits = [(np.flatnonzero(~some), np.flatnonzero(some)) for some in tested]
+        test_masks = np.split(np.isin(np.arange(ends[-1]), test_rows), ends[:-1])
+        splits = [(np.flatnonzero(~is_test), np.flatnonzero(is_test)) for is_test in test_masks]
     train = [table[rows] for table, (rows, _) in zip(tables, splits, strict=True)]
     test = [table[rows] for table, (_, rows) in zip(tables, splits, strict=True)]
     if preparation is None:
         pooled = _fit_statistics(np.concatenate(train))
         # A hospital that is held out entirely uses the statistics of the others.
-        fits = [
+        statistics = [
             _fit_statistics(table) if per_hospital and len(table) else pooled for table in train
         ]
         if per_hospital:
@@ -115,11 +115,15 @@ def heart_disease(
         else:
             missing_counts = np.isnan(np.concatenate(train)).sum(0).tolist()
             terms = _describe_features(pooled, missing_counts)
-        x_train, x_test = (_encode_hospitals(part, fits, indicators) for part in (train, test))
+        x_train, x_test = (
+            _encode_hospitals(part, statistics, indicators) for part in (train, test)
+        )
     else:
-        known = _known(Path(path), preparation, per_hospital)
-        terms = known.terms
-        x_train, x_test = (_encode_with_public(part, known, indicators) for part in (train, test))
+        preprocessing = _known(Path(path), preparation, per_hospital)
+        terms = preprocessing.terms
+        x_train, x_test = (
+            _encode_with_public(part, preprocessing, indicators) for part in (train, test)
+        )
     if terms and indicators:
         terms += [Term(f"{name} missing") for name in COLUMNS if name not in ALWAYS_THERE]
     y_train = np.concatenate([y[rows] for y, (rows, _) in zip(labels, splits, strict=True)])
@@ -148,14 +152,14 @@ def _known(path: Path, preparation: str, per_hospital: bool) -> Preparation:
             " provides; set only one of the two"
         )
     public = replace(read_public_file(preparation), target=Target("disease", ("0", "1")))
-    known = public.prepares(path, COLUMNS, COLUMNS)
-    for line in known.lines():
+    preprocessing = public.prepares(path, COLUMNS, COLUMNS)
+    for line in preprocessing.lines():
         log.warning("%s", line)
-    return known
+    return preprocessing
 
 
 def _encode_with_public(
-    tables: list[FloatArray], known: Preparation, indicators: bool
+    tables: list[FloatArray], preprocessing: Preparation, indicators: bool
 ) -> torch.Tensor:
     """Encode all hospitals' tables with publicly known ranges and categories, float32 [n, d].
 
@@ -165,9 +169,9 @@ def _encode_with_public(
 
     table = np.concatenate(tables)
     frame = pd.DataFrame(table, columns=[*COLUMNS])
-    for line in find_schema_warnings(known.sheet_of(frame), known):
+    for line in find_schema_warnings(preprocessing.sheet_of(frame), preprocessing):
         log.warning("heart_disease: %s", line)
-    parts = [known.encoded(frame)]
+    parts = [preprocessing.encoded(frame)]
     if indicators:
         parts.append(_mark_missing_values(table))
     return torch.from_numpy(np.concatenate(parts, axis=1).astype(np.float32))
@@ -260,19 +264,23 @@ def _choose_fill_value(name: str, measured: FloatArray) -> float:
     return float(np.median(measured)) if len(measured) else 0.0
 
 
-def _describe_features(fit: _Fit, missing: list[int]) -> list[Term]:
+def _describe_features(statistics: _Fit, missing: list[int]) -> list[Term]:
     """Describe each feature of `_encode_table`; `missing` has each column's missing-value count."""
     terms = list[Term]()
-    for name, mean, std in zip(COLUMNS, fit.mean.tolist(), fit.std.tolist(), strict=True):
+    for name, mean, std in zip(
+        COLUMNS, statistics.mean.tolist(), statistics.std.tolist(), strict=True
+    ):
         levels = LEVELS.get(name, ())
         number = Term(name) if levels else Term(name, None, mean, std)
         terms += [Term(name, str(level)) for level in levels] if len(levels) > 2 else [number]
     return [term._replace(filled=missing[COLUMNS.index(term.column)]) for term in terms]
 
 
-def _encode_hospitals(tables: list[FloatArray], fits: list[_Fit], indicators: bool) -> torch.Tensor:
-    """Encode each hospital's table with its entry of `fits`, and concatenate them as float32."""
-    encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, fits, strict=True)]
+def _encode_hospitals(
+    tables: list[FloatArray], statistics: list[_Fit], indicators: bool
+) -> torch.Tensor:
+    """Encode each hospital's table with its entry of `statistics`, and concatenate them as float32."""
+    encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, statistics, strict=True)]
     return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 
 
@@ -281,20 +289,20 @@ def _mark_missing_values(table: FloatArray) -> FloatArray:
     return np.isnan(table[:, [name not in ALWAYS_THERE for name in COLUMNS]]) * 1.0
 
 
-def _encode_table(table: FloatArray, fit: _Fit, indicators: bool) -> FloatArray:
+def _encode_table(table: FloatArray, statistics: _Fit, indicators: bool) -> FloatArray:
     """Impute, standardize and one-hot encode a table; `indicators` appends missing-value flags."""
     missing = np.isnan(table)
-    filled = np.where(missing, fit.fill, table)
-    scaled = (filled - fit.mean) / fit.std
+    filled = np.where(missing, statistics.fill, table)
+    scaled = (filled - statistics.mean) / statistics.std
     features = []
-    for place, name in enumerate(COLUMNS):
+    for index, name in enumerate(COLUMNS):
         levels = LEVELS.get(name)
         if levels is None:
-            features.append(scaled[:, place, None])
+            features.append(scaled[:, index, None])
         elif len(levels) == 2:
-            features.append(filled[:, place, None])
+            features.append(filled[:, index, None])
         else:
-            features.append((filled[:, place, None] == levels).astype(np.float64))
+            features.append((filled[:, index, None] == levels).astype(np.float64))
     if indicators:
         features.append(_mark_missing_values(table))
     return np.concatenate(features, axis=1)

@@ -116,57 +116,69 @@ def huggingface(
     path, splits = _load(path, reading, repo, subset, revision, download, client)
     # Later loader versions choose splits and words as version 3 does.
     reading = min(max(reading, 2), 3)
-    wishes = zip(USES, (train_split, test_split, validation_split), strict=True)
-    given = {use: str(name) for use, name in wishes if name is not None}
-    first = next(
+    split_settings = zip(USES, (train_split, test_split, validation_split), strict=True)
+    requested_splits = {use: str(name) for use, name in split_settings if name is not None}
+    train_name = next(
         name
         for name in (train_split, *find_candidate_splits(splits, "train"), *splits)
         if name in splits
     )
     keep = [keep] if isinstance(keep, str) else keep
-    table = _drop_columns(path, splits[first], [*drop, client], [*keep, target])
-    rest = [part for name, part in splits.items() if name != first and not name.startswith("./")]
-    ids = choose_identifiers(table, rest, target, keep, str(path)) if finds_ids else None
-    columns = columns_of(table, str(path), target, _HOW, ids)
+    table = _drop_columns(path, splits[train_name], [*drop, client], [*keep, target])
+    other_splits = [
+        part for name, part in splits.items() if name != train_name and not name.startswith("./")
+    ]
+    id_columns = (
+        choose_identifiers(table, other_splits, target, keep, str(path)) if finds_ids else None
+    )
+    columns = columns_of(table, str(path), target, _HOW, id_columns)
     if unused := [key for key in keep if key not in columns.inputs]:
         log.warning("%s: dataset.keep has no effect on %s", path, ", ".join(unused))
-    used = _used(path, splits, columns, given, reading)
-    whole = _concat_splits(path, used, {*columns.inputs, columns.target, client} - {None})
-    y, classes = _targets(whole, columns.target, str(path), unify)
+    selected_splits = _used(path, splits, columns, requested_splits, reading)
+    all_examples = _concat_splits(
+        path, selected_splits, {*columns.inputs, columns.target, client} - {None}
+    )
+    y, classes = _targets(all_examples, columns.target, str(path), unify)
     num_classes = len(classes) or None
     words = list[str]()
-    names = None
-    owners = None
+    client_names = None
+    client_ids = None
     if client is not None:
-        names, owners = _read_client_ids(whole, client, str(path), unify)
-    if len(used) > 1:
-        ends = np.cumsum([0, *map(len, used)]).tolist()
+        client_names, client_ids = _read_client_ids(all_examples, client, str(path), unify)
+    if len(selected_splits) > 1:
+        ends = np.cumsum([0, *map(len, selected_splits)]).tolist()
         rows = [np.arange(*pair) for pair in pairwise(ends)]
     else:
         # Each client has its own test examples.
         strata = y.numpy() if num_classes else np.zeros(len(y), np.int64)
-        rows = [*stratified_split(strata if owners is None else owners, test_fraction, seed)]
+        rows = [
+            *stratified_split(strata if client_ids is None else client_ids, test_fraction, seed)
+        ]
     if columns.kind == "text":
-        contents = column_of(whole, columns.inputs[0], str(path))
-        public = None
+        contents = column_of(all_examples, columns.inputs[0], str(path))
+        public_words = None
         if preparation is not None:
-            public = read_public_words(
+            public_words = read_public_words(
                 preparation, "huggingface", max_words, reading, splits_scripts
             )
-        texts = Texts(contents, reading, split=splits_scripts and needs_splitting(contents, public))
-        words = public or texts.most_frequent(rows[0], min_count, max_words, path)
-        x = texts.tokens(np.arange(len(whole)), words, length)
-        warn_of_unknown_words(path, x[rows[0]], x[rows[1]], OTHER_VOCABULARY if public else "")
+        texts = Texts(
+            contents, reading, split=splits_scripts and needs_splitting(contents, public_words)
+        )
+        words = public_words or texts.most_frequent(rows[0], min_count, max_words, path)
+        x = texts.tokens(np.arange(len(all_examples)), words, length)
+        warn_of_unknown_words(
+            path, x[rows[0]], x[rows[1]], OTHER_VOCABULARY if public_words else ""
+        )
         texts.warn_of_cut_words(path, length)
         num_tokens = UNKNOWN + 1 + len(words)
     else:
-        x = read_input_columns(whole, columns, str(path), size)
+        x = read_input_columns(all_examples, columns, str(path), size)
         num_tokens = None if x.is_floating_point() else int(x.max()) + 1
     if columns.kind == "numbers" and x.dim() == 4:
         x = order_channels(x, channels_last, f"{path}: {columns.inputs[0]}")
     elif channels_last:
         log.warning("%s: dataset.channels_last has no effect without arrays [H, W, C]", path)
-    train, test, *others = rows
+    train, test, *validation_rows = rows
     data = DatasetWithVocabulary(
         "huggingface",
         x[train],
@@ -174,14 +186,14 @@ def huggingface(
         x[test],
         y[test],
         num_classes,
-        client_ids=None if owners is None else owners[train],
+        client_ids=None if client_ids is None else client_ids[train],
         num_tokens=num_tokens,
-        x_val=x[others[0]] if others else None,
-        y_val=y[others[0]] if others else None,
-        test_client_ids=None if owners is None else owners[test],
-        client_names=names,
+        x_val=x[validation_rows[0]] if validation_rows else None,
+        y_val=y[validation_rows[0]] if validation_rows else None,
+        test_client_ids=None if client_ids is None else client_ids[test],
+        client_names=client_names,
         learnt=LEARNT if columns.kind == "text" and preparation is None else (),
-        set_aside=() if len(used) > 1 else ("test",),
+        set_aside=() if len(selected_splits) > 1 else ("test",),
         vocabulary=Vocabulary(words=words or (), classes=classes or ()),
     )
     return normalize_images(data, normalize)
@@ -222,35 +234,39 @@ def _load(
     return folder, read((find_snapshot(folder) if is_in_cache else None) or folder)
 
 
-def _drop_columns(path: Path, first: Any, drop: Sequence[Any], required: Sequence[Any]) -> Any:
+def _drop_columns(path: Path, split: Any, drop: Sequence[Any], required: Sequence[Any]) -> Any:
     """Remove the columns `drop` from a split, after checking that they and `required` exist."""
     for column in (*drop, *required):
-        if column is not None and column not in first.column_names:
-            hint = did_you_mean(column, first.column_names)
+        if column is not None and column not in split.column_names:
+            hint = did_you_mean(column, split.column_names)
             raise ValueError(f"{path}: there is no column {column}{hint}")
-    return first.remove_columns([column for column in drop if column is not None])
+    return split.remove_columns([column for column in drop if column is not None])
 
 
 def _used(
-    path: Path, splits: Mapping[str, Any], columns: Columns, given: Mapping[str, str], reading: int
+    path: Path,
+    splits: Mapping[str, Any],
+    columns: Columns,
+    requested: Mapping[str, str],
+    reading: int,
 ) -> list[Any]:
     """Return the training split, then any test and validation splits, and log the choice.
 
-    `given` maps "train", "test" or "validation" to the split name that the user has set, and
+    `requested` maps "train", "test" or "validation" to the split name that the user has set, and
     `reading` is the loader version.
     """
-    labelled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
-    names = chosen(path, splits, labelled, given, reading)
+    labeled = [name for name, part in splits.items() if _has_targets(part, columns.target)]
+    names = chosen(path, splits, labeled, requested, reading)
     uses = [
         f"{name} to {use}" for name, use in zip(names, ("train", "test", "validate"), strict=False)
     ]
     if len(names) == 1:
         uses.append("a part of that split to test")
-    others = [
-        name + " (no targets)" * (name not in labelled) for name in splits if name not in names
+    unused = [
+        name + " (no targets)" * (name not in labeled) for name in splits if name not in names
     ]
-    left = f"; splits not used: {', '.join(others)} (see dataset.test_split)" * bool(others)
-    log.warning("%s: %s; splits: %s%s", path, columns, ", ".join(uses), left)
+    unused_note = f"; splits not used: {', '.join(unused)} (see dataset.test_split)" * bool(unused)
+    log.warning("%s: %s; splits: %s%s", path, columns, ", ".join(uses), unused_note)
     return [splits[name] for name in names]
 
 
@@ -271,12 +287,12 @@ def _concat_splits(path: Path, parts: Sequence[Any], columns: set[Any]) -> Any:
         return concatenate_datasets(unify_column_types(unify_class_lists(selected, source), source))
 
 
-def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
+def _targets(dataset: Any, target: str, name: str, unify: bool) -> tuple[Tensor, list[str]]:
     """Read the target column, and return the targets and the class names ([] for regression).
 
     `unify` merges spelling variants of a class name.
     """
-    values = column_of(whole, target, name)
+    values = column_of(dataset, target, name)
     if values.dtype.kind == "f":
         if (values == np.round(values)).all():
             log.warning(
@@ -286,41 +302,43 @@ def _targets(whole: Any, target: str, name: str, unify: bool) -> tuple[Tensor, l
     if values.dtype.kind == "U":
         classes, values = factorize_names(values, f"{name}: {target}", unify)
         return torch.from_numpy(values), classes
-    if unify and (merged := _merge_label_spellings(whole, target, values, name)):
+    if unify and (merged := _merge_label_spellings(dataset, target, values, name)):
         return torch.from_numpy(merged[1]), merged[0]
     y = as_targets(values, f"{name}: {target}")
-    names = getattr(whole.features[target], "names", [])
+    names = getattr(dataset.features[target], "names", [])
     return y, names or [*map(str, range(count_classes(values, name)))]
 
 
 def _read_client_ids(
-    whole: Any, client: str, name: str, unify: bool
+    dataset: Any, client: str, name: str, unify: bool
 ) -> tuple[list[str], NDArray[np.int64]]:
     """Return the names in the column `client`, and each example's index into them, [n].
 
     `unify` merges spelling variants of a name, and uses the names of a `ClassLabel` column.
     """
-    values = column_of(whole, client, name)
-    merged = _merge_label_spellings(whole, client, values, name) if unify else None
-    labels, values = merged or (getattr(whole.features[client], "names", None), values)
-    names, owners = factorize_names(values, f"{name}: {client}", unify)
+    values = column_of(dataset, client, name)
+    merged = _merge_label_spellings(dataset, client, values, name) if unify else None
+    labels, values = merged or (getattr(dataset.features[client], "names", None), values)
+    names, client_ids = factorize_names(values, f"{name}: {client}", unify)
     if unify and labels and values.min() >= 0:
         # A ClassLabel holds indices of names.
         names = [labels[int(index)] for index in names]
-    return names, owners
+    return names, client_ids
 
 
 def _merge_label_spellings(
-    whole: Any, column: str, values: NDArray[Any], name: str
+    dataset: Any, column: str, values: NDArray[Any], name: str
 ) -> tuple[list[str], NDArray[np.int64]] | None:
     """Merge the names of a `ClassLabel` column that are spelling variants of one another.
 
     Returns:
         The merged names and the renumbered `values`; None if no names merge or a value is negative.
     """
-    labels = getattr(whole.features[column], "names", None) or []
+    labels = getattr(dataset.features[column], "names", None) or []
     names = unify_names(labels, f"{name}: {column}")
-    places = {each: place for place, each in enumerate(dict.fromkeys(names.values()))}
-    if len(places) == len(labels) or values.min() < 0:
+    index_by_name = {each: index for index, each in enumerate(dict.fromkeys(names.values()))}
+    if len(index_by_name) == len(labels) or values.min() < 0:
         return None
-    return [*places], np.array([places[names[label]] for label in labels], np.int64)[values]
+    return [*index_by_name], np.array([index_by_name[names[label]] for label in labels], np.int64)[
+        values
+    ]

@@ -80,17 +80,19 @@ def _renumber_classes(part: Any, column: str, names: list[str], source: str) -> 
     if column not in part.features:
         return part
     table = part.with_format("arrow")[:]
-    own = _names(part.features, column)
+    old_names = _names(part.features, column)
     # A missing label and -1 both mark an example without a class.
-    old = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
-    if old.max(initial=-1) >= len(own):
+    old_labels = table[column].cast(pa.int64()).fill_null(-1).to_numpy()
+    if old_labels.max(initial=-1) >= len(old_names):
         raise ValueError(
             f"{source} have different class lists for {column}, and one has no name for its class"
-            f" {old.max()}; write all of them with one ClassLabel"
+            f" {old_labels.max()}; write all of them with one ClassLabel"
         )
-    place = {name: index for index, name in enumerate(names)}
-    new = np.array([*(place[name] for name in own), -1])[np.maximum(old, -1)]
-    labels = pa.array(new, mask=table[column].is_null().to_numpy())
+    index_by_name = {name: index for index, name in enumerate(names)}
+    new_labels = np.array([*(index_by_name[name] for name in old_names), -1])[
+        np.maximum(old_labels, -1)
+    ]
+    labels = pa.array(new_labels, mask=table[column].is_null().to_numpy())
     return _cast_column(part, column, ClassLabel(names=names), labels)
 
 

@@ -45,9 +45,9 @@ def require_datasets(name: str) -> None:
 
 def check_datasets_version(setting: str) -> None:
     """Raise ValueError if the installed `datasets` cannot create a dataset on this Python."""
-    found = import_module("datasets").__version__
-    if sys.version_info >= (3, 14) and [*map(int, found.split(".")[:2])] < [4, 4]:
-        raise ValueError(f"{setting}: datasets {found} does not work on Python 3.14; {_INSTALL}")
+    version = import_module("datasets").__version__
+    if sys.version_info >= (3, 14) and [*map(int, version.split(".")[:2])] < [4, 4]:
+        raise ValueError(f"{setting}: datasets {version} does not work on Python 3.14; {_INSTALL}")
 
 
 def folder_splits(
@@ -147,18 +147,18 @@ def _read_text_files(
             tables = dict(zip(files, read_tables(files, client), strict=True))
             parts = {name: [tables[file] for file in splits[name]] for name in names}
             return {
-                name: as_dataset(concat_tables(some, promote_options="default"))
-                for name, some in parts.items()
+                name: as_dataset(concat_tables(split_tables, promote_options="default"))
+                for name, split_tables in parts.items()
             }
 
-    found = read_splits([name for name in splits if not name.startswith("./")])
+    datasets = read_splits([name for name in splits if not name.startswith("./")])
     # Files that belong to no split may be anything, such as a list of class names.
-    for name in [name for name in splits if name not in found]:
+    for name in [name for name in splits if name not in datasets]:
         try:
-            found |= read_splits([name])
+            datasets |= read_splits([name])
         except FileRefused as error:
             log.warning("not used: %s", error)
-    return found
+    return datasets
 
 
 def as_dataset(table: Any) -> Any:

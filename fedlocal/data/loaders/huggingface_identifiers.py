@@ -39,14 +39,16 @@ def choose_identifiers(
         name: The dataset's name in messages.
     """
     target = target or find_target(train)
-    found, indices = _inspect_columns([train], others, target)
-    ids = {*found, *filter(ID_NAME.fullmatch, train.column_names)} - {*keep}
+    reason_by_column, index_like_columns = _inspect_columns([train], others, target)
+    ids = {*reason_by_column, *filter(ID_NAME.fullmatch, train.column_names)} - {*keep}
     candidates = {*train.column_names} - {target}
-    ids -= {key for key, is_measured in indices.items() if is_measured or ids >= candidates}
+    ids -= {
+        key for key, is_measured in index_like_columns.items() if is_measured or ids >= candidates
+    }
     if ids >= candidates:
         # Something must be the input.
         return {*filter(ID_NAME.fullmatch, ids)}
-    for key, reason in (found | dict.fromkeys(indices, _LIKE_INDEX)).items():
+    for key, reason in (reason_by_column | dict.fromkeys(index_like_columns, _LIKE_INDEX)).items():
         if key in ids:
             log.warning(_UNUSED, f"{name}: {key}", reason, f"'dataset.keep=[{key}]'")
     return ids
@@ -67,11 +69,11 @@ def warn_of_identifiers(clients: Sequence[Any], others: Sequence[Any] = ()) -> N
     except (IndexError, ValueError):
         # There is no table, or its ambiguous columns are reported when they are read.
         return
-    found, indices = _inspect_columns(clients, others, columns.target)
-    if len(found) < len(columns.inputs):
-        for key, reason in found.items():
+    reason_by_column, index_like_columns = _inspect_columns(clients, others, columns.target)
+    if len(reason_by_column) < len(columns.inputs):
+        for key, reason in reason_by_column.items():
             log.warning("the input %s %s; call .remove_columns(%r) on every set", key, reason, key)
-    for key in [key for key in indices if key not in columns.inputs]:
+    for key in [key for key in index_like_columns if key not in columns.inputs]:
         fix = f".rename_column({key!r}, {key + '_value'!r}) on every set"
         log.warning(_UNUSED, key, _LIKE_INDEX, fix)
 
@@ -97,16 +99,21 @@ def _inspect_columns(
         each.with_format("arrow")[:].to_pandas(ignore_metadata=True).reindex(columns=names)
         for each in tables
     ]
-    found = record_names(frames, names)
-    whole = pd.concat(frames)
+    reason_by_column = record_names(frames, names)
+    all_rows = pd.concat(frames)
     # The counter of a shuffled split or of a shard is consecutive only together with the others.
-    for joined in (pd.concat(frames[: len(clients)]), whole):
+    for joined in (pd.concat(frames[: len(clients)]), all_rows):
         if len(joined) >= MANY:
-            found |= record_names([joined], names)
-    indices = filter_by_dtype(
-        whole, [key for key in filter(_INDEX.fullmatch, names) if key not in found], "iuf"
+            reason_by_column |= record_names([joined], names)
+    index_like_columns = filter_by_dtype(
+        all_rows,
+        [key for key in filter(_INDEX.fullmatch, names) if key not in reason_by_column],
+        "iuf",
     )
     return (
-        {key: reason for key, reason in found.items() if not ID_NAME.fullmatch(key)},
-        {key: bool((whole[key] % 1).any() and whole[key].notna().all()) for key in indices},
+        {key: reason for key, reason in reason_by_column.items() if not ID_NAME.fullmatch(key)},
+        {
+            key: bool((all_rows[key] % 1).any() and all_rows[key].notna().all())
+            for key in index_like_columns
+        },
     )

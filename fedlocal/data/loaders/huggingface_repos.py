@@ -67,9 +67,9 @@ def find_snapshot(root: Path, revision: str | None = None) -> Path | None:
     """Return the folder of a revision within a repository's folder in the Hub's cache, if any."""
     ref = root / "refs" / (revision or "main")
     commit = ref.read_text(encoding="utf-8").strip() if ref.is_file() else revision or ""
-    found = [one for one in root.glob("snapshots/*") if one.name.startswith(commit)]
+    snapshots = [one for one in root.glob("snapshots/*") if one.name.startswith(commit)]
     is_named = len(commit) >= 7 or revision is None
-    return found[0] if len(found) == 1 and is_named else None
+    return snapshots[0] if len(snapshots) == 1 and is_named else None
 
 
 def _find_cached_snapshot(repo: str, revision: str | None) -> Path | None:
@@ -184,12 +184,12 @@ def _set_offline_mode(is_offline: bool) -> Iterator[None]:
     """
     from datasets import config
 
-    before = config.HF_HUB_OFFLINE
-    config.HF_HUB_OFFLINE = before or is_offline
+    was_offline = config.HF_HUB_OFFLINE
+    config.HF_HUB_OFFLINE = was_offline or is_offline
     try:
         yield
     finally:
-        config.HF_HUB_OFFLINE = before
+        config.HF_HUB_OFFLINE = was_offline
 
 
 @contextmanager

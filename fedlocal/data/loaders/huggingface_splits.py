@@ -44,14 +44,14 @@ def assign_files_to_splits(
             " dataset.download=true"
         )
     splits = splits or _infer_splits(path, names, reading)
-    for some in splits.values():
-        _warn_of_missing_shards(path, some)
-    return {split: [path / name for name in some] for split, some in splits.items()}
+    for split_files in splits.values():
+        _warn_of_missing_shards(path, split_files)
+    return {split: [path / name for name in split_files] for split, split_files in splits.items()}
 
 
 def _warn_of_missing_shards(path: Path, names: Sequence[Path]) -> None:
-    found = (re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in names)
-    for (stem, total), count in Counter(each.groups() for each in found if each).items():
+    matches = (re.fullmatch(r"(.*)-\d{5}-of-(\d{5})\D.*", name.as_posix()) for name in names)
+    for (stem, total), count in Counter(each.groups() for each in matches if each).items():
         if count < int(total):
             log.warning("%s has only %d of the %d shards of %s", path, count, int(total), stem)
 
@@ -64,19 +64,21 @@ def _infer_splits(path: Path, names: Sequence[Path], reading: int) -> dict[str, 
         )
     else:
         splits = _group_by_shard_name(names) or _group_by_split_word(path, names)
-        used = {name for some in splits.values() for name in some}
+        used = {name for split_files in splits.values() for name in split_files}
         # Remaining files form splits that are chosen automatically only if no other split exists.
         splits |= _group_by_split(
             {name: f"./{_strip_shard_number(name)}" for name in names if name not in used}
         )
-    for split, some in splits.items():
-        folders = sorted({str(path / name.parent) for name in some})
+    for split, split_files in splits.items():
+        folders = sorted({str(path / name.parent) for name in split_files})
         if len(folders) > 1:
             raise ValueError(
                 f"the split {split} is in {' and '.join(folders[:2])}; give one of the folders"
             )
-        if len({*map(_strip_shard_number, some)}) > 1:
-            log.warning("%s: the split %s joins the files %s", path, split, _format_paths(some))
+        if len({*map(_strip_shard_number, split_files)}) > 1:
+            log.warning(
+                "%s: the split %s joins the files %s", path, split, _format_paths(split_files)
+            )
     return splits
 
 
@@ -97,10 +99,12 @@ def _format_paths(names: Sequence[Path]) -> str:
     return ", ".join(map(str, names[:5])) + f" and {len(names) - 5} more" * (len(names) > 5)
 
 
-def _find_split_word(name: str, uses: Mapping[str, Sequence[str]]) -> str | None:
-    """Return the first word of `name` that is a split name in `uses`, such as "dev"; or None."""
+def _find_split_word(name: str, names_by_role: Mapping[str, Sequence[str]]) -> str | None:
+    """Return the first word of `name` that is a split name in `names_by_role`, such as "dev"; or None."""
     words = re.split(r"[^a-z]+", name.lower())
-    return next((word for word in words if any(word in each for each in uses.values())), None)
+    return next(
+        (word for word in words if any(word in each for each in names_by_role.values())), None
+    )
 
 
 def _read_declared_splits(
@@ -115,20 +119,26 @@ def _read_declared_splits(
     with explain_parse_errors(card, "the card of a dataset"):
         head = re.match(r"\s*---\n(.*?)\n---", read_text(card), re.DOTALL)
         configs = (yaml.safe_load(head[1]) or {}).get("configs", []) if head else []
-        found = {each["config_name"]: _list_split_files(path, each, names) for each in configs}
-        marked = [each["config_name"] for each in configs if each.get("default")]
-    present = [config for config, splits in found.items() if splits and subset in (None, config)]
-    defaults = [config for config in (*marked, "default") if config in present]
-    chosen = defaults[:1] or present
-    if len(chosen) > 1:
+        splits_by_config = {
+            each["config_name"]: _list_split_files(path, each, names) for each in configs
+        }
+        marked_defaults = [each["config_name"] for each in configs if each.get("default")]
+    present = [
+        config for config, splits in splits_by_config.items() if splits and subset in (None, config)
+    ]
+    defaults = [config for config in (*marked_defaults, "default") if config in present]
+    candidates = defaults[:1] or present
+    if len(candidates) > 1:
         raise ValueError(
-            f"{card} has the configurations {', '.join(map(str, chosen))}; give one of the folders,"
+            f"{card} has the configurations {', '.join(map(str, candidates))}; give one of the folders,"
             " or dataset.subset with dataset.repo"
         )
-    if chosen and not (defaults or subset) and len(found) > 1:
-        log.warning("%s: reading the subset %s, the only one whose files are there", path, *chosen)
-    splits = found[chosen[0]] if chosen else {}
-    used = {name for some in splits.values() for name in some}
+    if candidates and not (defaults or subset) and len(splits_by_config) > 1:
+        log.warning(
+            "%s: reading the subset %s, the only one whose files are there", path, *candidates
+        )
+    splits = splits_by_config[candidates[0]] if candidates else {}
+    used = {name for split_files in splits.values() for name in split_files}
     if splits and (others := [name for name in names if name not in used]):
         log.warning(
             "%s: not used, as README.md assigns them to no split: %s", path, _format_paths(others)
@@ -143,20 +153,20 @@ def _list_split_files(
 
     The configuration's `data_files` are glob patterns, or named splits with patterns.
     """
-    given = config.get("data_files", [])
+    data_files = config.get("data_files", [])
     splits = defaultdict[str, list[Path]](list)
-    for each in [given] if isinstance(given, str) else given:
-        if isinstance(each, str):
+    for entry in [data_files] if isinstance(data_files, str) else data_files:
+        if isinstance(entry, str):
             split = "train"
-            patterns = each
+            patterns = entry
         else:
-            split = each["split"]
-            patterns = each["path"]
+            split = entry["split"]
+            patterns = entry["path"]
         for pattern in [patterns] if isinstance(patterns, str) else patterns:
-            there = path / config.get("data_dir", "")
-            found = {there / name for name in glob(pattern, root_dir=there, recursive=True)}
-            splits[str(split)] += [name for name in names if path / name in found]
-    return {split: some for split, some in splits.items() if some}
+            data_dir = path / config.get("data_dir", "")
+            matches = {data_dir / name for name in glob(pattern, root_dir=data_dir, recursive=True)}
+            splits[str(split)] += [name for name in names if path / name in matches]
+    return {split: files for split, files in splits.items() if files}
 
 
 def _group_by_shard_name(names: Sequence[Path]) -> dict[str, list[Path]]:
@@ -177,24 +187,24 @@ def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Pa
     """Infer the splits from words in folder names, or in file names if these are more specific."""
     by_folder = {name: _match_split_words(name.parent.as_posix()) for name in names}
     by_file = {name: _match_split_words(name.name) for name in names}
-    uses = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
-    for name, some in uses.items():
-        if len(some) > 1:
+    roles_by_file = max(by_folder, by_file, key=lambda each: len({*each.values()} - {()}))
+    for name, roles in roles_by_file.items():
+        if len(roles) > 1:
             raise ValueError(
-                f"{path}: {name} has a name that matches the splits {' and '.join(some)}; rename it"
+                f"{path}: {name} has a name that matches the splits {' and '.join(roles)}; rename it"
             )
-    splits = _group_by_split({name: some[0] for name, some in uses.items() if some})
+    splits = _group_by_split({name: roles[0] for name, roles in roles_by_file.items() if roles})
     return splits or {"train": [*names]}
 
 
 def _match_split_words(name: str) -> tuple[str, ...]:
     """Return the roles ("train", "test", "validation") that the words of a path indicate."""
     words = {*re.split(r"[-._ 0-9/]", name.lower())}
-    return tuple(use for use, known in USES.items() if words & {*known})
+    return tuple(role for role, aliases in USES.items() if words & {*aliases})
 
 
-def find_candidate_splits(splits: Collection[str], use: str) -> list[str]:
-    """Return the names of the splits that could serve as `use`: "train", "test" or "validation".
+def find_candidate_splits(splits: Collection[str], role: str) -> list[str]:
+    """Return the names of the splits that could serve as `role`: "train", "test" or "validation".
 
     A split with a standard name is returned alone. Otherwise every split whose name contains a
     standard name is a candidate.
@@ -204,16 +214,18 @@ def find_candidate_splits(splits: Collection[str], use: str) -> list[str]:
     >>> find_candidate_splits(["test_a", "eval_b"], "test")
     ['test_a', 'eval_b']
     """
-    usual = [name for name in USES[use] if name in splits]
-    own = [name for name in splits if not name.startswith("./")]
-    return usual[:1] or [name for name in own if _find_split_word(name, USES) in USES[use]]
+    standard_names = [name for name in USES[role] if name in splits]
+    named_splits = [name for name in splits if not name.startswith("./")]
+    return standard_names[:1] or [
+        name for name in named_splits if _find_split_word(name, USES) in USES[role]
+    ]
 
 
 def chosen(
     path: Path,
     splits: Collection[str],
-    labelled: Collection[str],
-    given: Mapping[str, str],
+    labeled: Collection[str],
+    requested: Mapping[str, str],
     reading: int,
 ) -> list[str]:
     """Return the names of the training split, and then of any test and validation splits.
@@ -221,39 +233,43 @@ def chosen(
     Args:
         path: The folder, for messages.
         splits: Names of all splits.
-        labelled: Names of the splits with targets.
-        given: The splits that the user has chosen, keyed by "train", "test" or "validation".
+        labeled: Names of the splits with targets.
+        requested: The splits that the user has chosen, keyed by "train", "test" or "validation".
         reading: Loader version; see `fedlocal.data.huggingface`.
 
     Raises:
         ValueError: The splits are ambiguous, or the user's choice cannot be used.
     """
-    for use, name in given.items():
-        if name not in labelled or [*given.values()].count(name) > 1:
+    for role, name in requested.items():
+        if name not in labeled or [*requested.values()].count(name) > 1:
             raise ValueError(
-                f"{path}: dataset.{use}_split={name} must be a split with targets and no other"
-                f" use; the splits with targets are {', '.join(labelled) or 'none'}"
+                f"{path}: dataset.{role}_split={name} must be a split with targets and no other"
+                f" use; the splits with targets are {', '.join(labeled) or 'none'}"
             )
     if len(splits) == 1:
         return [*splits]
-    free = [name for name in labelled if name not in given.values()]
+    unassigned = [name for name in labeled if name not in requested.values()]
     if reading < 3:
-        found = {use: [name for name in _FORMER[use] if name in free][:1] for use in USES}
+        candidates = {
+            role: [name for name in _FORMER[role] if name in unassigned][:1] for role in USES
+        }
     else:
-        found = {use: find_candidate_splits(free, use) for use in USES}
-    found |= {use: [name] for use, name in given.items()}
-    if "validation" not in given:
-        if not found["test"]:
-            found |= {"test": found["validation"], "validation": []}
-        elif _find_split_word(found["test"][0], USES) in USES["validation"]:
+        candidates = {role: find_candidate_splits(unassigned, role) for role in USES}
+    candidates |= {role: [name] for role, name in requested.items()}
+    if "validation" not in requested:
+        if not candidates["test"]:
+            candidates |= {"test": candidates["validation"], "validation": []}
+        elif _find_split_word(candidates["test"][0], USES) in USES["validation"]:
             # validation_mismatched is a second test set in addition to validation_matched.
-            found["validation"] = []
-    needed = ("train", "test") if found["validation"] else ("train",)
-    asked = [
-        f"dataset.{use}_split={' or '.join(names or free) or 'NAME'}"
-        for use, names in found.items()
-        if len(names) > 1 or (use in needed and not names)
+            candidates["validation"] = []
+    needed = ("train", "test") if candidates["validation"] else ("train",)
+    missing_settings = [
+        f"dataset.{role}_split={' or '.join(names or unassigned) or 'NAME'}"
+        for role, names in candidates.items()
+        if len(names) > 1 or (role in needed and not names)
     ]
-    if asked:
-        raise ValueError(f"{path}: the splits are {', '.join(splits)}; choose {', '.join(asked)}")
-    return [name for names in found.values() for name in names]
+    if missing_settings:
+        raise ValueError(
+            f"{path}: the splits are {', '.join(splits)}; choose {', '.join(missing_settings)}"
+        )
+    return [name for names in candidates.values() for name in names]

@@ -36,21 +36,27 @@ def read_tables(files: Sequence[Path], client: str | None) -> list[Any]:
         raise FileRefused(f"{files[sizes.index(0)]} has no rows")
     columns = {}
     for name in dict.fromkeys(name for part in parts for name in part):
-        each = (part.get(name, [None] * size) for part, size in zip(parts, sizes, strict=True))
-        columns[name] = _as_array([value for some in each for value in some], name, files[0].parent)
-    whole = pa.table(columns)
+        values_by_file = (
+            part.get(name, [None] * size) for part, size in zip(parts, sizes, strict=True)
+        )
+        columns[name] = _as_array(
+            [value for values in values_by_file for value in values], name, files[0].parent
+        )
+    table = pa.table(columns)
     starts = accumulate(sizes, initial=0)
     return [
-        whole.slice(start, size).select([*part])
+        table.slice(start, size).select([*part])
         for part, size, start in zip(parts, sizes, starts, strict=False)
     ]
 
 
 def _read_json(file: Path) -> _Columns:
     records = list[dict[str, Any]]()
-    for place, record in read_records(file):
+    for location, record in read_records(file):
         if not isinstance(record, dict):
-            raise FileRefused(f'{place}: a row must be an object, like {{"text": "a", "label": 0}}')
+            raise FileRefused(
+                f'{location}: a row must be an object, like {{"text": "a", "label": 0}}'
+            )
         records.append(record)
     names = dict.fromkeys(name for record in records for name in record)
     return {name: [record.get(name) for record in records] for name in names}

@@ -102,17 +102,23 @@ def leaf(
     test = list(_read_users(path / "test"))
     _warn_of_unread_validation(path)
     if reading > 1:
-        one = unify_names((str(user.name) for user in (*train, *test)), f"{path}: users")
-        train, test = ([u._replace(name=one[str(u.name)]) for u in part] for part in (train, test))
+        canonical = unify_names((str(user.name) for user in (*train, *test)), f"{path}: users")
+        train, test = (
+            [u._replace(name=canonical[str(u.name)]) for u in part] for part in (train, test)
+        )
     forms = {(user.x.dtype.kind, user.x.shape[1:]) for user in (*train, *test)}
     if len(forms) > 1:
         raise ValueError(f"{path}: users have inputs of different shapes, {sorted(forms)}")
-    names = {name: i for i, name in enumerate(dict.fromkeys(u.name for u in (*train, *test)))}
+    index_by_name = {
+        name: i for i, name in enumerate(dict.fromkeys(u.name for u in (*train, *test)))
+    }
     alphabet = None
     if train[0].x.dtype.kind == "u":
         alphabet = _choose_alphabet(path, [*train, *test], preparation)
-    x, y, owners = _concat_users(train, names, alphabet)
-    x_test, y_test, test_owners = _concat_users(test, names, alphabet) if test else (None,) * 3
+    x, y, client_ids = _concat_users(train, index_by_name, alphabet)
+    x_test, y_test, test_client_ids = (
+        _concat_users(test, index_by_name, alphabet) if test else (None,) * 3
+    )
     if alphabet is not None:
         num_classes = len(alphabet)
     elif num_classes is None:
@@ -132,11 +138,11 @@ def leaf(
         inputs[1] if test else None,
         y_test,
         num_classes,
-        client_ids=owners,
+        client_ids=client_ids,
         num_tokens=num_tokens if alphabet is None else len(alphabet),
         pixels=IMAGENET if inputs[0].dtype == torch.uint8 else None,
-        test_client_ids=test_owners,
-        client_names=list(names),
+        test_client_ids=test_client_ids,
+        client_names=list(index_by_name),
         learnt=fitted_statistics,
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet or "", words=words or ()),
@@ -164,8 +170,8 @@ def _read_users(folder: Path) -> Iterator[_User]:
                 log.warning('%s: not in "users", and not read: %s', file, listed(unlisted))
             for name, count in zip(content["users"], content["num_samples"], strict=True):
                 x, y = (content["user_data"][name][key] for key in "xy")
-                windows = bool(y) and isinstance(y[0], str)
-                if len(x) != len(y) or count - len(y) not in (0, _OVERLAP * windows):
+                has_text_windows = bool(y) and isinstance(y[0], str)
+                if len(x) != len(y) or count - len(y) not in (0, _OVERLAP * has_text_windows):
                     raise ValueError(
                         f"user {name} has {len(x)} x and {len(y)} y, and num_samples is {count}"
                     )
@@ -209,17 +215,19 @@ def _choose_alphabet(path: Path, users: list[_User], preparation: str | None) ->
     The public text `preparation` defines it if given. Otherwise it is LEAF's alphabet if that
     covers the examples, or else the characters of the examples.
     """
-    found = set[int]().union(*(np.unique(part).tolist() for user in users for part in user[1:]))
-    characters = {*map(chr, found)}
-    known = CHARACTERS if preparation is None else read_public_characters(preparation, "leaf")
-    if unknown := sorted(characters - {*known}):
+    code_points = set[int]().union(
+        *(np.unique(part).tolist() for user in users for part in user[1:])
+    )
+    characters = {*map(chr, code_points)}
+    alphabet = CHARACTERS if preparation is None else read_public_characters(preparation, "leaf")
+    if unknown := sorted(characters - {*alphabet}):
         if preparation is None:
             return "".join(sorted(characters))
         raise ValueError(
             f"{path}: has {len(unknown)} characters that {preparation} does not have, the first is"
             f" {unknown[0]!r}; add them to that file"
         )
-    return known
+    return alphabet
 
 
 def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
@@ -233,20 +241,22 @@ def _list_fitted_statistics(kind: str, alphabet: str | None) -> tuple[str, ...]:
 
 
 def _concat_users(
-    users: list[_User], ids: Mapping[str, int], alphabet: str | None
+    users: list[_User], index_by_name: Mapping[str, int], alphabet: str | None
 ) -> tuple[NDArray[Any], Tensor, NDArray[np.int64]]:
     """Return inputs and targets of all users, and the user id of each example."""
     x = np.concatenate([user.x for user in users])
     y = np.concatenate([user.y for user in users])
-    owners = np.repeat([ids[user.name] for user in users], [len(user.y) for user in users])
+    client_ids = np.repeat(
+        [index_by_name[user.name] for user in users], [len(user.y) for user in users]
+    )
     if alphabet is not None:
         points = np.array([*map(ord, alphabet)])
         x, y = (np.searchsorted(points, part) for part in (x, y))
-    return x, torch.from_numpy(y), owners
+    return x, torch.from_numpy(y), client_ids
 
 
 def _encode_inputs(
-    path: Path, parts: list[NDArray[Any]], preparation: str | None, splits: bool
+    path: Path, parts: list[NDArray[Any]], preparation: str | None, splits_scripts: bool
 ) -> tuple[list[Tensor], list[str]]:
     """Convert raw inputs to tensors: decode image files, tokenize tweets, and keep numbers.
 
@@ -254,7 +264,7 @@ def _encode_inputs(
         path: The dataset's folder.
         parts: The training inputs, then any test inputs.
         preparation: A public text that defines the vocabulary, if any.
-        splits: Whether scripts without spaces, such as Chinese, may be split into characters.
+        splits_scripts: Whether scripts without spaces, such as Chinese, may be split into characters.
 
     Returns:
         A tensor for each part, and the vocabulary's words ([] unless the inputs are tweets).
@@ -266,13 +276,15 @@ def _encode_inputs(
     if kind != "O":
         return [torch.from_numpy(part) for part in parts], []
     tweets = np.concatenate(parts).tolist()
-    given = None
+    public_words = None
     if preparation is not None:
-        given = read_public_words(preparation, "leaf", _MOST_WORDS, 2, splits)
+        public_words = read_public_words(preparation, "leaf", _MOST_WORDS, 2, splits_scripts)
     # JSON has escapes of its own, so a backslash in a tweet is a backslash.
-    texts = Texts(tweets, reading=2, split=splits and needs_splitting(tweets, given))
+    texts = Texts(tweets, reading=2, split=splits_scripts and needs_splitting(tweets, public_words))
     train, test = np.split(np.arange(len(tweets)), [len(parts[0])])
-    words = given or texts.most_frequent(train, min_count=2, max_words=_MOST_WORDS, path=path)
+    words = public_words or texts.most_frequent(
+        train, min_count=2, max_words=_MOST_WORDS, path=path
+    )
     x, x_test = (texts.tokens(rows, words, _WORDS) for rows in (train, test))
     warn_of_unknown_words(path, x, x_test, "dataset.preparation gives another vocabulary")
     return [x, x_test][: len(parts)], words

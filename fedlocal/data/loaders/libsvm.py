@@ -64,19 +64,21 @@ def libsvm(
         raise ValueError(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
         )
-    numbers = task == "regression"
+    is_regression = task == "regression"
     with explain_memory_errors(path):
-        read = [_read(file, num_features, numbers) for file in files]
-        x = _build_dense_matrix(files, read, num_features)
-    targets = np.concatenate([each.labels for each in read])
-    count = len(read[0].labels)
+        parsed = [_read(file, num_features, is_regression) for file in files]
+        x = _build_dense_matrix(files, parsed, num_features)
+    targets = np.concatenate([each.labels for each in parsed])
+    num_train = len(parsed[0].labels)
     classes, labels = np.unique(targets, return_inverse=True)
-    if numbers:
+    if is_regression:
         # One class: the split takes its share of all examples.
         labels = np.zeros(len(targets), dtype=np.int64)
-    elif len(trained := np.unique(targets[:count])) < 2:
-        raise ValueError(f"{path}: every label is {trained[0]:g}; at least two classes needed")
-    elif len(unseen := np.setdiff1d(classes, trained)):
+    elif len(train_classes := np.unique(targets[:num_train])) < 2:
+        raise ValueError(
+            f"{path}: every label is {train_classes[0]:g}; at least two classes needed"
+        )
+    elif len(unseen := np.setdiff1d(classes, train_classes)):
         log.warning(
             "%s has labels that %s lacks, and each becomes a separate class: %s",
             files[1],
@@ -84,23 +86,23 @@ def libsvm(
             listed([f"{label:g}" for label in unseen]),
         )
     if test is None:
-        train, tested = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
+        train_rows, test_rows = map(torch.from_numpy, stratified_split(labels, test_fraction, seed))
     else:
-        train = slice(count)
-        tested = slice(count, None)
-    column = targets.astype(np.float32)[:, None] if numbers else labels.astype(np.int64)
+        train_rows = slice(num_train)
+        test_rows = slice(num_train, None)
+    column = targets.astype(np.float32)[:, None] if is_regression else labels.astype(np.int64)
     inputs = torch.from_numpy(x)
     y = torch.from_numpy(column)
     return DatasetWithVocabulary(
         "libsvm",
-        inputs[train],
-        y[train],
-        inputs[tested],
-        y[tested],
-        num_classes=None if numbers else len(classes),
+        inputs[train_rows],
+        y[train_rows],
+        inputs[test_rows],
+        y[test_rows],
+        num_classes=None if is_regression else len(classes),
         learnt=(),
         set_aside=("test",) if test is None else (),
-        vocabulary=Vocabulary(classes=() if numbers else [str(int(one)) for one in classes]),
+        vocabulary=Vocabulary(classes=() if is_regression else [str(int(one)) for one in classes]),
     )
 
 
@@ -124,14 +126,14 @@ def _files(path: str | Path, test: str | Path | None) -> list[Path]:
     """Return the file to train on, and the file to test on if one is given."""
     file = require_file(path, "libsvm", _CONTENT)
     if test is not None:
-        tested = require_file(test, "libsvm", _CONTENT)
-        if tested.samefile(file):
+        test_file = require_file(test, "libsvm", _CONTENT)
+        if test_file.samefile(file):
             raise ValueError(f"dataset.test={test} is also the training file; give another one")
-        return [file, tested]
+        return [file, test_file]
     stem = file.name.removesuffix(".gz").removesuffix(".tr").removesuffix(".train")
     official = (file.with_name(stem + ending) for ending in (".t", ".t.gz", ".test", ".test.gz"))
-    if found := next(filter(Path.is_file, official), None):
-        log.warning("%s is not read; dataset.test=%s makes it the test set", found.name, found)
+    if sibling := next(filter(Path.is_file, official), None):
+        log.warning("%s is not read; dataset.test=%s makes it the test set", sibling.name, sibling)
     return [file]
 
 
@@ -161,27 +163,31 @@ def _read(path: Path, num_features: int | None, fractions: bool) -> _Entries:
 
 
 def _build_dense_matrix(
-    files: list[Path], read: list[_Entries], num_features: int | None
+    files: list[Path], parsed: list[_Entries], num_features: int | None
 ) -> np.ndarray:
     """Stack the parsed examples of all files into one dense float32 matrix, [n, features]."""
-    first = min(1, *(min(each.columns) for each in read))
-    last, path = max((max(each.columns), file) for each, file in zip(read, files, strict=True))
-    width = num_features or last + 1 - first
-    count = sum(len(each.labels) for each in read)
-    if last - first >= width:
+    first_index = min(1, *(min(examples.columns) for examples in parsed))
+    last_index, path = max(
+        (max(examples.columns), file) for examples, file in zip(parsed, files, strict=True)
+    )
+    width = num_features or last_index + 1 - first_index
+    count = sum(len(examples.labels) for examples in parsed)
+    if last_index - first_index >= width:
         raise ValueError(
-            f"{path}: the indices run from 0 to {last}, which requires"
-            f" dataset.num_features={last + 1}, got {num_features}"
+            f"{path}: the indices run from 0 to {last_index}, which requires"
+            f" dataset.num_features={last_index + 1}, got {num_features}"
         )
     if num_features is None:
         advice = f"if the largest index is right, set dataset.num_features={width}"
-        for file, each in zip(files, read, strict=True):
-            check_unpacked_size(file, 4 * len(each.labels) * width, advice, times=_MAX_TIMES)
+        for file, examples in zip(files, parsed, strict=True):
+            check_unpacked_size(file, 4 * len(examples.labels) * width, advice, times=_MAX_TIMES)
     x = _allocate_matrix(path, count, width)
     start = 0
-    for each in read:
-        x[start:][each.rows, np.array(each.columns, dtype=np.int64) - first] = each.values
-        start += len(each.labels)
+    for examples in parsed:
+        x[start:][examples.rows, np.array(examples.columns, dtype=np.int64) - first_index] = (
+            examples.values
+        )
+        start += len(examples.labels)
     return x
 
 
@@ -195,15 +201,15 @@ def _allocate_matrix(path: Path, rows: int, columns: int) -> np.ndarray:
         ) from error
 
 
-def _parse_line(fields: list[str], fractions: bool) -> tuple[float, list[int], list[float]]:
-    """Return a line's label, feature indices and values; `fractions` allows non-integer labels."""
+def _parse_line(fields: list[str], is_regression: bool) -> tuple[float, list[int], list[float]]:
+    """Return a line's label, feature indices and values; `is_regression` allows non-integer labels."""
     try:
         label = float(fields[0])
     except ValueError:
         raise ValueError(f"label {fields[0][:80]!r} is not a number") from None
-    if fractions and not isfinite(label):
+    if is_regression and not isfinite(label):
         raise ValueError(f"target {fields[0][:80]!r} is not a finite number")
-    if not fractions and not label.is_integer():
+    if not is_regression and not label.is_integer():
         raise ValueError(
             f"label {fields[0][:80]!r} is not an integer, which class labels must be; for"
             " regression set dataset.task=regression"

@@ -33,17 +33,25 @@ def encode_masks(
         num_classes: None takes the largest class plus one.
         where: The file, for messages.
     """
-    found = np.unique(np.concatenate([np.unique(y) for y in masks.values()])).astype(np.int64)
-    meant = np.where(found == -1, NO_TOKEN, found)
-    if _WHITE in found and (num_classes or found[found != _WHITE].max(initial=0) + 2) <= _WHITE:
-        is_binary = {*found[found >= 0].tolist()} == {0, _WHITE} and num_classes in (None, 2)
-        meant[found == _WHITE] = 1 if is_binary else NO_TOKEN
-    for value, read in zip(found[meant != found], meant[meant != found], strict=True):
-        role = "class 1" if read == 1 else "an unlabeled pixel, which loss and metrics ignore"
+    raw_values = np.unique(np.concatenate([np.unique(y) for y in masks.values()])).astype(np.int64)
+    labels = np.where(raw_values == -1, NO_TOKEN, raw_values)
+    if (
+        _WHITE in raw_values
+        and (num_classes or raw_values[raw_values != _WHITE].max(initial=0) + 2) <= _WHITE
+    ):
+        is_binary = {*raw_values[raw_values >= 0].tolist()} == {0, _WHITE} and num_classes in (
+            None,
+            2,
+        )
+        labels[raw_values == _WHITE] = 1 if is_binary else NO_TOKEN
+    for value, label in zip(
+        raw_values[labels != raw_values], labels[labels != raw_values], strict=True
+    ):
+        role = "class 1" if label == 1 else "an unlabeled pixel, which loss and metrics ignore"
         log.warning("%s: %d in the masks is read as %s", where, value, role)
-    labeled = meant != NO_TOKEN
-    if detect_label_offset(meant[labeled], num_classes):
-        log.warning("%s: labels count from 1; they become 0 to %d", where, meant.max() - 1)
-        meant[labeled] -= 1
-    classes = {key: meant[np.searchsorted(found, y)] for key, y in masks.items()}
-    return classes, num_classes or count_classes(meant[labeled], where)
+    labeled = labels != NO_TOKEN
+    if detect_label_offset(labels[labeled], num_classes):
+        log.warning("%s: labels count from 1; they become 0 to %d", where, labels.max() - 1)
+        labels[labeled] -= 1
+    classes = {key: labels[np.searchsorted(raw_values, y)] for key, y in masks.items()}
+    return classes, num_classes or count_classes(labels[labeled], where)

@@ -27,18 +27,18 @@ def unify_names(spellings: Iterable[str], where: str) -> dict[str, str]:
     >>> unify_names(["Bern", "Bern "], "sites.npz: client_ids")
     {'Bern': 'Bern', 'Bern ': 'Bern'}
     """
-    given = [*dict.fromkeys(spellings)]
-    names = dict(zip(given, merge_width_variants([*map(clean_text, given)]), strict=True))
+    distinct = [*dict.fromkeys(spellings)]
+    names = dict(zip(distinct, merge_width_variants([*map(clean_text, distinct)]), strict=True))
     counts = Counter(names.values())
     if merged := [name for name, count in counts.items() if count > 1]:
         log.warning("%s: several spellings are read as one name: %s", where, listed(merged))
     folded = Counter(name.casefold() for name in counts)
-    if alike := [name for name in counts if folded[name.casefold()] > 1]:
+    if case_variants := [name for name in counts if folded[name.casefold()] > 1]:
         log.warning(
             "%s: these names differ only in letter case and are kept apart; use one spelling"
             " if they mean the same: %s",
             where,
-            listed(alike),
+            listed(case_variants),
         )
     return names
 
@@ -53,9 +53,9 @@ def factorize_names(
         where: Their file and role, for warnings.
         unify: False keeps all spellings apart, as fedlocal 0.4 did.
     """
-    found, indices = np.unique(values, return_inverse=True)
-    if unify and found.dtype.kind == "U":
-        names = [*unify_names(found.tolist(), where).values()]
-        found, places = np.unique(names, return_inverse=True)
-        indices = places[indices]
-    return [str(name) for name in found], indices.astype(np.int64, copy=False)
+    distinct, indices = np.unique(values, return_inverse=True)
+    if unify and distinct.dtype.kind == "U":
+        names = [*unify_names(distinct.tolist(), where).values()]
+        distinct, merged_indices = np.unique(names, return_inverse=True)
+        indices = merged_indices[indices]
+    return [str(name) for name in distinct], indices.astype(np.int64, copy=False)

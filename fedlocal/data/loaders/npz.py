@@ -88,28 +88,30 @@ def npz(
         path = require_file(path, "npz", "a numpy .npz with x_train and y_train")
     arrays, client_names, class_names = _read(path, unify=reading > 2)
     if reading == 1:
-        floating = arrays["y_train"].dtype.kind == "f"
-        task = task or ("regression" if floating else "classification")
+        has_float_targets = arrays["y_train"].dtype.kind == "f"
+        task = task or ("regression" if has_float_targets else "classification")
     else:
         images = {key: arrays[key] for key in _INPUTS if key in arrays}
         arrays |= {key: to_channels_first(x, f"{path}: {key}") for key, x in images.items()}
     _check_matching_dtypes(path, arrays)
-    given = {
+    raw_targets = {
         key: squeeze_mask_channel(arrays["x_train"], arrays[key]) for key in _Y if key in arrays
     }
-    classes = _is_classification(path, [*given.values()], num_classes, task)
-    if classes and given["y_train"].ndim != 1:
-        _check_masks(path, arrays["x_train"], given["y_train"])
-        masks, num_classes = encode_masks(given, num_classes, str(path))
+    is_classification = _is_classification(path, [*raw_targets.values()], num_classes, task)
+    if is_classification and raw_targets["y_train"].ndim != 1:
+        _check_masks(path, arrays["x_train"], raw_targets["y_train"])
+        masks, num_classes = encode_masks(raw_targets, num_classes, str(path))
         arrays |= masks
-    elif classes:
-        labels = np.concatenate([*given.values()])
-        first = 0 if reading == 1 else detect_label_offset(labels, num_classes)
-        if first:
-            log.warning("%s: labels count from 1; they become 0 to %d", path, labels.max() - first)
-            arrays |= {key: arrays[key] - first for key in _Y if key in arrays}
-        num_classes = num_classes or count_classes(labels - first, str(path))
-        class_names = class_names or [str(first + label) for label in range(num_classes)]
+    elif is_classification:
+        labels = np.concatenate([*raw_targets.values()])
+        label_offset = 0 if reading == 1 else detect_label_offset(labels, num_classes)
+        if label_offset:
+            log.warning(
+                "%s: labels count from 1; they become 0 to %d", path, labels.max() - label_offset
+            )
+            arrays |= {key: arrays[key] - label_offset for key in _Y if key in arrays}
+        num_classes = num_classes or count_classes(labels - label_offset, str(path))
+        class_names = class_names or [str(label_offset + label) for label in range(num_classes)]
     tensors = {
         key: as_float_tensor(arrays[key], f"{path}: {key}") for key in _INPUTS if key in arrays
     }
@@ -126,7 +128,7 @@ def npz(
         y_val=targets.get("y_val"),
         test_client_ids=arrays.get("test_client_ids"),
         client_names=client_names if "client_ids" in arrays else None,
-        vocabulary=Vocabulary(classes=(class_names or ()) if classes else ()),
+        vocabulary=Vocabulary(classes=(class_names or ()) if is_classification else ()),
         learnt=(),
         set_aside=(),
     )
@@ -146,37 +148,45 @@ def _read(
     arrays = read_arrays(path)
     missing = [key for key in _KNOWN[:2] if key not in arrays]
     unknown = [key for key in arrays if key not in _KNOWN]
-    halves = any((x in arrays) != (y in arrays) for x, y in zip(_INPUTS, _Y, strict=True))
-    if missing or unknown or halves:
+    has_incomplete_pair = any(
+        (x in arrays) != (y in arrays) for x, y in zip(_INPUTS, _Y, strict=True)
+    )
+    if missing or unknown or has_incomplete_pair:
         raise ValueError(
             f"{path}: has the arrays {sorted(arrays)}; needed are x_train and y_train, and"
             " optional are x_test with y_test, x_val with y_val, client_ids, and test_client_ids"
         )
-    class_names, classes = _encode_names(
+    class_names, labels = _encode_names(
         path, {key: arrays[key] for key in _Y if key in arrays}, unify
     )
-    names, owners = _encode_names(
+    client_names, client_ids = _encode_names(
         path, {key: arrays[key] for key in _OWNERS if key in arrays}, unify
     )
-    arrays |= classes | owners
+    arrays |= labels | client_ids
     for key, array in arrays.items():
         if array.dtype.kind not in "fiub" or array.ndim == 0:
             raise ValueError(f"{path}: {key} must be an array of numbers, got {array.dtype}")
-    return arrays | {key: single(arrays[key]) for key in _Y if key in arrays}, names, class_names
+    return (
+        arrays | {key: single(arrays[key]) for key in _Y if key in arrays},
+        client_names,
+        class_names,
+    )
 
 
 def _encode_names(
-    path: Path, given: dict[str, np.ndarray], unify: bool
+    path: Path, arrays: dict[str, np.ndarray], unify: bool
 ) -> tuple[list[str] | None, dict[str, np.ndarray]]:
     """Return the sorted class or client names, if any, and the arrays as indices into them."""
-    if not given or any(names.dtype.kind != "U" for names in given.values()):
-        return None, given
-    where = f"{path}: {' and '.join(given)}"
-    known, indices = factorize_names(np.concatenate([*given.values()], axis=None), where, unify)
-    log.warning("%s are numbered by name: %s", where, listed(known))
-    parts = np.split(indices, np.cumsum([names.size for names in given.values()])[:-1])
-    return known, {
-        key: ids.reshape(given[key].shape) for key, ids in zip(given, parts, strict=True)
+    if not arrays or any(names.dtype.kind != "U" for names in arrays.values()):
+        return None, arrays
+    where = f"{path}: {' and '.join(arrays)}"
+    sorted_names, indices = factorize_names(
+        np.concatenate([*arrays.values()], axis=None), where, unify
+    )
+    log.warning("%s are numbered by name: %s", where, listed(sorted_names))
+    parts = np.split(indices, np.cumsum([names.size for names in arrays.values()])[:-1])
+    return sorted_names, {
+        key: ids.reshape(arrays[key].shape) for key, ids in zip(arrays, parts, strict=True)
     }
 
 
@@ -201,28 +211,28 @@ def _interpret_dtype(key: str, array: np.ndarray) -> str:
 
 
 def _is_classification(
-    path: Path, given: list[np.ndarray], num_classes: int | None, task: str | None
+    path: Path, targets: list[np.ndarray], num_classes: int | None, task: str | None
 ) -> bool:
     """Return whether the targets are classes; raise ValueError if ambiguous or contradictory."""
     if task not in (None, "classification", "regression"):
         raise ValueError(
             f"dataset.task must be classification, regression or null (None), got {task!r}"
         )
-    floating = given[0].dtype.kind == "f"
-    if num_classes is not None and (task == "regression" or (floating and task is None)):
+    are_floats = targets[0].dtype.kind == "f"
+    if num_classes is not None and (task == "regression" or (are_floats and task is None)):
         raise ValueError(
-            f"{path}: num_classes={num_classes} but y_train is {given[0].dtype}; for classes set"
+            f"{path}: num_classes={num_classes} but y_train is {targets[0].dtype}; for classes set"
             " dataset.task=classification"
         )
-    whole = all((y == np.round(y)).all() for y in given)
-    if task is None and floating and whole:
+    are_whole = all((y == np.round(y)).all() for y in targets)
+    if task is None and are_floats and are_whole:
         raise ValueError(
-            f"{path}: y_train is {given[0].dtype} and holds whole numbers only; set"
+            f"{path}: y_train is {targets[0].dtype} and holds whole numbers only; set"
             " dataset.task=classification, or dataset.task=regression"
         )
-    if task == "classification" and not whole:
+    if task == "classification" and not are_whole:
         raise ValueError(f"{path}: dataset.task=classification, but y has fractions, NaN or inf")
-    return task == "classification" or (task is None and not floating)
+    return task == "classification" or (task is None and not are_floats)
 
 
 def _check_masks(path: Path, x: np.ndarray, y: np.ndarray) -> None:
@@ -258,13 +268,13 @@ def read_arrays(path: Path) -> dict[str, NDArray[Any]]:
     else:
         arrays = read_archive(path)
     names = {name: normalize_array_name(name) for name in arrays}
-    for usual in names.values():
-        same = [other for other in names if names[other] == usual]
-        if len(same) > 1:
+    for canonical in names.values():
+        duplicates = [other for other in names if names[other] == canonical]
+        if len(duplicates) > 1:
             raise ValueError(
-                f"{path}: {' and '.join(same)} may both be {usual}; rename one of them"
+                f"{path}: {' and '.join(duplicates)} may both be {canonical}; rename one of them"
             )
-    return {usual: arrays[name] for name, usual in names.items()}
+    return {canonical: arrays[name] for name, canonical in names.items()}
 
 
 def normalize_array_name(name: str) -> str:
@@ -274,8 +284,8 @@ def normalize_array_name(name: str) -> str:
     ['x_train', 'x_train', 'y_val', 'client_ids']
     """
     words = re.split(r"[^a-z]+", name.lower())
-    kinds = [kind for kind, known in _KINDS.items() if {*known} & {*words}]
-    parts = [part for part, known in _PARTS.items() if {*known} & {*words}]
+    kinds = [kind for kind, aliases in _KINDS.items() if {*aliases} & {*words}]
+    parts = [part for part, aliases in _PARTS.items() if {*aliases} & {*words}]
     if len(kinds) != 1 or len(parts) != len(words) - 1:
         return name
     split = parts[0] if parts else "train"

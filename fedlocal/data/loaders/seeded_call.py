@@ -37,21 +37,31 @@ def call_once(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) 
         read: Converts the function's result to a `Dataset`: `as_dataset` with bound options.
         seed: Seed of the random transforms, except for generators that the function seeds itself.
     """
-    before = get_global_states()
+    states_before = get_global_states()
     with record_seeding() as seeded:
-        made = call()
-    after = get_global_states()
-    used = {*select_changed_states(before)}
+        result = call()
+    states_after = get_global_states()
+    used_generators = {*select_changed_states(states_before)}
     # A seed that `fork_rng` has undone does not count.
-    continued = seeded.keys() - (select_changed_states(seeded).keys() - used)
+    continued_generators = seeded.keys() - (select_changed_states(seeded).keys() - used_generators)
     with seed_globals(seed):
-        unused = {name: state for name, state in get_global_states().items() if name not in used}
+        unused_states = {
+            name: state
+            for name, state in get_global_states().items()
+            if name not in used_generators
+        }
         # The default seed, like the seed that the call had, reads as a plain script does.
-        continued |= used - select_changed_states(before).keys() if seed else used
+        continued_generators |= (
+            used_generators - select_changed_states(states_before).keys()
+            if seed
+            else used_generators
+        )
         # Under the seed itself, transforms might repeat the numbers that the function has drawn.
         set_global_seeds(crc32(b"transforms", seed))
-        set_global_states(unused | {name: after[name] for name in continued})
-        return read(made)
+        set_global_states(
+            unused_states | {name: states_after[name] for name in continued_generators}
+        )
+        return read(result)
 
 
 def _call_as_in_0_6(call: Callable[[], Any], read: Callable[..., Dataset], seed: int) -> Dataset:

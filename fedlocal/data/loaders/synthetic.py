@@ -60,17 +60,17 @@ def synthetic(
             f"num_clients={num_clients}, alpha={alpha}, beta={beta}"
         )
     check_test_fraction(test_fraction)
-    shared = _model(np.random.default_rng([seed, 0]), mean=0.0) if iid else None
+    shared_model = _model(np.random.default_rng([seed, 0]), mean=0.0) if iid else None
     train = []
     test = []
     for client in range(num_clients):
         # Stream 0 is the shared model's.
         rng = np.random.default_rng([seed, 1 + client])
-        x, y = _client(rng, alpha, beta, shared)
+        x, y = _client(rng, alpha, beta, shared_model)
         cut = int((1 - test_fraction) * len(y))
         train.append((x[:cut], y[:cut]))
         test.append((x[cut:], y[cut:]))
-    owners = [
+    client_ids = [
         np.repeat(np.arange(num_clients), [len(y) for _, y in part]) for part in (train, test)
     ]
     return Dataset(
@@ -78,8 +78,8 @@ def synthetic(
         *_stack(train),
         *_stack(test),
         NUM_CLASSES,
-        client_ids=owners[0],
-        test_client_ids=owners[1],
+        client_ids=client_ids[0],
+        test_client_ids=client_ids[1],
         learnt=(),
         set_aside=("test",),
     )

@@ -109,13 +109,13 @@ def read_local(
     if is_table and (shared := read_shared_preprocessing(path, columns)) is not None:
         return prepared(path, shared)
     names = read_class_names(path, classes)
-    made = Preparation(Target("class"), (), {}, path.name)
+    preprocessing = Preparation(Target("class"), (), {}, path.name)
     if path.is_dir():
         # A lone folder named train or test is a class.
         splits = find_splits(path) if may_split and all(find_train_test_folders(path)) else None
         listings = [_list_images(folder, names) for folder in splits or [path]]
         labels = np.concatenate([labels for _, labels in listings])
-        targets, count, found = encode_folder_labels(path, labels, names, num_classes)
+        targets, class_count, found_classes = encode_folder_labels(path, labels, names, num_classes)
         x, *x_test = (_open_images(*listing, size, stream, workers) for listing in listings)
         return FolderDataset(
             str(path),
@@ -123,8 +123,8 @@ def read_local(
             targets[: len(x)],
             x_test[0] if splits else None,
             targets[len(x) :] if splits else None,
-            num_classes=count,
-            preparation=replace(made, target=Target("class", found)),
+            num_classes=class_count,
+            preparation=replace(preprocessing, target=Target("class", found_classes)),
             learnt=(),
             set_aside=(),
             scaling=IMAGENET,
@@ -133,7 +133,7 @@ def read_local(
     if path.suffix.lower() == ".npz":
         x, y = _read_npz(path)
     elif is_table:
-        x, y, made = read_raw_table(path)
+        x, y, preprocessing = read_raw_table(path)
         y = y.astype(np.float64) if regression and y.dtype.kind == "i" else y
     else:
         check_unpacked(require_regular_file(path))
@@ -141,11 +141,19 @@ def read_local(
             f"{path}: local data is a table ({', '.join(SUFFIXES)}), a .npz or a folder of images"
             + f"; name a function as {path.name}:NAME" * (path.suffix == ".py")
         )
-    targets, count, found = encode_targets(path, y, names, num_classes)
-    preparation = replace(made, target=Target(made.target.name, found))
+    targets, class_count, found_classes = encode_targets(path, y, names, num_classes)
+    preparation = replace(preprocessing, target=Target(preprocessing.target.name, found_classes))
     # `Dataset` validates the rest: finite numbers, lengths, indices below num_classes.
     return Dataset(
-        str(path), x, targets, None, None, count, preparation=preparation, learnt=(), set_aside=()
+        str(path),
+        x,
+        targets,
+        None,
+        None,
+        class_count,
+        preparation=preparation,
+        learnt=(),
+        set_aside=(),
     )
 
 
@@ -164,22 +172,22 @@ def _list_images(folder: Path, names: list[str] | None) -> tuple[list[Path], NDA
 
     `names` is the explicit class list. Without one, an ambiguous folder layout causes a warning.
     """
-    found = class_names(folder)
-    listed = list_class_images(folder)
-    if not listed:
+    subfolders = class_names(folder)
+    images = list_class_images(folder)
+    if not images:
         raise FileNotFoundError(
             f"{folder}: no images; it should hold one subfolder of images per class, and has the"
-            f" subfolders {found}"
+            f" subfolders {subfolders}"
         )
-    if names is None and (inside := find_shared_subfolders(folder, listed)):
+    if names is None and (shared_subfolders := find_shared_subfolders(folder, images)):
         log.warning(
             "%s: the folders %s are treated as the classes, but share the subfolders %s; if these"
             " subfolders are the classes, give the folder of this machine",
             folder,
-            ", ".join(found),
-            ", ".join(inside),
+            ", ".join(subfolders),
+            ", ".join(shared_subfolders),
         )
-    return [file for file, _ in listed], np.array([name for _, name in listed])
+    return [file for file, _ in images], np.array([name for _, name in images])
 
 
 def _open_images(

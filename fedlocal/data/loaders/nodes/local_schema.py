@@ -78,11 +78,11 @@ def list_stored_columns(data: Dataset) -> list[str]:
     return [column.name for column in data.preparation.columns] if data.preparation else []
 
 
-def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[Numbering]:
+def find_numberings(result: Any, data: Dataset, num_classes: int | None) -> list[Numbering]:
     """Return the class numberings (class name to index) in the result of a site's data function.
 
     Args:
-        made: The function's return value.
+        result: The function's return value.
         data: That value as a `Dataset`.
         num_classes: The run's number of classes, if it is known.
 
@@ -91,37 +91,37 @@ def find_numberings(made: Any, data: Dataset, num_classes: int | None) -> list[N
     """
     if names := _list_stored_classes(data):
         return [Numbering(_SETS[0], number_names(names), is_strict=True)]
-    found = list[Numbering]()
-    sets = made if isinstance(made, tuple) else (made,)
-    for name, given, y in zip(_SETS, sets, (data.y_train, data.y_test), strict=False):
-        stated = list_numberings({name: given})
-        is_used = _can_explain_labels(stated, y, num_classes)
-        found += [one for one in stated if one.is_strict or is_used]
-    found = [one._replace(is_short=is_short(one.numbers, num_classes)) for one in found]
-    for one, other in combinations(found, 2):
+    numberings = list[Numbering]()
+    sets = result if isinstance(result, tuple) else (result,)
+    for name, dataset, y in zip(_SETS, sets, (data.y_train, data.y_test), strict=False):
+        declared = list_numberings({name: dataset})
+        is_used = _can_explain_labels(declared, y, num_classes)
+        numberings += [one for one in declared if one.is_strict or is_used]
+    numberings = [one._replace(is_short=is_short(one.numbers, num_classes)) for one in numberings]
+    for one, other in combinations(numberings, 2):
         if conflict := find_conflict(one, other):
             raise ValueError(f"{conflict}; labels are joined by number, so {ONE_LIST}")
-    return found
+    return numberings
 
 
 def _can_explain_labels(
-    stated: Sequence[Numbering], y: Tensor | None, num_classes: int | None
+    numberings: Sequence[Numbering], y: Tensor | None, num_classes: int | None
 ) -> bool:
     """Return whether the class numberings cover the labels `y` and fit within `num_classes`."""
-    numbers = {number for one in stated for number in one.numbers.values()}
+    numbers = {number for one in numberings for number in one.numbers.values()}
     labels = [] if y is None or y.dim() > 1 or y.is_floating_point() else y.unique().tolist()
     # A model with one logit has two classes.
     is_too_long = num_classes is not None and max(numbers, default=0) >= max(num_classes, 2)
     return not is_too_long and all(label in numbers or label < 0 for label in labels)
 
 
-def find_columns(made: Any, data: Dataset) -> tuple[list[str], list[str]]:
+def find_columns(result: Any, data: Dataset) -> tuple[list[str], list[str]]:
     """Return the input and the target column names in a data function's result; [] if unnamed.
 
     Raises:
         ValueError: The test set has the columns of the training set in another order.
     """
-    parts = made if isinstance(made, tuple | list) else (made,)
+    parts = result if isinstance(result, tuple | list) else (result,)
     names = [one for part in parts for one in _list_columns(part, data)]
     # A function may return no test set.
     names += [[] for _ in range(4 - len(names))]
@@ -131,24 +131,24 @@ def find_columns(made: Any, data: Dataset) -> tuple[list[str], list[str]]:
     return x_train or x_test or list_stored_columns(data), y_train or y_test
 
 
-def _list_columns(given: Any, data: Dataset) -> list[list[str]]:
+def _list_columns(element: Any, data: Dataset) -> list[list[str]]:
     """Return a list of column names for each array in one element of a data function's result.
 
     A dataset or an (x, y) pair gives two lists, for the inputs and for the targets.
     """
-    if is_hugging_face(given):
-        is_by_name = isinstance(data.x_train, CollatedInputs) or given.format["type"] == "custom"
-        return [[] if is_by_name else _select_names(columns_of(given, data.name).inputs), []]
-    if is_dataset(given):
+    if is_hugging_face(element):
+        is_by_name = isinstance(data.x_train, CollatedInputs) or element.format["type"] == "custom"
+        return [[] if is_by_name else _select_names(columns_of(element, data.name).inputs), []]
+    if is_dataset(element):
         return [[], []]
-    arrays = [given]
-    if isinstance(given, tuple) and len(given) == 2:
-        arrays = given
-    elif all(hasattr(given, part) for part in PARTS):
-        arrays = [getattr(given, part) for part in PARTS]
+    arrays = [element]
+    if isinstance(element, tuple) and len(element) == 2:
+        arrays = element
+    elif all(hasattr(element, part) for part in PARTS):
+        arrays = [getattr(element, part) for part in PARTS]
     # The `columns` of an Arrow table are its values.
-    found = (getattr(one, "column_names", getattr(one, "columns", ())) for one in arrays)
-    return [*map(_select_names, found)]
+    columns = (getattr(one, "column_names", getattr(one, "columns", ())) for one in arrays)
+    return [*map(_select_names, columns)]
 
 
 def _select_names(columns: Sequence[Any]) -> list[str]:
@@ -161,8 +161,8 @@ def _compare_columns(train: Sequence[str], test: Sequence[str]) -> None:
     """Raise ValueError if the test columns are in another order; warn of other differences."""
     train_digest = digest_columns(train)
     test_digest = digest_columns(test)
-    found = f"{_SETS[0]} has the columns {listed(train)}, and {_SETS[1]} has {listed(test)}"
+    difference = f"{_SETS[0]} has the columns {listed(train)}, and {_SETS[1]} has {listed(test)}"
     if are_permuted(train_digest, test_digest):
-        raise ValueError(f"{found}; give both the same order, as in test[train.columns]")
+        raise ValueError(f"{difference}; give both the same order, as in test[train.columns]")
     if train and test and train_digest != test_digest:
-        log.warning("%s; the columns are matched by position", found)
+        log.warning("%s; the columns are matched by position", difference)

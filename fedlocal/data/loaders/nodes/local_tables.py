@@ -50,13 +50,13 @@ def read_shared_preprocessing(
     if isinstance(columns, Preparation | Public):
         return columns
     if columns is None:
-        beside = None if data is None else Path(data).expanduser().parent / COLUMNS
-        return read_preparation(beside) if beside and beside.is_file() else None
+        default_file = None if data is None else Path(data).expanduser().parent / COLUMNS
+        return read_preparation(default_file) if default_file and default_file.is_file() else None
     return read_preparation(Path(columns).expanduser())
 
 
 def apply_table_settings(
-    common: Preparation | Public | None,
+    shared: Preparation | Public | None,
     group: str | None,
     notation: Notation,
     positive: object,
@@ -66,51 +66,51 @@ def apply_table_settings(
     """Return the shared table preprocessing, extended by the run's dataset settings.
 
     Args:
-        common: The preprocessing that all machines share; None raises ValueError.
+        shared: The preprocessing that all machines share; None raises ValueError.
         group: Column whose equal values keep rows in the same split, such as a patient id.
         notation: Missing-value codes and unit conversions.
         positive: The positive class in binary classification.
         indicators: Whether to add missing-value indicators for numeric columns.
         reading: Loader version; see `on_nodes`.
     """
-    if common is None:
+    if shared is None:
         raise ValueError(
             "dataset.group, missing, units, positive and indicators are for tables with"
             " dataset.columns or dataset.preparation; `fedlocal-deploy describe` writes the file"
             " for dataset.columns"
         )
-    target = common.target_for() if isinstance(common, Public) else common.target
-    names = [column.name for column in common.columns]
-    numbers = [column.name for column in common.columns if not isinstance(column, Category)]
+    target = shared.target_for() if isinstance(shared, Public) else shared.target
+    names = [column.name for column in shared.columns]
+    numeric_columns = [column.name for column in shared.columns if not isinstance(column, Category)]
     if not any("*" in name for name in names):
         notation = notation.for_columns([*names, target.name])
-    if isinstance(common, Preparation) and common.learnt:
-        _check_statistics(common, notation, group, reading)
+    if isinstance(shared, Preparation) and shared.learnt:
+        _check_statistics(shared, notation, group, reading)
         if reading > 1:
-            numbers = [
-                one.name for one in common.columns if isinstance(one, Number) and one.missing
+            numeric_columns = [
+                one.name for one in shared.columns if isinstance(one, Number) and one.missing
             ]
     return replace(
-        common,
+        shared,
         target=target.with_positive(positive),
-        notation=common.notation | notation,
-        marked=(*numbers,) if indicators else common.marked,
-        group=common.group if group is None else str(group),
+        notation=shared.notation | notation,
+        marked=(*numeric_columns,) if indicators else shared.marked,
+        group=shared.group if group is None else str(group),
     )
 
 
 def _check_statistics(
-    described: Preparation, notation: Notation, group: str | None, reading: int
+    preprocessing: Preparation, notation: Notation, group: str | None, reading: int
 ) -> None:
     """Reject settings that may invalidate the statistics from `fedlocal-deploy describe`.
 
     Loader version 1 (`reading`) only warns. The data are not consulted: checking whether a setting
     changes a cell would let the server query the site's rows.
     """
-    inputs = {column.name.casefold() for column in described.columns}
+    inputs = {column.name.casefold() for column in preprocessing.columns}
     is_new = {
-        "missing": {*notation.missing} - {*described.notation.missing},
-        "units": {*notation.conversions} - {*described.notation.conversions},
+        "missing": {*notation.missing} - {*preprocessing.notation.missing},
+        "units": {*notation.conversions} - {*preprocessing.notation.conversions},
         "group": group is not None and str(group).casefold() in inputs,
     }
     for key in filter(is_new.get, is_new):
@@ -136,48 +136,58 @@ def describe_raw_tables(test: Preparation | None, num_classes: int | None) -> Pr
     return replace(test, target=replace(test.target, classes=tuple(map(str, range(num_classes)))))
 
 
-def prepared(path: Path, given: Preparation | Public) -> Dataset:
+def prepared(path: Path, shared: Preparation | Public) -> Dataset:
     """Read a table with the preprocessing that all machines share."""
-    made = given.alone() if isinstance(given, Public) else given
-    goal = made.target.name
-    group = made.group
-    keep = [goal] if any(name in MISSING for name in made.target.classes or ()) else []
-    sheet = read_with_header_hint(path, [goal.lower()], texts=made.texts, target=goal, keep=keep)
-    sheet = match_column_case(
-        sheet, [goal, *filter(None, [group]), *(c.name for c in made.columns)]
+    preprocessing = shared.alone() if isinstance(shared, Public) else shared
+    target = preprocessing.target.name
+    group = preprocessing.group
+    keep = [target] if any(name in MISSING for name in preprocessing.target.classes or ()) else []
+    sheet = read_with_header_hint(
+        path, [target.lower()], texts=preprocessing.texts, target=target, keep=keep
     )
-    check_columns([sheet], [goal], "is the target")
-    if isinstance(given, Public):
+    sheet = match_column_case(
+        sheet, [target, *filter(None, [group]), *(c.name for c in preprocessing.columns)]
+    )
+    check_columns([sheet], [target], "is the target")
+    if isinstance(shared, Public):
         names = sheet.frame.columns.tolist()
-        made = given.prepares(path, names, [name for name in names if name not in (goal, group)])
-        if made.left_out:
-            log.warning("%s: columns not used as inputs: %s", path, listed(made.left_out))
-    sheet = made.adopted(sheet, goal)
-    if not (known := sheet.frame[goal].notna()).all():
-        log.warning("%s: %d rows without %s are left out", path, (~known).sum(), goal)
-    frame = sheet.frame[known]
+        preprocessing = shared.prepares(
+            path, names, [name for name in names if name not in (target, group)]
+        )
+        if preprocessing.left_out:
+            log.warning("%s: columns not used as inputs: %s", path, listed(preprocessing.left_out))
+    sheet = preprocessing.adopted(sheet, target)
+    if not (has_target := sheet.frame[target].notna()).all():
+        log.warning("%s: %d rows without %s are left out", path, (~has_target).sum(), target)
+    frame = sheet.frame[has_target]
     with locate_cell_errors([sheet]):
-        x = made.encoded(frame)
-        y = torch.from_numpy(made.target.encode(frame[goal]))
-    log_schema_warnings(sheet._replace(frame=frame), made)
+        x = preprocessing.encoded(frame)
+        y = torch.from_numpy(preprocessing.target.encode(frame[target]))
+    log_schema_warnings(sheet._replace(frame=frame), preprocessing)
     if group is None:
-        for line in suggest_group_column(frame, [name for name in frame if name != goal], None):
+        for line in suggest_group_column(frame, [name for name in frame if name != target], None):
             log.warning("%s: %s", path, line)
     elif group not in frame:
         log.warning("%s has no column %s; each row is a group of its own", path, group)
-    count = None if made.target.classes is None else len(made.target.classes)
+    num_classes = (
+        None if preprocessing.target.classes is None else len(preprocessing.target.classes)
+    )
     return Dataset(
         str(path),
         torch.from_numpy(x),
-        y.float()[:, None] if count is None else y,
+        y.float()[:, None] if num_classes is None else y,
         None,
         None,
-        count,
-        preparation=replace(made, notation=made.notation | Notation(units=sheet.units)),
-        learnt=made.learnt,
+        num_classes,
+        preparation=replace(
+            preprocessing, notation=preprocessing.notation | Notation(units=sheet.units)
+        ),
+        learnt=preprocessing.learnt,
         set_aside=(),
         ties=_read_groups(frame[group]) if group in frame else None,
-        overview=build_local_overview(frame, made.target, [c.name for c in made.columns], group),
+        overview=build_local_overview(
+            frame, preprocessing.target, [c.name for c in preprocessing.columns], group
+        ),
     )
 
 
@@ -210,13 +220,15 @@ def read_raw_table(path: Path) -> tuple[Tensor, NDArray[Any], Preparation]:
             " missing values"
         )
     columns = tuple(Number(name, float(frame[name].median())) for name in inputs)
-    made = Preparation(Target(target), columns, {}, path.name, (), Notation(units=sheet.units))
+    preprocessing = Preparation(
+        Target(target), columns, {}, path.name, (), Notation(units=sheet.units)
+    )
     with locate_cell_errors([sheet]):
-        x = torch.from_numpy(made.encoded(frame))
+        x = torch.from_numpy(preprocessing.encoded(frame))
     for line in suggest_missing_codes(frame, names):
         log.warning("%s: %s", path, line)
     raw_targets = y.to_numpy() if y.dtype.kind in "fi" else texts_of(y).to_numpy(object)
-    return x, raw_targets, made
+    return x, raw_targets, preprocessing
 
 
 def _target(path: Path, names: list[str]) -> str:
@@ -246,31 +258,31 @@ def _check_numbers(path: Path, column: Column) -> None:
 
     missing = column.isna()
     if missing.any():
-        found = f"has no value in example {int(missing.argmax()) + 1}"
+        problem = f"has no value in example {int(missing.argmax()) + 1}"
     elif not is_numeric_dtype(column):
         other = next((cell for cell in column if not is_number(cell, ".")), column.iloc[0])
-        found = f"has {other!r}, which is not a number"
+        problem = f"has {other!r}, which is not a number"
     elif is_integer_dtype(column) and (column.astype("float32") != column).any():
-        found = f"has {column.abs().max()}, which float32 cannot represent"
+        problem = f"has {column.abs().max()}, which float32 cannot represent"
     else:
         return
-    raise ValueError(f"{path}: the column {column.name} {found}; {_DESCRIBE}")
+    raise ValueError(f"{path}: the column {column.name} {problem}; {_DESCRIBE}")
 
 
 def _check_identifiers(path: Path, frame: Frame, inputs: list[str]) -> None:
     """Reject row-index columns, and warn about columns that may be record identifiers."""
-    records = record_names([frame], inputs)
-    for name, reason in records.items():
-        counter = name.lower() in _COUNTERS and bool((frame[name].diff()[1:] == 1).all())
-        if counter or reason == NAMELESS:
+    reason_by_column = record_names([frame], inputs)
+    for name, reason in reason_by_column.items():
+        is_counter = name.lower() in _COUNTERS and bool((frame[name].diff()[1:] == 1).all())
+        if is_counter or reason == NAMELESS:
             raise ValueError(
                 f"{path}: the column {name} {reason}; delete it, or name it in the first line if it"
                 " is an input"
             )
-    if records:
+    if reason_by_column:
         log.warning(
             "%s: a model may memorize the examples from %s; `fedlocal-deploy describe` leaves such"
             " columns out",
             path,
-            listed([f"{name} ({reason})" for name, reason in records.items()]),
+            listed([f"{name} ({reason})" for name, reason in reason_by_column.items()]),
         )

@@ -29,10 +29,10 @@ def read_class_names(path: Path, classes: str | Path | Sequence[str] | None) -> 
     The default is `classes.txt` in the folder of the data `path`; None if that file is missing.
     """
     if classes is None:
-        beside = (path if path.is_dir() else path.parent) / _CLASSES
-        if not beside.is_file():
+        default_file = (path if path.is_dir() else path.parent) / _CLASSES
+        if not default_file.is_file():
             return None
-        classes = beside
+        classes = default_file
     if isinstance(classes, str | Path):
         file = Path(classes).expanduser()
         if not file.is_file():
@@ -61,25 +61,29 @@ def encode_targets(
     """
     if y.dtype.kind == "f":
         return _encode_numbers(path, y, names), None, None
-    found = [normalize("NFC", str(name)) for name in np.unique(y)]
+    local_names = [normalize("NFC", str(name)) for name in np.unique(y)]
     # Reading 3 as an index or as a name must not depend on what else this machine holds.
     if y.dtype.kind in "iub" and not (names and all(name.isdigit() for name in names)):
         indices = as_targets(y, f"{path}: y")
         count = len(names) if names else max(2, int(y.max(initial=0)) + 1)
         return indices, count, tuple(names or ())
     # Spellings stay apart only where the list or the number of classes says so.
-    are_expected = len({*found}) == num_classes if names is None else {*found} <= {*names}
+    are_expected = (
+        len({*local_names}) == num_classes if names is None else {*local_names} <= {*names}
+    )
     if not are_expected:
-        one = unify_names([*(names or ()), *found], f"{path}: classes")
-        stated = {one[name]: name for name in names or ()}
-        found = [stated.get(one[name], one[name]) for name in found]
+        canonical = unify_names([*(names or ()), *local_names], f"{path}: classes")
+        listed_spelling = {canonical[name]: name for name in names or ()}
+        local_names = [
+            listed_spelling.get(canonical[name], canonical[name]) for name in local_names
+        ]
     if names is None:
-        _check_class_names(path, y, sorted(set(found)), num_classes)
-    names = sorted(set(found)) if names is None else names
-    unknown = [name for name in found if name not in names]
+        _check_class_names(path, y, sorted(set(local_names)), num_classes)
+    names = sorted(set(local_names)) if names is None else names
+    unknown = [name for name in local_names if name not in names]
     if unknown:
         raise ValueError(f"{path}: there is no class {unknown[0]!r}; the classes are {names}")
-    index = np.array([names.index(name) for name in found], dtype=np.int64)
+    index = np.array([names.index(name) for name in local_names], dtype=np.int64)
     indices = torch.from_numpy(index[np.unique(y, return_inverse=True)[1]])
     return indices, max(2, len(names)), tuple(names)
 
@@ -99,18 +103,18 @@ def _encode_numbers(path: Path, y: NDArray[Any], names: list[str] | None) -> Ten
 
 
 def _check_class_names(
-    path: Path, y: NDArray[Any], found: list[str], num_classes: int | None
+    path: Path, y: NDArray[Any], names: list[str], num_classes: int | None
 ) -> None:
     """Reject inferred class names that mean "missing", differ only in case, or are miscounted."""
-    missing = [name for name in found if name.strip().lower() in _MISSING]
+    missing = [name for name in names if name.strip().lower() in _MISSING]
     if missing:
         row = int((np.char.strip(y.astype(str)) == missing[0].strip()).argmax())
-        given = f", but {missing[0]!r}" if missing[0] else ""
-        raise ValueError(f"{path}: the example in row {row} has no target{given}; delete the row")
-    check_case_collisions(found, str(path))
-    if num_classes is not None and len(found) != num_classes:
+        detail = f", but {missing[0]!r}" if missing[0] else ""
+        raise ValueError(f"{path}: the example in row {row} has no target{detail}; delete the row")
+    check_case_collisions(names, str(path))
+    if num_classes is not None and len(names) != num_classes:
         raise ValueError(
-            f"{path}: has {len(found)} class names, but dataset.num_classes is {num_classes}; list"
+            f"{path}: has {len(names)} class names, but dataset.num_classes is {num_classes}; list"
             f" all of them in {_CLASSES} next to the data, the same on every machine"
         )
 

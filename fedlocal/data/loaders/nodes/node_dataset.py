@@ -104,10 +104,10 @@ def create_placeholders(
     return x, target.expand(count, *target.shape[1:])
 
 
-def add_placeholders(mine: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
+def add_placeholders(local_data: Dataset, rows: IntArray, count: int) -> tuple[Tensor, Tensor]:
     """Return `count` inputs and targets: local training examples at `rows`, else placeholders."""
-    x = mine.x_train
-    y = mine.y_train
+    x = local_data.x_train
+    y = local_data.y_train
     if isinstance(x, CollatedInputs) and not x.stream.targets.is_floating_point():
         # A machine may hold a single class, which does not count as labels elsewhere.
         y = x.stream.targets[x.rows].long().clamp(0)
@@ -116,7 +116,7 @@ def add_placeholders(mine: Dataset, rows: IntArray, count: int) -> tuple[Tensor,
         nearest = (np.arange(count) - rows[0]).clip(0, len(rows) - 1)
         if isinstance(values, StreamedInputs):
             return values.select_rows(nearest)
-        if not is_plain(mine):
+        if not is_plain(local_data):
             # Zeros need not be valid examples.
             return values[torch.from_numpy(nearest)]
         zeros = values.new_zeros(count, *values.shape[1:])

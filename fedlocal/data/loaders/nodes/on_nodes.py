@@ -135,13 +135,13 @@ def on_nodes(
             f" 0 to {num_clients - 1}; each machine is a client, so set K to the number of"
             " machines"
         )
-    common = columns if preparation is None else read_public_file(preparation)
-    common = read_shared_preprocessing(own or test, common)
+    shared_spec = columns if preparation is None else read_public_file(preparation)
+    shared_spec = read_shared_preprocessing(own or test, shared_spec)
     if (group, positive, indicators) != (None, None, False) or missing or units:
-        common = apply_table_settings(
-            common, group, Notation.of(missing, units), positive, indicators, reading
+        shared_spec = apply_table_settings(
+            shared_spec, group, Notation.of(missing, units), positive, indicators, reading
         )
-    shared = common.alone() if isinstance(common, Public) else common
+    preprocessing = shared_spec.alone() if isinstance(shared_spec, Public) else shared_spec
     if size is not None:
         check_integer("dataset.size", size, 1)
         input_shape = input_shape or (3, size, size)
@@ -153,7 +153,7 @@ def on_nodes(
             )
         input_shape = input_shape or ()
     if input_shape is None:
-        if shared is None:
+        if preprocessing is None:
             if own is None:
                 raise SetupError(
                     "give dataset.columns, or dataset.input_shape and dataset.num_classes; for"
@@ -163,25 +163,27 @@ def on_nodes(
                 f"there is no {COLUMNS} next to {own}, and this run needs that file to"
                 " preprocess tables; the coordinator of the run has a copy"
             )
-        input_shape = [len(shared.feature_names)]
-        num_classes = None if shared.target.classes is None else len(shared.target.classes)
+        input_shape = [len(preprocessing.feature_names)]
+        num_classes = (
+            None if preprocessing.target.classes is None else len(preprocessing.target.classes)
+        )
     shape = tuple(input_shape)
     is_regression = num_classes is None
-    kept = [] if own is None else _own_examples.get([])
+    cache = [] if own is None else _own_examples.get([])
     try:
-        if kept:
-            mine = kept[0]
+        if cache:
+            site_data = cache[0]
         elif own is not None and parse_function_path(own)[1]:
-            mine = load_from_function(
+            site_data = load_from_function(
                 own, num_classes, stream=stream, workers=workers, **own_options or {}
             )
-            check_class_count(own, mine, num_classes)
+            check_class_count(own, site_data, num_classes)
         elif own is not None:
-            mine = read_local(
+            site_data = read_local(
                 own,
                 own_classes,
                 num_classes,
-                common,
+                shared_spec,
                 is_regression,
                 stream,
                 workers,
@@ -189,43 +191,55 @@ def on_nodes(
                 may_split=True,
             )
         else:
-            mine = None
+            site_data = None
     except Exception as error:
         error.add_note(LOADING_NOTE)
         if isinstance(error, ValueError) and str(own).lower().endswith(SUFFIXES):
             raise OwnTableError(str(error)) from error
         raise
-    held_out = None
+    server_test = None
     if test is not None:
-        held_out = read_local(test, None, num_classes, common, is_regression, stream, workers, size)
+        server_test = read_local(
+            test, None, num_classes, shared_spec, is_regression, stream, workers, size
+        )
     counts = list(sizes) if sizes is not None else [1] * num_clients
-    if own is not None and mine is not None:
-        check_examples(own, mine, None if structured else shape, num_classes)
-        counts[own_client] = len(mine.x_train)
-        learnt = [*learnt, *mine.learnt]
-        kept[:] = [mine]
-    owners = np.repeat(np.arange(num_clients), counts)
-    x_train, y_train = create_placeholders(len(owners), shape, num_classes)
-    x_test = None if held_out is None else held_out.x_train
-    y_test = None if held_out is None else held_out.y_train
-    test_owners = None
+    if own is not None and site_data is not None:
+        check_examples(own, site_data, None if structured else shape, num_classes)
+        counts[own_client] = len(site_data.x_train)
+        learnt = [*learnt, *site_data.learnt]
+        cache[:] = [site_data]
+    client_ids = np.repeat(np.arange(num_clients), counts)
+    x_train, y_train = create_placeholders(len(client_ids), shape, num_classes)
+    x_test = None if server_test is None else server_test.x_train
+    y_test = None if server_test is None else server_test.y_train
+    test_client_ids = None
     # Once the sites are known, the server's model converts images only if the sites' models do.
-    read = mine or (held_out if sizes is None else None)
-    if mine is not None:
-        if mine.x_test is not None:
-            x_test = mine.x_test
-            y_test = mine.y_test
-            test_owners = np.full(len(x_test), own_client)
-        x_train, y_train = add_placeholders(mine, np.flatnonzero(owners == own_client), len(owners))
-        shared = mine.preparation
-    elif shared is None and held_out is not None:
-        shared = describe_raw_tables(held_out.preparation, num_classes)
-    elif shared is not None and held_out is not None and held_out.preparation is not None:
-        shared = replace(shared, notation=shared.notation | held_out.preparation.notation)
-    told = tuple(dict.fromkeys([*(shared.learnt if shared else ()), *learnt]))
-    origin = DataOrigin() if mine is None else get_origin(mine)
+    scaling_source = site_data or (server_test if sizes is None else None)
+    if site_data is not None:
+        if site_data.x_test is not None:
+            x_test = site_data.x_test
+            y_test = site_data.y_test
+            test_client_ids = np.full(len(x_test), own_client)
+        x_train, y_train = add_placeholders(
+            site_data, np.flatnonzero(client_ids == own_client), len(client_ids)
+        )
+        preprocessing = site_data.preparation
+    elif preprocessing is None and server_test is not None:
+        preprocessing = describe_raw_tables(server_test.preparation, num_classes)
+    elif (
+        preprocessing is not None
+        and server_test is not None
+        and server_test.preparation is not None
+    ):
+        preprocessing = replace(
+            preprocessing, notation=preprocessing.notation | server_test.preparation.notation
+        )
+    fitted_statistics = tuple(
+        dict.fromkeys([*(preprocessing.learnt if preprocessing else ()), *learnt])
+    )
+    origin = DataOrigin() if site_data is None else get_origin(site_data)
     lazy = {"client_test" if role == "test" else role: one for role, one in origin.lazy.items()}
-    local = mine or held_out
+    local_data = site_data or server_test
     return NodeDataset(
         "on_nodes",
         x_train,
@@ -233,23 +247,27 @@ def on_nodes(
         x_test,
         y_test,
         num_classes=num_classes,
-        client_ids=owners,
-        test_client_ids=test_owners,
-        here=() if mine is None else (own_client,),
-        preparation=None if shared is None else replace(shared, learnt=told),
-        learnt=told,
+        client_ids=client_ids,
+        test_client_ids=test_client_ids,
+        here=() if site_data is None else (own_client,),
+        preparation=None
+        if preprocessing is None
+        else replace(preprocessing, learnt=fitted_statistics),
+        learnt=fitted_statistics,
         set_aside=(),
-        ties=_build_ties(counts, own_client, mine, tested),
-        overview=None if mine is None else mine.overview,
-        scaling=IMAGENET if has_images and mine is None else read and get_image_scaling(read),
+        ties=_build_ties(counts, own_client, site_data, tested),
+        overview=None if site_data is None else site_data.overview,
+        scaling=IMAGENET
+        if has_images and site_data is None
+        else scaling_source and get_image_scaling(scaling_source),
         origin=replace(origin, lazy=lazy, is_structured=structured),
         stated_shape=shape if structured else None,
-        schema=None if local is None else describe_schema(local),
+        schema=None if local_data is None else describe_schema(local_data),
     )
 
 
 def _build_ties(
-    counts: Sequence[int], own: int, mine: Dataset | None, tested: Sequence[int] | None
+    counts: Sequence[int], client: int, site_data: Dataset | None, test_counts: Sequence[int] | None
 ) -> Ties | None:
     """Return the groups of rows that a train/test split must keep together; None if there are none.
 
@@ -258,17 +276,17 @@ def _build_ties(
 
     Args:
         counts: The number of examples of each machine.
-        own: This machine's client index.
-        mine: This machine's data; None on the server.
-        tested: On the server, the number of test examples of each machine, if it is known.
+        client: This machine's client index.
+        site_data: This machine's data; None on the server.
+        test_counts: On the server, the number of test examples of each machine, if it is known.
     """
-    if mine is not None and mine.ties is not None:
-        before = sum(counts[:own])
-        after = sum(counts[own + 1 :])
-        others = mine.ties.count + np.arange(before + after)
-        return Ties(np.insert(others, before, mine.ties.groups))
-    if mine is not None or tested is None:
+    if site_data is not None and site_data.ties is not None:
+        before = sum(counts[:client])
+        after = sum(counts[client + 1 :])
+        placeholder_groups = site_data.ties.count + np.arange(before + after)
+        return Ties(np.insert(placeholder_groups, before, site_data.ties.groups))
+    if site_data is not None or test_counts is None:
         return None
-    sizes = np.column_stack([np.subtract(counts, tested), tested]).ravel()
+    sizes = np.column_stack([np.subtract(counts, test_counts), test_counts]).ravel()
     groups = np.repeat(np.arange(len(sizes)), sizes)
     return Ties(groups, (groups % 2).astype(np.float64)).take(np.arange(len(groups)))

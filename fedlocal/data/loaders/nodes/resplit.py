@@ -24,17 +24,17 @@ from fedlocal.data.windows.lazy_windows import subset_of
 from fedlocal.utils.arrays import IntArray
 
 
-def apply_sides(data: Dataset, sides: IntArray) -> Dataset:
+def apply_sides(data: Dataset, assignment: IntArray) -> Dataset:
     """Return the dataset with each row moved to its assigned training or test set.
 
-    `sides` holds `TRAIN`, `TEST` or `UNUSED` for each current training row, and then for each
+    `assignment` holds `TRAIN`, `TEST` or `UNUSED` for each current training row, and then for each
     current test row; see `assign_sides`.
 
     Raises:
         UnknownSides: A row would have to move between sets that are read in different ways.
     """
-    x_train, y_train = _select_side(data, sides, TRAIN)
-    x_test, y_test = _select_side(data, sides, TEST)
+    x_train, y_train = _select_side(data, assignment, TRAIN)
+    x_test, y_test = _select_side(data, assignment, TEST)
     return replace(
         data,
         x_train=x_train,
@@ -49,21 +49,21 @@ def apply_sides(data: Dataset, sides: IntArray) -> Dataset:
     )
 
 
-def _select_side(data: Dataset, sides: IntArray, side: int) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of the rows whose entry in `sides` equals `side`."""
-    parts = np.split(sides == side, [len(data.x_train)])
+def _select_side(data: Dataset, assignment: IntArray, split: int) -> tuple[Tensor, Tensor]:
+    """Return the inputs and targets of the rows whose entry in `assignment` equals `split`."""
+    masks = np.split(assignment == split, [len(data.x_train)])
     sets = [(data.x_train, data.y_train)]
     if data.x_test is not None and data.y_test is not None:
         sets.append((data.x_test, data.y_test))
-        if side == TEST:
+        if split == TEST:
             sets.reverse()
-            parts.reverse()
+            masks.reverse()
     x, y = sets[0]
-    if parts[1].any():
+    if masks[1].any():
         _check_same_transforms(data)
         x = _append_inputs(x, sets[1][0])
         y = torch.cat([y, sets[1][1]])
-    rows = np.flatnonzero(np.concatenate(parts))
+    rows = np.flatnonzero(np.concatenate(masks))
     return subset_of(x, rows), subset_of(y, rows)
 
 
@@ -77,9 +77,9 @@ def _check_same_transforms(data: Dataset) -> None:
             raise UnknownSides(IMMOVABLE)
 
 
-def _unwrap_subsets(given: Any) -> Any:
+def _unwrap_subsets(dataset: Any) -> Any:
     """Return the underlying dataset of possibly nested `Subset`s."""
-    return _unwrap_subsets(given.dataset) if isinstance(given, Subset) else given
+    return _unwrap_subsets(dataset.dataset) if isinstance(dataset, Subset) else dataset
 
 
 def _append_inputs(x: Tensor, other: Tensor) -> Tensor:

@@ -103,9 +103,9 @@ def _match_rows(record: NDArray[Any], keys: NDArray[Any]) -> IntArray:
     """
     entries = np.full(len(keys), -1)
     for names in _MATCHES:
-        free = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]
+        unmatched = np.setdiff1d(np.flatnonzero(record[names[0]]), entries)[::-1]
         queues = defaultdict[Any, list[int]](list)
-        for entry, key in zip(free.tolist(), record[names][free].tolist(), strict=True):
+        for entry, key in zip(unmatched.tolist(), record[names][unmatched].tolist(), strict=True):
             queues[key].append(entry)
         rows = np.flatnonzero(entries < 0)
         if "inputs" not in names:

@@ -41,8 +41,8 @@ _BLOCK = 32
 
 def parse_function_path(data: str) -> tuple[Path, str]:
     """Split `FILE.py:NAME` into the path and the function name, which is "" for a plain path."""
-    found = re.fullmatch(r"(.+\.py):(\w+)", data)
-    path, name = found.groups() if found else (data, "")
+    match = re.fullmatch(r"(.+\.py):(\w+)", data)
+    path, name = match.groups() if match else (data, "")
     return Path(path).expanduser(), name
 
 
@@ -60,40 +60,40 @@ def load_from_function(
     # With the run's seed, the coordinator could vary a split that the function draws.
     with seed_globals(0):
         try:
-            made = _import_function(file, name)()
+            result = _import_function(file, name)()
         except SystemExit as error:
             raise ValueError(f"{data} has called sys.exit({error.code!r})") from error
-        dataset = as_dataset(made, name, least_classes=2, **options)
-    numberings = find_numberings(made, dataset, num_classes)
-    columns = find_columns(made, dataset)
-    parts = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
+        dataset = as_dataset(result, name, least_classes=2, **options)
+    numberings = find_numberings(result, dataset, num_classes)
+    columns = find_columns(result, dataset)
+    field_values = {one.name: getattr(dataset, one.name) for one in fields(Dataset)}
     for key in ("x_train", "x_test"):
-        if (x := parts[key]) is not None and (pixels := dataset.pixels) is not None:
-            parts[key] = standardize_bytes(load_inputs(x).numpy(), pixels.mean, pixels.std)
+        if (x := field_values[key]) is not None and (pixels := dataset.pixels) is not None:
+            field_values[key] = standardize_bytes(load_inputs(x).numpy(), pixels.mean, pixels.std)
         elif isinstance(x, StreamedInputs):
             _digest_all_examples(x.stream)
     # Keep only the classes of a table's preprocessing: the handshake would send its statistics.
     target = Target("class", _list_classes(numberings, dataset))
-    parts |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
+    field_values |= {"preparation": Preparation(target, (), {}, name), "pixels": None}
     return FunctionDataset(
-        **parts,
+        **field_values,
         scaling=get_image_scaling(dataset),
         origin=get_origin(dataset),
         stated_shape=dataset.input_shape,
         schema=describe_function(dataset, numberings, columns, num_classes),
         columns=columns,
-        sets=_list_sets(made, dataset),
+        sets=_list_sets(result, dataset),
     )
 
 
-def _list_sets(made: Any, dataset: Dataset) -> list[Any]:
+def _list_sets(result: Any, dataset: Dataset) -> list[Any]:
     """Return the indexable datasets in a data function's result; [] if it has other parts.
 
     A `DataLoader` is represented by the examples that it selects.
     """
     lazy = get_origin(dataset).lazy
-    given = made if isinstance(made, tuple) else (made,)
-    roles = zip(("clients", "test"), given, strict=False)
+    elements = result if isinstance(result, tuple) else (result,)
+    roles = zip(("clients", "test"), elements, strict=False)
     sets = [lazy[role].sets[0].items if role in lazy else one for role, one in roles]
     return sets if all(can_stream(one) and isinstance(one, Sized) for one in sets) else []
 

@@ -41,8 +41,8 @@ def answer_spans(
     if spans is not None:
         return spans
     # The template rewrites the text of an answer, so only its surroundings can be recognized.
-    each = [_alone(render, messages, at, text) for at in answers]
-    return None if None in each else [span for span in each if span]
+    single_spans = [_alone(render, messages, index, text) for index in answers]
+    return None if None in single_spans else [span for span in single_spans if span]
 
 
 def extract_reasoning(message: dict[str, str]) -> str:
@@ -68,44 +68,53 @@ def _find_all_spans(
     The result is None unless the template copies the answers verbatim, apart from trimming. The
     arguments are those of `answer_spans`.
     """
-    hidden = list[str]()
-    owners = list[int]()
+    replaced_texts = list[str]()
+    message_indices = list[int]()
 
-    def to_placeholder(part: str, at: int) -> str:
+    def to_placeholder(part: str, index: int) -> str:
         start = len(part) - len(part.lstrip())
         end = len(part.rstrip())
-        hidden.append(part.strip())
-        owners.append(at)
-        return f"{part[:start]}{_OPEN}{len(hidden) - 1}{_CLOSE}{part[max(start, end) :]}"
+        replaced_texts.append(part.strip())
+        message_indices.append(index)
+        return f"{part[:start]}{_OPEN}{len(replaced_texts) - 1}{_CLOSE}{part[max(start, end) :]}"
 
     # `shaped` keeps the spaces and the reasoning of each answer, and `bare` has neither.
     shaped = [*messages]
     bare = [*messages]
-    for at in answers:
-        opening, thought, closing, final = _parts(messages[at]["content"])
-        content = opening + (to_placeholder(thought, at) if thought.strip() else thought) + closing
-        shaped[at] = {"role": "assistant", "content": content + to_placeholder(final, at)}
-        bare[at] = {"role": "assistant", "content": f"{_OPEN}{len(hidden) - 1}{_CLOSE}"}
-        if reasoning := messages[at].get(REASONING[0]):
-            shaped[at] |= dict.fromkeys(REASONING, to_placeholder(reasoning, at))
+    for index in answers:
+        opening, thought, closing, final = _parts(messages[index]["content"])
+        content = (
+            opening + (to_placeholder(thought, index) if thought.strip() else thought) + closing
+        )
+        shaped[index] = {"role": "assistant", "content": content + to_placeholder(final, index)}
+        bare[index] = {"role": "assistant", "content": f"{_OPEN}{len(replaced_texts) - 1}{_CLOSE}"}
+        if reasoning := messages[index].get(REASONING[0]):
+            shaped[index] |= dict.fromkeys(REASONING, to_placeholder(reasoning, index))
     pieces = _PLACEHOLDER.split(render(shaped))
-    plain = pieces if shaped == bare else _PLACEHOLDER.split(render(bare))
+    bare_pieces = pieces if shaped == bare else _PLACEHOLDER.split(render(bare))
     numbers = [*map(int, pieces[1::2])]
-    filled = [hidden[int(piece)] if place % 2 else piece for place, piece in enumerate(pieces)]
-    order = [owners[number] for number in numbers]
+    filled = [
+        replaced_texts[int(piece)] if position % 2 else piece
+        for position, piece in enumerate(pieces)
+    ]
+    order = [message_indices[number] for number in numbers]
     is_in_order = order == sorted(order) and len({*numbers}) == len(numbers)
-    is_complete = [owners[int(one)] for one in plain[1::2]] == [*answers] == sorted({*order})
+    is_complete = (
+        [message_indices[int(one)] for one in bare_pieces[1::2]] == [*answers] == sorted({*order})
+    )
     if not (is_in_order and is_complete and "".join(filled) == text):
         return None
     ends = [*accumulate(map(len, filled))]
     spans = dict[int, Span]()
-    for place, at in enumerate(order):
-        if at in spans:
-            start = spans[at][0]
+    for position, index in enumerate(order):
+        if index in spans:
+            start = spans[index][0]
         else:
-            prefix_length = _measure_answer_prefix(pieces[2 * place], plain[2 * len(spans)])
-            start = ends[2 * place] - prefix_length
-        spans[at] = start, ends[2 * place + 1]
+            prefix_length = _measure_answer_prefix(
+                pieces[2 * position], bare_pieces[2 * len(spans)]
+            )
+            start = ends[2 * position] - prefix_length
+        spans[index] = start, ends[2 * position + 1]
     return [*spans.values()]
 
 
@@ -125,11 +134,11 @@ def _measure_answer_prefix(before: str, before_bare: str) -> int:
 
 
 def _alone(
-    render: Callable[[Messages], str], messages: Messages, at: int, text: str
+    render: Callable[[Messages], str], messages: Messages, answer_index: int, text: str
 ) -> Span | None:
     """Locate one answer by rendering the conversation with a placeholder in its place."""
     marked = [*messages]
-    marked[at] = {"role": "assistant", "content": _OPEN + _CLOSE}
+    marked[answer_index] = {"role": "assistant", "content": _OPEN + _CLOSE}
     before, *after = render(marked).split(_OPEN + _CLOSE)
     if len(after) != 1 or not (text.startswith(before) and text.endswith(after[0])):
         return None

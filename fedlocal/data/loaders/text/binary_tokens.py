@@ -49,54 +49,56 @@ def check_token_dtype(token_dtype: str | None) -> None:
         )
 
 
-def map_tokens(path: Path, most: int | None, form: BinaryFormat) -> TokenStream:
-    """Memory-map the first `most` tokens of a .bin or .npy file; None maps all tokens.
+def map_tokens(path: Path, max_tokens: int | None, file_format: BinaryFormat) -> TokenStream:
+    """Memory-map the first `max_tokens` tokens of a .bin or .npy file; None maps all tokens.
 
-    A file header takes precedence over the dtype in `form`.
+    A file header takes precedence over the dtype in `file_format`.
 
     Raises:
         ValueError: The file does not hold tokens of its dtype.
     """
-    start = _read_start(path)
-    if _is_npy(path, start, form):
-        return open_mapped_stream(path, most, "npy", partial(_map_npy, path))
-    stated = _detect_llmc_dtype(start)
-    name = stated or form.token_dtype or "uint16"
-    offset = _LLMC_HEADER_BYTES if stated else 0
-    dtype = np.dtype(name).newbyteorder("<")
+    first_bytes = _read_start(path)
+    if _is_npy(path, first_bytes, file_format):
+        return open_mapped_stream(path, max_tokens, "npy", partial(_map_npy, path))
+    header_dtype = _detect_llmc_dtype(first_bytes)
+    dtype_name = header_dtype or file_format.token_dtype or "uint16"
+    offset = _LLMC_HEADER_BYTES if header_dtype else 0
+    dtype = np.dtype(dtype_name).newbyteorder("<")
     advice = "set dataset.token_dtype to the dtype that the tokens were written with, such as uint8"
-    with explain_parse_errors(path, f"tokens of {name}", "download it again" if stated else advice):
-        if stated:
-            _check_length(path, dtype, announced=int.from_bytes(start[8:12], "little"))
-        map_file = partial(_map_raw, path, dtype, offset, most)
-        stream = open_mapped_stream(path, most, f"{name} from byte {offset}", map_file)
-    if not (stated or form.token_dtype):
-        _refuse_wide_tokens(path, start)
+    with explain_parse_errors(
+        path, f"tokens of {dtype_name}", "download it again" if header_dtype else advice
+    ):
+        if header_dtype:
+            _check_length(path, dtype, announced=int.from_bytes(first_bytes[8:12], "little"))
+        map_file = partial(_map_raw, path, dtype, offset, max_tokens)
+        stream = open_mapped_stream(path, max_tokens, f"{dtype_name} from byte {offset}", map_file)
+    if not (header_dtype or file_format.token_dtype):
+        _refuse_wide_tokens(path, first_bytes)
     return stream
 
 
-def report_dtypes(paths: Sequence[Path], form: BinaryFormat) -> None:
+def report_dtypes(paths: Sequence[Path], file_format: BinaryFormat) -> None:
     """Log that headerless .bin files are read as uint16, and warn if their content disagrees."""
-    raw = list[str]()
-    doubtful = defaultdict[str, list[str]](list)
+    headerless = list[str]()
+    files_by_reason = defaultdict[str, list[str]](list)
     for path in paths:
         if path.suffix != ".bin":
             continue
-        start = _read_start(path)
-        if not (_is_npy(path, start, form) or _detect_llmc_dtype(start)):
-            raw.append(path.name)
-            doubtful[_explain_not_uint16(start)].append(str(path))
-    if form.token_dtype is not None:
-        if not raw:
+        first_bytes = _read_start(path)
+        if not (_is_npy(path, first_bytes, file_format) or _detect_llmc_dtype(first_bytes)):
+            headerless.append(path.name)
+            files_by_reason[_explain_not_uint16(first_bytes)].append(str(path))
+    if file_format.token_dtype is not None:
+        if not headerless:
             log.warning("dataset.token_dtype has no effect: no file is a .bin without a header")
-    elif raw:
+    elif headerless:
         log.warning(
             "%s: assuming uint16 tokens, of 2 bytes each; dataset.token_dtype states the dtype",
-            listed(raw),
+            listed(headerless),
         )
-        for doubt, files in doubtful.items():
-            if doubt:
-                log.warning("%s: probably not uint16 tokens: %s", listed(files), doubt)
+        for reason, files in files_by_reason.items():
+            if reason:
+                log.warning("%s: probably not uint16 tokens: %s", listed(files), reason)
 
 
 def _read_start(path: Path) -> bytes:
@@ -104,18 +106,18 @@ def _read_start(path: Path) -> bytes:
         return file.read(_SAMPLE_BYTES)
 
 
-def _is_npy(path: Path, start: bytes, form: BinaryFormat) -> bool:
-    return path.suffix == ".npy" or (form.detects_npy and start.startswith(_NPY))
+def _is_npy(path: Path, first_bytes: bytes, file_format: BinaryFormat) -> bool:
+    return path.suffix == ".npy" or (file_format.detects_npy and first_bytes.startswith(_NPY))
 
 
-def _detect_llmc_dtype(start: bytes) -> str | None:
+def _detect_llmc_dtype(first_bytes: bytes) -> str | None:
     """Return the token dtype that an llm.c file header declares; None without such a header."""
-    return _LLMC.get(start[:4]) if len(start) >= _LLMC_HEADER_BYTES else None
+    return _LLMC.get(first_bytes[:4]) if len(first_bytes) >= _LLMC_HEADER_BYTES else None
 
 
-def _refuse_wide_tokens(path: Path, start: bytes) -> None:
+def _refuse_wide_tokens(path: Path, first_bytes: bytes) -> None:
     """Raise FileRefused if a file that is read as uint16 seems to have 32-bit or 64-bit tokens."""
-    values = np.frombuffer(start, "<u2", min(len(start) // 2, 4096))
+    values = np.frombuffer(first_bytes, "<u2", min(len(first_bytes) // 2, 4096))
     # The upper halves of wider numbers are small, as vocabularies have less than 2^18 tokens.
     if len(values) >= 64 and values[1::2].max() < 4 and values[::2].max() >= 16:
         raise FileRefused(
@@ -124,13 +126,13 @@ def _refuse_wide_tokens(path: Path, start: bytes) -> None:
         )
 
 
-def _explain_not_uint16(start: bytes) -> str:
+def _explain_not_uint16(first_bytes: bytes) -> str:
     """Return why the start of a file does not look like uint16 tokens; "" if it does."""
-    if start.startswith(_NPY):
+    if first_bytes.startswith(_NPY):
         return "numpy.save has written a header; rename the file to .npy"
-    if start.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
+    if first_bytes.startswith((b"PK\3\4", b"\x1f\x8b\x08")):
         return "this is an archive, as from torch.save or gzip; write the tokens with numpy.save"
-    values = np.frombuffer(start, "<u2", len(start) // 2)
+    values = np.frombuffer(first_bytes, "<u2", len(first_bytes) // 2)
     if len(values) < 64 or not values.any():
         return ""
     if int(values[1::2].max()) * 1000 < int(values[::2].max()):
@@ -172,19 +174,19 @@ def _check_length(path: Path, dtype: np.dtype[Any], announced: int) -> None:
 
 
 def _map_raw(
-    path: Path, dtype: np.dtype[Any], offset: int, most: int | None
+    path: Path, dtype: np.dtype[Any], offset: int, max_tokens: int | None
 ) -> np.memmap[Any, Any]:
-    """Memory-map only the first `most` tokens, since `ulimit -v` counts all mapped bytes."""
+    """Memory-map only the first `max_tokens` tokens, since `ulimit -v` counts all mapped bytes."""
     count, rest = divmod(path.stat().st_size - offset, dtype.itemsize)
     if rest:
         raise ValueError(f"its size is no multiple of {dtype.itemsize} bytes")
     try:
-        return np.memmap(path, dtype, "r", offset, (min(count, most or count),))
+        return np.memmap(path, dtype, "r", offset, (min(count, max_tokens or count),))
     except OSError as error:
         if error.errno != ENOMEM:
             raise
         raise FileRefused(
-            f"{path}: mapping {min(count, most or count):,} tokens needs more address space than"
+            f"{path}: mapping {min(count, max_tokens or count):,} tokens needs more address space than"
             " this process has; raise `ulimit -v`, or read only the start of the file with"
             " dataset.max_tokens"
         ) from error

@@ -84,18 +84,18 @@ def text(
         ValueError: Not UTF-8, no speakers, a character that the given vocabulary does not have,
             a text shorter than a window, a setting out of range.
     """
-    is_of_run = vocabulary is None and is_vocabulary_file(preparation)
+    uses_stored_vocabulary = vocabulary is None and is_vocabulary_file(preparation)
     if vocabulary is None and preparation is not None:
         vocabulary = (
             read_vocabulary(preparation, "characters").characters
-            if is_of_run
+            if uses_stored_vocabulary
             else read_public_characters(preparation, "text")
         )
     data = _load(
         "text", path, sequence_length, stride, test_fraction, speakers, vocabulary, reading
     )
     # A run may have taken its vocabulary from private texts.
-    return replace(data, learnt=_LEARNT) if is_of_run else data
+    return replace(data, learnt=_LEARNT) if uses_stored_vocabulary else data
 
 
 def tiny_shakespeare(
@@ -154,19 +154,21 @@ def speeches(text: str, path: Path, reading: int = 3) -> dict[str, str]:
     speaker: str | None = None
     for paragraph in re.split(r"\n{2,}", text.strip("\n")):
         first, _, rest = paragraph.partition("\n")
-        begins = re.fullmatch(r"\s*(\S.*):\s*", first)
-        speaker = begins[1] if begins else speaker
+        heading = re.fullmatch(r"\s*(\S.*):\s*", first)
+        speaker = heading[1] if heading else speaker
         if speaker is None:
             raise ValueError(
                 f"{path}: begins with {first[:40]!r} and not with a speaker's line NAME:; a text"
                 " without speakers needs dataset.speakers=false and, for example, partition=iid"
             )
-        paragraphs.append((speaker, rest if begins else paragraph))
+        paragraphs.append((speaker, rest if heading else paragraph))
     names = unify_names((name for name, _ in paragraphs), str(path)) if reading > 2 else {}
-    said: dict[str, list[str]] = {}
+    parts_by_speaker: dict[str, list[str]] = {}
     for name, words in paragraphs:
-        said.setdefault(names.get(name, name), []).extend([words, "\n"] if words else [])
-    return {name: "".join(words) for name, words in said.items() if words}
+        parts_by_speaker.setdefault(names.get(name, name), []).extend(
+            [words, "\n"] if words else []
+        )
+    return {name: "".join(words) for name, words in parts_by_speaker.items() if words}
 
 
 def _load(
@@ -210,19 +212,19 @@ def _read(
     if not content or content.isspace():
         raise ValueError(f"{path}: the text is empty")
     warn_of_markup(path, content)
-    said = speeches(content, path, reading) if speakers else {"": content}
-    streams = list(said.values())
+    text_by_speaker = speeches(content, path, reading) if speakers else {"": content}
+    streams = list(text_by_speaker.values())
     alphabet = vocabulary or "".join(sorted(set().union(*streams)))
     train = []
     test = []
-    names = []
-    for owner, codes in enumerate(_codes(streams, alphabet, path)):
+    speaker_ids = []
+    for speaker_id, codes in enumerate(_codes(streams, alphabet, path)):
         cut = len(codes) - math.ceil(test_fraction * len(codes))
         windows = _windows(codes[:cut], sequence_length, stride)
         if len(windows):
             train.append(windows)
             test.append(_windows(codes[cut:], sequence_length, stride))
-            names.append(owner)
+            speaker_ids.append(speaker_id)
     if not train:
         raise ValueError(
             f"{path}: {'no speaker' if speakers else 'the text'} has {sequence_length + 1}"
@@ -233,10 +235,10 @@ def _read(
         *_examples(train),
         *_examples(test),
         num_classes=len(alphabet),
-        client_ids=np.repeat(names, [len(part) for part in train]) if speakers else None,
-        test_client_ids=np.repeat(names, [len(part) for part in test]) if speakers else None,
+        client_ids=np.repeat(speaker_ids, [len(part) for part in train]) if speakers else None,
+        test_client_ids=np.repeat(speaker_ids, [len(part) for part in test]) if speakers else None,
         num_tokens=len(alphabet),
-        client_names=list(said) if speakers else None,
+        client_names=list(text_by_speaker) if speakers else None,
         learnt=() if vocabulary else _LEARNT,
         set_aside=("test",),
         vocabulary=Vocabulary(characters=alphabet),

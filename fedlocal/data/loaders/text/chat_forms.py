@@ -67,112 +67,117 @@ class FormReader:
                 f"dataset.fields has no field {field}{did_you_mean(str(field), _KEYS)}; it maps"
                 f" {', '.join(_KEYS)} to the keys of the file"
             )
-        given = {field: (str(key),) for field, key in fields.items() if key is not None}
-        taken = {key for (key,) in given.values()}
-        usual = {
+        custom_keys = {field: (str(key),) for field, key in fields.items() if key is not None}
+        taken = {key for (key,) in custom_keys.values()}
+        default_keys = {
             field: (first, *(key for key in others if key != client and reading > 1))
             for field, (first, *others) in _KEYS.items()
         }
-        self._keys = {f: tuple(k for k in keys if k not in taken) for f, keys in usual.items()}
-        self._keys |= given
-        if given.keys() & {"instruction", "output"} and "messages" not in given:
+        self._keys = {
+            f: tuple(k for k in keys if k not in taken) for f, keys in default_keys.items()
+        }
+        self._keys |= custom_keys
+        if custom_keys.keys() & {"instruction", "output"} and "messages" not in custom_keys:
             self._keys["messages"] = ()
         self._reading = reading
         self.unread = set[str]()
         self.unread_in_messages = set[str]()
 
-    def turns(self, place: str, record: Any) -> list[Turn]:
-        """Convert a JSON record to turns; `place` is its file and line, for error messages.
+    def turns(self, location: str, record: Any) -> list[Turn]:
+        """Convert a JSON record to turns; `location` is its file and line, for error messages.
 
         Raises:
             ValueError: The example is malformed.
         """
-        rest = {**record} if isinstance(record, dict) else {}
-        if isinstance(listed := self._take(rest, "messages"), list):
-            turns = [self._turn(place, one) for one in listed]
-        elif listed is None and self._key(rest, "instruction"):
-            turns = self._of_instruction(place, record, rest)
+        unparsed = {**record} if isinstance(record, dict) else {}
+        if isinstance(messages := self._take(unparsed, "messages"), list):
+            turns = [self._turn(location, one) for one in messages]
+        elif messages is None and self._key(unparsed, "instruction"):
+            turns = self._of_instruction(location, record, unparsed)
         else:
             raise FileRefused(
-                f"{place}: an example needs a list of messages, or instruction and output, but"
+                f"{location}: an example needs a list of messages, or instruction and output, but"
                 f" this one {described(record)}; {_FIELDS.format('instruction')}"
             )
         has_system = any(turn.message["role"] == "system" for turn in turns)
-        is_text = isinstance(rest.get(self._key(rest, "system")), str | None)
-        if not has_system and (listed is None or (self._reading > 1 and is_text)):
-            system = self._text(place, rest, "system")
+        is_text = isinstance(unparsed.get(self._key(unparsed, "system")), str | None)
+        if not has_system and (messages is None or (self._reading > 1 and is_text)):
+            system = self._text(location, unparsed, "system")
             if system:
                 turns = [_make_text_turn("system", system), *turns]
-        self.unread |= rest.keys()
+        self.unread |= unparsed.keys()
         return turns
 
-    def _of_instruction(self, place: str, record: Any, rest: dict[str, Any]) -> list[Turn]:
-        """Convert an instruction/output record to turns, removing the used keys from `rest`."""
-        asked = self._key(rest, "instruction")
-        answered = self._key(rest, "output")
-        if not answered:
+    def _of_instruction(self, location: str, record: Any, unparsed: dict[str, Any]) -> list[Turn]:
+        """Convert an instruction/output record to turns, removing the used keys from `unparsed`."""
+        instruction_key = self._key(unparsed, "instruction")
+        output_key = self._key(unparsed, "output")
+        if not output_key:
             raise FileRefused(
-                f"{place}: no answer under the key {' or '.join(self._keys['output'])}; this one"
+                f"{location}: no answer under the key {' or '.join(self._keys['output'])}; this one"
                 f" {described(record)}; {_FIELDS.format('output')}"
             )
-        if _are_messages(rest[asked]):
+        if _are_messages(unparsed[instruction_key]):
             # Answers inside a prompt are context.
-            prompt = [Turn(self._turn(place, one).message, False) for one in rest.pop(asked)]
+            prompt = [
+                Turn(self._turn(location, one).message, False)
+                for one in unparsed.pop(instruction_key)
+            ]
         else:
-            parts = (self._text(place, rest, field) for field in ("instruction", "input"))
+            parts = (self._text(location, unparsed, field) for field in ("instruction", "input"))
             prompt = [_make_text_turn("user", "\n\n".join(part for part in parts if part.strip()))]
-        if _are_messages(rest[answered]):
-            return [*prompt, *(self._turn(place, one) for one in rest.pop(answered))]
-        return [*prompt, _make_text_turn("assistant", self._text(place, rest, "output"))]
+        if _are_messages(unparsed[output_key]):
+            return [*prompt, *(self._turn(location, one) for one in unparsed.pop(output_key))]
+        return [*prompt, _make_text_turn("assistant", self._text(location, unparsed, "output"))]
 
-    def _turn(self, place: str, given: Any) -> Turn:
+    def _turn(self, location: str, raw_message: Any) -> Turn:
         """Parse and validate one message."""
-        rest = {**given} if isinstance(given, dict) else {}
-        if not (self._key(rest, "role") and self._key(rest, "content")):
+        unparsed = {**raw_message} if isinstance(raw_message, dict) else {}
+        if not (self._key(unparsed, "role") and self._key(unparsed, "content")):
             raise FileRefused(
-                f"{place}: a message needs the keys role and content, but one message"
-                f" {described(given)}; {_FIELDS.format('role')}"
+                f"{location}: a message needs the keys role and content, but one message"
+                f" {described(raw_message)}; {_FIELDS.format('role')}"
             )
-        role = _role(place, self._take(rest, "role"))
-        if rest.pop("tool_calls", None):
-            raise FileRefused(f"{place}: tool_calls are not read; write them into the content")
-        message = {"role": role, "content": self._text(place, rest, "content")}
+        role = _role(location, self._take(unparsed, "role"))
+        if unparsed.pop("tool_calls", None):
+            raise FileRefused(f"{location}: tool_calls are not read; write them into the content")
+        message = {"role": role, "content": self._text(location, unparsed, "content")}
         if self._reading == 1:
-            is_wanted = rest.pop("weight", None) not in ("0", "0.0", False)
+            allows_training = unparsed.pop("weight", None) not in ("0", "0.0", False)
         else:
-            is_wanted = _pop_training_flags(rest, role)
+            allows_training = _pop_training_flags(unparsed, role)
             if role == "assistant":
-                message |= _pop_reasoning(rest)
-        self.unread_in_messages |= {key for key, value in rest.items() if value is not None}
+                message |= _pop_reasoning(unparsed)
+        self.unread_in_messages |= {key for key, value in unparsed.items() if value is not None}
         has_text = any(message.get(key, "").strip() for key in ("content", *REASONING))
-        return Turn(message, role == "assistant" and is_wanted and has_text)
+        return Turn(message, role == "assistant" and allows_training and has_text)
 
-    def _key(self, rest: Mapping[str, Any], field: str) -> str:
+    def _key(self, record: Mapping[str, Any], field: str) -> str:
         """Return the JSON key that holds `field`, preferring a non-null value; "" for none."""
         keys = self._keys[field]
         present = [
-            k for k in keys if k in rest and (k == keys[0] or _can_hold_field(field, k, rest))
+            k for k in keys if k in record and (k == keys[0] or _can_hold_field(field, k, record))
         ]
-        return min(present, key=lambda key: rest[key] is None, default="")
+        return min(present, key=lambda key: record[key] is None, default="")
 
-    def _take(self, rest: dict[str, Any], field: str) -> Any:
+    def _take(self, record: dict[str, Any], field: str) -> Any:
         """Remove and return the value of a field; None if it is absent."""
-        return rest.pop(self._key(rest, field), None)
+        return record.pop(self._key(record, field), None)
 
-    def _text(self, place: str, rest: dict[str, Any], field: str) -> str:
+    def _text(self, location: str, record: dict[str, Any], field: str) -> str:
         """Remove and return the text of a field; a list of parts is joined."""
-        key = self._key(rest, field)
-        value = self._take(rest, field)
+        key = self._key(record, field)
+        value = self._take(record, field)
         if not isinstance(value, list) or not all(isinstance(part, dict) for part in value):
-            return as_text(place, key, value)
+            return as_text(location, key, value)
         for part in value:
             if part.get("type", "text") != "text" or "text" not in part:
                 raise FileRefused(
-                    f"{place}: only parts with the type text and the key text are read, and {key}"
+                    f"{location}: only parts with the type text and the key text are read, and {key}"
                     f" has {part!r:.60}; remove it"
                 )
             self.unread_in_messages |= {k for k in part if part[k] is not None} - {"type", "text"}
-        return "".join(as_text(place, "text", part["text"]) for part in value)
+        return "".join(as_text(location, "text", part["text"]) for part in value)
 
 
 def _can_hold_field(field: str, key: str, record: Mapping[str, Any]) -> bool:
@@ -193,51 +198,51 @@ def _are_messages(value: Any) -> bool:
     return any(isinstance(one, dict) and "text" not in one and "type" not in one for one in listed)
 
 
-def _role(place: str, given: Any) -> str:
+def _role(location: str, raw_role: Any) -> str:
     """Map a role or its alias to one of `ROLES`; raise FileRefused for an unknown role."""
-    name = str(given).lower()
+    name = str(raw_role).lower()
     role = _OTHER_ROLES.get(name, name)
     if role not in ROLES:
         raise FileRefused(
-            f"{place}: unknown role {given!r:.40}; rename it to one of {', '.join(ROLES)}"
+            f"{location}: unknown role {raw_role!r:.40}; rename it to one of {', '.join(ROLES)}"
         )
     return role
 
 
-def _pop_training_flags(rest: dict[str, Any], role: str) -> bool:
+def _pop_training_flags(message: dict[str, Any], role: str) -> bool:
     """Remove a message's flags such as `weight`, and return whether all of them allow training.
 
     A flag stays if its value is not Boolean, or if it asks to train on a non-assistant message.
     """
-    wishes = {
+    flags = {
         key: truth == _MARKS[key]
-        for key in _MARKS.keys() & rest.keys()
-        if (truth := _parse_bool(rest[key])) is not None
+        for key in _MARKS.keys() & message.keys()
+        if (truth := _parse_bool(message[key])) is not None
     }
-    for key, is_wanted in wishes.items():
-        if role == "assistant" or not is_wanted:
-            del rest[key]
-    return all(wishes.values())
+    for key, allows_training in flags.items():
+        if role == "assistant" or not allows_training:
+            del message[key]
+    return all(flags.values())
 
 
 def _parse_bool(value: Any) -> bool | None:
     """Return the meaning of true, false, 1 or 0; None for other values."""
-    found = re.fullmatch(r"(true|1(?:\.0*)?)|false|0(?:\.0*)?", str(value).strip().lower())
-    return None if found is None else bool(found[1])
+    match = re.fullmatch(r"(true|1(?:\.0*)?)|false|0(?:\.0*)?", str(value).strip().lower())
+    return None if match is None else bool(match[1])
 
 
-def _pop_reasoning(rest: dict[str, Any]) -> dict[str, str]:
+def _pop_reasoning(message: dict[str, Any]) -> dict[str, str]:
     """Remove a message's reasoning, and return it under every key that templates read; or {}."""
     for key in REASONING:
-        if isinstance(rest.get(key), str) and (text := rest.pop(key)).strip():
+        if isinstance(message.get(key), str) and (text := message.pop(key)).strip():
             return dict.fromkeys(REASONING, text)
     return {}
 
 
-def as_text(place: str, key: str, value: Any) -> str:
+def as_text(location: str, key: str, value: Any) -> str:
     """Return a JSON string, or "" for null; otherwise raise FileRefused, naming `key`."""
     if value is not None and not isinstance(value, str):
-        raise FileRefused(f"{place}: {key} must be a text in quotes, got {value!r:.60}")
+        raise FileRefused(f"{location}: {key} must be a text in quotes, got {value!r:.60}")
     return value or ""
 
 

@@ -71,18 +71,24 @@ class Chat:
                 raise self._refusal(example, "does not write the answer as one contiguous text")
             # Half an emoji (a lone surrogate) fails here more clearly than in the tokenizer.
             text.encode()
-            cut = self.tokenizer(
+            encoding = self.tokenizer(
                 text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
             )
         self._check_prompts(example, text)
-        ids = np.array(cut["input_ids"])
-        ends = np.array([end for _, end in cut["offset_mapping"]])
-        places = [at for span in spans for at in self._places(example, text, ids, ends, span)]
-        dropped = sum(
+        ids = np.array(encoding["input_ids"])
+        token_ends = np.array([end for _, end in encoding["offset_mapping"]])
+        positions = [
+            at for span in spans for at in self._places(example, text, ids, token_ends, span)
+        ]
+        num_dropped_reasonings = sum(
             extract_reasoning(example.messages[at]) not in text[start:end]
             for at, (start, end) in zip(example.answers, spans, strict=True)
         )
-        return ids[: max(places, default=-1) + 1], np.array(places, np.int64), dropped
+        return (
+            ids[: max(positions, default=-1) + 1],
+            np.array(positions, np.int64),
+            num_dropped_reasonings,
+        )
 
     def _check_prompts(self, example: Conversation, text: str) -> None:
         """Raise FileRefused if the rendered text omits a user or system message.
@@ -90,15 +96,20 @@ class Chat:
         Each search starts at the previous match.
         """
         position = 0
-        for one in example.messages:
-            if one["role"] != "assistant":
-                found = text.find(one["content"].strip(), position)
-                position = max(position, found)
-                if found < 0 and one["content"].strip() not in text:
-                    raise self._refusal(example, f"leaves out the message of the {one['role']}")
+        for message in example.messages:
+            if message["role"] != "assistant":
+                offset = text.find(message["content"].strip(), position)
+                position = max(position, offset)
+                if offset < 0 and message["content"].strip() not in text:
+                    raise self._refusal(example, f"leaves out the message of the {message['role']}")
 
     def _places(
-        self, example: Conversation, text: str, ids: IntArray, ends: IntArray, span: tuple[int, int]
+        self,
+        example: Conversation,
+        text: str,
+        ids: IntArray,
+        token_ends: IntArray,
+        span: tuple[int, int],
     ) -> range:
         """Return the token positions of an answer and its end token, which may follow a space.
 
@@ -106,19 +117,19 @@ class Chat:
             example: The conversation, for error messages.
             text: The rendered conversation.
             ids: The token ids of `text`.
-            ends: The character offset at which each token ends.
+            token_ends: The character offset at which each token ends.
             span: The (start, end) character offsets of the answer.
         """
         start, end = span
-        follows = next(_SPACES.finditer(text, end)).end()
-        first, last = np.searchsorted(ends, [start, follows], "right")
+        after_whitespace = next(_SPACES.finditer(text, end)).end()
+        first, last = np.searchsorted(token_ends, [start, after_whitespace], "right")
         if last == len(ids) or ids[last] not in self.ends:
             raise self._refusal(example, "has no special token after an answer to mark its end")
         return range(first, last + 1)
 
-    def _refusal(self, example: Conversation, what: str) -> FileRefused:
+    def _refusal(self, example: Conversation, problem: str) -> FileRefused:
         """Build the error for a conversation that the template cannot render correctly."""
-        return FileRefused(f"{example.place}: {self.name} {what}; {_OTHER}")
+        return FileRefused(f"{example.place}: {self.name} {problem}; {_OTHER}")
 
 
 def load_chat_tokenizer(name: str, template: str | None) -> Chat:
@@ -129,11 +140,15 @@ def load_chat_tokenizer(name: str, template: str | None) -> Chat:
         ValueError: The tokenizer cannot be loaded, or the template has no roles.
     """
     tokenizer = _load_tokenizer(name)
-    ends = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
+    end_token_ids = frozenset({*tokenizer.all_special_ids, *tokenizer.added_tokens_decoder})
     if template == "plain" or (template is None and not tokenizer.chat_template):
-        return Chat(tokenizer, _build_plain_template(name, tokenizer), "the plain template", ends)
-    own = None if template is None else read_text(Path(template).expanduser())
-    chat = Chat(tokenizer, own, f"the chat template of {template or name}", ends)
+        return Chat(
+            tokenizer, _build_plain_template(name, tokenizer), "the plain template", end_token_ids
+        )
+    custom_template = None if template is None else read_text(Path(template).expanduser())
+    chat = Chat(
+        tokenizer, custom_template, f"the chat template of {template or name}", end_token_ids
+    )
     _check_roles(chat)
     return chat
 
@@ -178,11 +193,11 @@ def _build_plain_template(name: str, tokenizer: Any) -> str:
             f"dataset.tokenizer={name} has no end-of-sequence token; use the tokenizer of a causal"
             " language model"
         )
-    begins = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
-    shown = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"
+    adds_bos = tokenizer("a")["input_ids"][:1] == [tokenizer.bos_token_id]
+    preview = f"### User:\n...\n\n### Assistant:\n...{tokenizer.eos_token}"
     if not tokenizer.chat_template:
-        log.warning("%s has no chat template; the plain one is %r", name, shown)
-    return "{{ bos_token }}" * begins + PLAIN
+        log.warning("%s has no chat template; the plain one is %r", name, preview)
+    return "{{ bos_token }}" * adds_bos + PLAIN
 
 
 def _check_roles(chat: Chat) -> None:

@@ -54,16 +54,18 @@ def read_conversations(
     Raises:
         ValueError: No example, or a malformed one, named by its line.
     """
-    found = list[Conversation]()
+    conversations = list[Conversation]()
     reader = FormReader(fields or {}, client, reading)
-    for place, record in read_records(path, _DECODER):
-        turns = reader.turns(place, record)
+    for location, record in read_records(path, _DECODER):
+        turns = reader.turns(location, record)
         if not any(turn.message["role"] == "assistant" for turn in turns):
-            raise FileRefused(f"{place}: no answer; one message needs the role assistant")
-        answers = [at for at, turn in enumerate(turns) if turn.is_target]
-        owner = "" if client is None else _read_name(place, record, client, required)
-        found.append(Conversation(place, [turn.message for turn in turns], answers, owner))
-    if not found:
+            raise FileRefused(f"{location}: no answer; one message needs the role assistant")
+        answers = [index for index, turn in enumerate(turns) if turn.is_target]
+        client_name = "" if client is None else _read_name(location, record, client, required)
+        conversations.append(
+            Conversation(location, [turn.message for turn in turns], answers, client_name)
+        )
+    if not conversations:
         raise FileRefused(f"{path} has no example; each line is one, in JSON")
     unread = {
         "keys": reader.unread - {client, label},
@@ -72,26 +74,26 @@ def read_conversations(
     for what, keys in unread.items():
         if keys:
             log.warning("%s: %s that are not read: %s", path, what, ", ".join(sorted(keys))[:200])
-    return found
+    return conversations
 
 
 def read_labels(path: Path, key: str) -> list[str]:
     """Return each example's value of a key; raise ValueError for an example without one."""
     records = read_records(path, _DECODER)
-    return [_read_name(place, record, key, True, "label") for place, record in records]
+    return [_read_name(location, record, key, True, "label") for location, record in records]
 
 
 def _read_name(
-    place: str, record: dict[str, Any], key: str, required: bool, setting: str = "client"
+    location: str, record: dict[str, Any], key: str, required: bool, setting: str = "client"
 ) -> str:
     """Return the client or label name under a record's `key`; "" if an optional name is missing.
 
     `setting` is the dataset option that has selected the key, for the error message.
     """
-    name = as_text(place, key, record.get(key)).strip()
+    name = as_text(location, key, record.get(key)).strip()
     if required and not name:
         raise FileRefused(
-            f"{place}: dataset.{setting}={key} has no value here; the example {described(record)}"
+            f"{location}: dataset.{setting}={key} has no value here; the example {described(record)}"
         )
     # A table writes 7.0 for 7 once its column has had an empty cell.
     return re.sub(r"^(\d+)\.0$", r"\1", name)

@@ -65,8 +65,8 @@ def read_rows(
     content = read_text(path, zeros_are_text=True) if is_plain else _content(path, encoding)
     limit = csv.field_size_limit(len(content) + 1)
     try:
-        columns = _Columns(",", 0) if reading == 1 else _columns(path, content, target, reading)
-        return [*_rows(path, content, columns, first_class, reading)], columns.name or "1"
+        layout = _Columns(",", 0) if reading == 1 else _columns(path, content, target, reading)
+        return [*_rows(path, content, layout, first_class, reading)], layout.name or "1"
     finally:
         csv.field_size_limit(limit)
 
@@ -85,13 +85,13 @@ def _content(path: Path, encoding: str | None) -> str:
     with explain_parse_errors(
         path, f"text in {encoding or 'UTF-8'}", "set dataset.encoding, such as cp1252"
     ):
-        mark, encoding, _ = read_text_sample(path, io.BytesIO(data), encoding)
+        bom_length, encoding, _ = read_text_sample(path, io.BytesIO(data), encoding)
         try:
-            text = data[mark:].decode(encoding)
+            text = data[bom_length:].decode(encoding)
         except UnicodeDecodeError:
             check_cp1252_fallback(path, io.BytesIO(data), encoding)
             log.warning("%s: read as cp1252; dataset.encoding names another encoding", path)
-            text = data[mark:].decode("cp1252")
+            text = data[bom_length:].decode("cp1252")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
@@ -128,28 +128,36 @@ def _columns(path: Path, content: str, target: str | None, reading: int) -> _Col
     for separator in ",;\t|":
         with suppress(csv.Error):
             rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
-            for titles, names in enumerate(rows[: _count_title_rows(rows, reading) + 1]):
-                found = [
-                    place for place, name in enumerate(names) if _is_class_column(name, target)
+            for num_title_rows, names in enumerate(rows[: _count_title_rows(rows, reading) + 1]):
+                class_columns = [
+                    index for index, name in enumerate(names) if _is_class_column(name, target)
                 ]
-                if len(names) > 1 and found:
-                    numbers = _numbers(path, names, found[0], rows[titles + 1 :], reading)
-                    left_out = frozenset({found[0], *numbers})
-                    return _Columns(separator, titles, found[0], left_out, names[found[0]].strip())
+                if len(names) > 1 and class_columns:
+                    numeric_columns = _numbers(
+                        path, names, class_columns[0], rows[num_title_rows + 1 :], reading
+                    )
+                    left_out = frozenset({class_columns[0], *numeric_columns})
+                    return _Columns(
+                        separator,
+                        num_title_rows,
+                        class_columns[0],
+                        left_out,
+                        names[class_columns[0]].strip(),
+                    )
     if target is not None:
         raise ValueError(f"{path}: the first line does not name a column {target}")
     # The text after the class of the first example.
-    after = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
-    separator = after[2] if after else ","
+    match = re.search(r'^ *("?) *\d+(?:\.0+)? *\1 *([,;|\t])', content, re.MULTILINE)
+    separator = match[2] if match else ","
     rows = [row for _, row in islice(_cells(content, separator, reading), _SAMPLE)]
     return _Columns(separator, _count_title_rows(rows, reading))
 
 
 def _count_title_rows(rows: list[list[str]], reading: int) -> int:
     """Return the number of rows above a table: comments, and single cells without a number."""
-    for place, row in enumerate(rows[: _TITLES + 1] if reading > 2 else ()):
+    for index, row in enumerate(rows[: _TITLES + 1] if reading > 2 else ()):
         if whole(row[0]) or (_count_filled_cells(row) > 1 and not row[0].startswith("# ")):
-            return place
+            return index
     return 0
 
 
@@ -162,67 +170,75 @@ def _numbers(
     path: Path, names: list[str], target: int, sample: list[list[str]], reading: int
 ) -> set[int]:
     """Return the indices of the numeric columns, and log which columns are read as text."""
-    numbers = set[int]()
-    for place in range(len(names)):
-        cells = [row[place] for row in sample if place < len(row)]
+    numeric_columns = set[int]()
+    for index in range(len(names)):
+        cells = [row[index] for row in sample if index < len(row)]
         if reading > 2:
-            cells = [cell for cell in cells if cell != names[place]]
+            cells = [cell for cell in cells if cell != names[index]]
             cells = [cell for cell in cells if not is_missing(cell)] or cells
         if sample and all(re.fullmatch(r"\s*[-+]?\d+([.,]\d+)?\s*", cell) for cell in cells):
-            numbers.add(place)
-    texts = [name for place, name in enumerate(names) if place not in {target, *numbers}]
-    if sample and not texts:
+            numeric_columns.add(index)
+    text_columns = [
+        name for index, name in enumerate(names) if index not in {target, *numeric_columns}
+    ]
+    if sample and not text_columns:
         raise ValueError(f"{path} has no column of text; for a table of numbers use dataset=csv")
     log.warning(
         "%s: the class column is %s, and the text is read from %s",
         path,
         names[target],
-        ", ".join(texts),
+        ", ".join(text_columns),
     )
-    if unread := [names[place] for place in sorted(numbers - {target}) if sample and names[place]]:
+    if unread := [
+        names[index] for index in sorted(numeric_columns - {target}) if sample and names[index]
+    ]:
         log.warning("%s: columns of numbers are not read: %s", path, ", ".join(unread)[:200])
-    if misread := [name for name in texts if _ABOUT_ROWS.fullmatch(name.strip())]:
+    if misread := [name for name in text_columns if _ABOUT_ROWS.fullmatch(name.strip())]:
         log.warning(
             "%s: %s is read as part of the text, and is not used to assign clients or test rows;"
             " remove the column, and give a folder with train.csv and test.csv for a fixed split",
             path,
             ", ".join(misread),
         )
-    return numbers
+    return numeric_columns
 
 
 def _rows(
-    path: Path, content: str, columns: _Columns, first_class: int, reading: int
+    path: Path, content: str, layout: _Columns, first_class: int, reading: int
 ) -> Iterator[Row]:
     """Yield the rows below the header, and log the rows that are skipped."""
     # Strict: an open quote would swallow the rest of the file.
-    rows = _cells(content, columns.separator, reading, strict=True)
-    first = list[str]()
-    odd = defaultdict[str, list[int]](list)
+    rows = _cells(content, layout.separator, reading, strict=True)
+    first_row = list[str]()
+    lines_by_warning = defaultdict[str, list[int]](list)
     try:
-        for place, (line, row) in enumerate(rows):
-            if place < columns.titles:
-                odd["left out above the table"].append(line)
-            elif not first and (columns.name or not _parse_class_number(row[0], reading)):
-                first = row
-                if not columns.name:
-                    odd["treated as the header: column 1 has no class number"].append(line)
-            elif reading > 2 and row == first and (columns.name or not whole(row[0])):
-                odd["left out: a repeated header"].append(line)
+        for index, (line, row) in enumerate(rows):
+            if index < layout.titles:
+                lines_by_warning["left out above the table"].append(line)
+            elif not first_row and (layout.name or not _parse_class_number(row[0], reading)):
+                first_row = row
+                if not layout.name:
+                    lines_by_warning["treated as the header: column 1 has no class number"].append(
+                        line
+                    )
+            elif reading > 2 and row == first_row and (layout.name or not whole(row[0])):
+                lines_by_warning["left out: a repeated header"].append(line)
             else:
-                first = first or row
-                cell = _class(f"{path}, line {line}", row, first, columns, first_class, reading)
-                text = " ".join(each for at, each in enumerate(row) if at not in columns.left_out)
-                if columns.separator == "\t" and "\n" in text and "\t" in text:
-                    odd["quotes join several lines with tabs into one text"].append(line)
+                first_row = first_row or row
+                cell = _class(f"{path}, line {line}", row, first_row, layout, first_class, reading)
+                text = " ".join(each for at, each in enumerate(row) if at not in layout.left_out)
+                if layout.separator == "\t" and "\n" in text and "\t" in text:
+                    lines_by_warning["quotes join several lines with tabs into one text"].append(
+                        line
+                    )
                 yield Row(line, sys.intern(cell), text)
     except csv.Error as error:
         raise ValueError(
             f"{path}, {error}; put a text that contains a quote in quotes, and write each quote"
             ' inside it as ""'
         ) from None
-    for what, lines in odd.items():
-        warn_of_lines(path, lines, what)
+    for warning, lines in lines_by_warning.items():
+        warn_of_lines(path, lines, warning)
 
 
 def _parse_class_number(cell: str, reading: int) -> str:
@@ -233,16 +249,21 @@ def _parse_class_number(cell: str, reading: int) -> str:
 
 
 def _class(
-    where: str, row: list[str], first: list[str], columns: _Columns, first_class: int, reading: int
+    where: str,
+    row: list[str],
+    first_row: list[str],
+    layout: _Columns,
+    first_class: int,
+    reading: int,
 ) -> str:
     """Validate a row against the table's first row, and return its class; "" if it is missing."""
-    if len(row) != len(first) or len(first) < 2:
+    if len(row) != len(first_row) or len(first_row) < 2:
         raise ValueError(
-            f"{where}: {len(row)} columns, and {len(first)} in the first row; a class and at least"
+            f"{where}: {len(row)} columns, and {len(first_row)} in the first row; a class and at least"
             " one text are needed, quoted where it holds commas"
         )
-    cell = row[columns.target]
-    if columns.name:
+    cell = row[layout.target]
+    if layout.name:
         return cell.strip()
     number = _parse_class_number(cell, reading)
     if (number and int(number) >= first_class) or (reading > 2 and is_missing(cell)):

@@ -108,25 +108,27 @@ def instructions(
     if (unknown := chat.tokenizer.unk_token_id) not in (None, chat.tokenizer.eos_token_id):
         answers = {f"the answers of {path}": y[y != NO_TOKEN].numpy()}
         warn_of_unknown_tokens(tokenizer, answers, unknown, "choose another dataset.tokenizer")
-    owners = _build_client_ids([*train, *tests], names)
-    answered = np.flatnonzero((y != NO_TOKEN).any(1))
-    rows = answered[answered < len(train)]
-    tested = answered[answered >= len(train)]
-    _check_examples_remain(path, owners[rows], names, context)
+    client_ids = _build_client_ids([*train, *tests], names)
+    rows_with_targets = np.flatnonzero((y != NO_TOKEN).any(1))
+    rows = rows_with_targets[rows_with_targets < len(train)]
+    test_rows = rows_with_targets[rows_with_targets >= len(train)]
+    _check_examples_remain(path, client_ids[rows], names, context)
     if test is not None:
-        _check_examples_remain(test, np.zeros_like(tested), [""], context)
-    tested = tested[select_evenly_spaced(len(tested), test_windows)]
-    size = len(chat.tokenizer)
+        _check_examples_remain(test, np.zeros_like(test_rows), [""], context)
+    test_rows = test_rows[select_evenly_spaced(len(test_rows), test_windows)]
+    vocabulary_size = len(chat.tokenizer)
     return _InstructionDataset(
         "instructions",
         x[rows],
         y[rows],
-        x[tested],
-        y[tested],
-        num_classes=size,
-        num_tokens=size,
-        client_ids=None if client is None else owners[rows],
-        test_client_ids=None if client is None or (owners[tested] < 0).any() else owners[tested],
+        x[test_rows],
+        y[test_rows],
+        num_classes=vocabulary_size,
+        num_tokens=vocabulary_size,
+        client_ids=None if client is None else client_ids[rows],
+        test_client_ids=None
+        if client is None or (client_ids[test_rows] < 0).any()
+        else client_ids[test_rows],
         client_names=None if client is None else names,
         categories=None if categories is None else categories[rows],
         learnt=(),
@@ -148,13 +150,13 @@ def _read(
     if test is None:
         warn_of_unused_splits(file, "dataset.test=FILE selects a test file")
         return read_conversations(file, client, True, fields, reading, label), []
-    tested = require_file(test, "instructions", _CONTENT)
-    if file.samefile(tested):
+    test_file = require_file(test, "instructions", _CONTENT)
+    if file.samefile(test_file):
         raise ValueError(
             f"{test} is both the test file and the training file; give another dataset.test"
         )
     train = read_conversations(file, client, True, fields, reading, label)
-    return train, read_conversations(tested, client, False, fields, reading, label)
+    return train, read_conversations(test_file, client, False, fields, reading, label)
 
 
 def _read_categories(path: str | Path, label: str) -> IntArray:
@@ -196,55 +198,57 @@ def _rows(
     x = np.full((len(examples), context), chat.tokenizer.eos_token_id or 0, np.int64)
     y = np.full_like(x, NO_TOKEN)
     lengths = np.zeros(len(x), np.int64)
-    dropped = np.zeros_like(lengths)
+    dropped_reasonings = np.zeros_like(lengths)
     for row, example in enumerate(examples):
-        ids, places, dropped[row] = chat.encode(example)
+        ids, answer_positions, dropped_reasonings[row] = chat.encode(example)
         inputs = ids[:-1]
-        places = places[(places > 0) & (places <= context)]
+        answer_positions = answer_positions[(answer_positions > 0) & (answer_positions <= context)]
         x[row, : len(inputs)] = inputs[:context]
         lengths[row] = len(inputs)
-        y[row, places - 1] = ids[places]
-    if dropped.any():
+        y[row, answer_positions - 1] = ids[answer_positions]
+    if dropped_reasonings.any():
         log.warning(
             "%s: %s leaves out the reasoning (reasoning_content or <think>) of %s answers, so it is"
             " not trained on; dataset.template=plain keeps a <think> block in the content",
             path,
             chat.name,
-            f"{dropped.sum():,}",
+            f"{dropped_reasonings.sum():,}",
         )
     _warn_of_truncation(path, lengths, (y != NO_TOKEN).any(1), context)
     return torch.from_numpy(x), torch.from_numpy(y)
 
 
 def _warn_of_truncation(
-    path: str | Path, lengths: IntArray, answered: np.ndarray, context: int
+    path: str | Path, lengths: IntArray, has_target: np.ndarray, context: int
 ) -> None:
     """Log how many conversations are truncated to `context` tokens, or dropped.
 
-    `lengths` has each conversation's full input length, and `answered` whether a target remains.
+    `lengths` has each conversation's full input length, and `has_target` whether a target remains.
     """
-    long = lengths > context
-    empty = int((lengths == 0).sum())
-    if not long.any() and not empty:
+    is_too_long = lengths > context
+    num_empty = int((lengths == 0).sum())
+    if not is_too_long.any() and not num_empty:
         return
-    empty_note = f"; {empty:,} with only empty or masked answers are left out" if empty else ""
+    empty_note = (
+        f"; {num_empty:,} with only empty or masked answers are left out" if num_empty else ""
+    )
     log.warning(
         f"{path}: of {len(lengths):,} examples dataset.context={context} truncates"
-        f" {(long & answered).sum():,}, and leaves out {(long & ~answered).sum():,} that lose"
+        f" {(is_too_long & has_target).sum():,}, and leaves out {(is_too_long & ~has_target).sum():,} that lose"
         f" their answer; the longest needs {lengths.max():,}{empty_note}"
     )
 
 
 def _check_examples_remain(
-    path: str | Path, owners: IntArray, names: Sequence[str], context: int
+    path: str | Path, client_ids: IntArray, names: Sequence[str], context: int
 ) -> None:
     """Raise ValueError if truncation leaves a file, or one of its clients, without examples.
 
-    `owners` has the index into `names` of each remaining example.
+    `client_ids` has the index into `names` of each remaining example.
     """
-    for lost in np.setdiff1d(np.arange(len(names)), owners):
-        whose = f" of client {names[lost]}" if len(owners) else ""
+    for client in np.setdiff1d(np.arange(len(names)), client_ids):
+        client_note = f" of client {names[client]}" if len(client_ids) else ""
         raise ValueError(
-            f"{path}: no answer{whose} is left within dataset.context={context}; give a larger"
+            f"{path}: no answer{client_note} is left within dataset.context={context}; give a larger"
             " context, and answers that are not empty"
         )

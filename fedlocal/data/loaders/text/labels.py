@@ -48,8 +48,8 @@ def whole(cell: str) -> str:
     """
     if is_digits(cell):
         return cell.strip()
-    written = re.fullmatch(r"\s*\+?\d{1,15}(\.\d*)?(e\+?0?\d)?\s*", cell, re.IGNORECASE)
-    return str(int(float(cell))) if written and float(cell).is_integer() else ""
+    match = re.fullmatch(r"\s*\+?\d{1,15}(\.\d*)?(e\+?0?\d)?\s*", cell, re.IGNORECASE)
+    return str(int(float(cell))) if match and float(cell).is_integer() else ""
 
 
 def is_missing(cell: str) -> bool:
@@ -57,12 +57,12 @@ def is_missing(cell: str) -> bool:
     return _MISSING.fullmatch(cell.strip()) is not None
 
 
-def warn_of_lines(path: Path, lines: Sequence[int], what: str, column: str = "") -> None:
+def warn_of_lines(path: Path, lines: Sequence[int], problem: str, column: str = "") -> None:
     """Log one warning about a problem in these lines of a file, if there are any."""
     if lines:
         more = f" and {len(lines) - 1} more" * (len(lines) > 1)
         place = f", column {column}" * bool(column)
-        log.warning("%s, line %d%s%s: %s", path, lines[0], more, place, what)
+        log.warning("%s, line %d%s%s: %s", path, lines[0], more, place, problem)
 
 
 def drop_unlabeled_rows(path: Path, rows: list[Row], column: str) -> list[Row]:
@@ -89,28 +89,30 @@ def warn_of_label_typos(path: Path, rows: list[Row], column: str) -> None:
     lines = defaultdict[str, list[int]](list)
     for row in rows:
         lines[spelling[row.cell]].append(row.line)
-    numbers = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(rows)
-    usual = dict[str, str]()
-    single = list[str]()
+    is_mostly_numeric = 2 * sum(len(each) for name, each in lines.items() if whole(name)) > len(
+        rows
+    )
+    dominant_spelling = dict[str, str]()
+    singletons = list[str]()
     for name in sorted(lines, key=lambda name: -len(lines[name])):
-        other = usual.setdefault(name.casefold().rstrip("."), name)
+        other = dominant_spelling.setdefault(name.casefold().rstrip("."), name)
         if other != name:
-            what = (
+            problem = (
                 f"{name!r} and {other!r} are two classes; if they are the same class, use one"
                 " spelling"
             )
-            warn_of_lines(path, lines[name], what, column)
-        elif numbers and not re.fullmatch(r"[-+]?[\d.]+", name):
-            what = (
+            warn_of_lines(path, lines[name], problem, column)
+        elif is_mostly_numeric and not re.fullmatch(r"[-+]?[\d.]+", name):
+            problem = (
                 f"{name[:40]!r} is not a number, unlike the other classes, and becomes a class of"
                 " its own"
             )
-            warn_of_lines(path, lines[name], what, column)
+            warn_of_lines(path, lines[name], problem, column)
         elif len(lines[name]) == 1 and len(rows) > 2 * len(lines):
-            single.append(name)
-    if len(single) > _NAMED:
+            singletons.append(name)
+    if len(singletons) > _NAMED:
         return
-    for name in single:
+    for name in singletons:
         warn_of_lines(path, lines[name], f"the class {name[:40]!r} has no other example", column)
 
 
@@ -140,10 +142,14 @@ def encode_labels(
         first = min(first_class, *map(int, names.values()))
         labels = np.array([int(names[cell]) - first for cell in cells])
         return labels, [str(first + label) for label in range(count_classes(labels, str(path)))]
-    known = sorted(set(names.values()))
-    log.warning("%s: the classes are %s", path, ", ".join(known[:10]) + ", ..." * (len(known) > 10))
-    number = {cell: known.index(name) for cell, name in names.items()}
-    return np.array([number[cell] for cell in cells]), known
+    class_names = sorted(set(names.values()))
+    log.warning(
+        "%s: the classes are %s",
+        path,
+        ", ".join(class_names[:10]) + ", ..." * (len(class_names) > 10),
+    )
+    index_by_cell = {cell: class_names.index(name) for cell, name in names.items()}
+    return np.array([index_by_cell[cell] for cell in cells]), class_names
 
 
 def _unify_spellings(cells: list[str]) -> dict[str, str]:
@@ -151,12 +157,14 @@ def _unify_spellings(cells: list[str]) -> dict[str, str]:
 
     Spaces and the width of letters do not distinguish classes, and 1.0 is 1 among whole numbers.
     """
-    plain = {
+    normalized = {
         cell: " ".join(normalize("NFKC", cell).split()) for cell, _ in Counter(cells).most_common()
     }
-    if all(map(whole, plain)):
-        plain = {cell: whole(cell) for cell in plain}
-        if any(map(is_digits, plain)):
-            return plain
-    usual = {key: key for key in plain.values() if key in plain}
-    return {cell: usual.setdefault(key, normalize("NFC", cell)) for cell, key in plain.items()}
+    if all(map(whole, normalized)):
+        normalized = {cell: whole(cell) for cell in normalized}
+        if any(map(is_digits, normalized)):
+            return normalized
+    canonical = {key: key for key in normalized.values() if key in normalized}
+    return {
+        cell: canonical.setdefault(key, normalize("NFC", cell)) for cell, key in normalized.items()
+    }

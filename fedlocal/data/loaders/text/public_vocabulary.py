@@ -11,7 +11,7 @@ from fedlocal.utils.reading import read_text
 
 
 def read_public_words(
-    path: str | Path, name: str, max_words: int, reading: int, splits: bool
+    path: str | Path, name: str, max_words: int, reading: int, splits_scripts: bool
 ) -> list[str]:
     """Return a text's words by descending frequency, or a word list in alphabetical order.
 
@@ -20,7 +20,7 @@ def read_public_words(
         name: Name of the dataset, for messages.
         max_words: Maximum number of words.
         reading: Loader version; see `fedlocal.data.loaders.text.vocabulary.split_words`.
-        splits: Whether a text without spaces between its words is split into characters.
+        splits_scripts: Whether a text without spaces between its words is split into characters.
 
     Raises:
         FileNotFoundError: No file at `path`.
@@ -28,7 +28,7 @@ def read_public_words(
     """
     path = _file(path, name)
     text = read_text(path, zeros_are_text=True)
-    texts = Texts([text], reading, split=splits and is_unsegmented([text]))
+    texts = Texts([text], reading, split=splits_scripts and is_unsegmented([text]))
     return texts.most_frequent(np.arange(1), 1, max_words, path)
 
 

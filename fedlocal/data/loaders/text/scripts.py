@@ -63,13 +63,13 @@ def count_unspaced_entries(vocabulary: Collection[str]) -> tuple[int, int]:
     Returns:
         The number of single characters, and the number of longer words.
     """
-    found = [
+    entries = [
         word
         for word in vocabulary
         if not word.isascii() and _compile_character_regex().search(word)
     ]
-    single = sum(_compile_character_regex().fullmatch(word) is not None for word in found)
-    return single, len(found) - single
+    single = sum(_compile_character_regex().fullmatch(word) is not None for word in entries)
+    return single, len(entries) - single
 
 
 def needs_splitting(texts: Collection[str], vocabulary: Collection[str] | None) -> bool:

@@ -59,14 +59,14 @@ def shakespeare(
     """
     check_test_fraction(test_fraction)
     split = load_single_split("shakespeare", ("character_id", "x", "y"), path, revision, download)
-    names, owners = split.owners("character_id")
+    names, role_ids = split.owners("character_id")
     with explain_parse_errors(Path(split.source), "LEAF's Shakespeare", "give an unchanged copy"):
         # A source of windows ends with one more token, which no input contains.
         text = _read_ascii_column(split, "x", _LENGTH, spare=1)
         targets = _read_ascii_column(split, "y", 1)
-    order = np.argsort(owners, kind="stable")
-    _check_order(split.source, text[:-1].reshape(-1, _LENGTH), targets, owners, order)
-    train, test = _split(owners, order, test_fraction)
+    order = np.argsort(role_ids, kind="stable")
+    _check_order(split.source, text[:-1].reshape(-1, _LENGTH), targets, role_ids, order)
+    train, test = _split(role_ids, order, test_fraction)
     alphabet = _tokenize_in_place(text[:-1], targets)
     span = Span(split.source, TokenStream(text), 0, len(text))
     x = lazy_examples(WindowSource((span,), _LENGTH))[0]
@@ -78,9 +78,9 @@ def shakespeare(
         subset_of(x, test),
         y[test],
         len(alphabet),
-        client_ids=owners[train],
+        client_ids=role_ids[train],
         num_tokens=len(alphabet),
-        test_client_ids=owners[test],
+        test_client_ids=role_ids[test],
         client_names=names,
         learnt=() if alphabet == CHARACTERS else ("the characters of the texts",),
         set_aside=("test",),
@@ -115,20 +115,22 @@ def _read_ascii_column(
 
 
 def _check_order(
-    source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], owners: IntArray, order: IntArray
+    source: str, x: NDArray[np.uint8], y: NDArray[np.uint8], role_ids: IntArray, order: IntArray
 ) -> None:
     """Raise ValueError if the windows are shuffled, so that a role's end cannot be held out.
 
-    `owners` has the role of each window, and `order` sorts the windows by role, stably.
+    `role_ids` has the role of each window, and `order` sorts the windows by role, stably.
     """
-    same = owners[order[:-1]] == owners[order[1:]]
-    before = order[:-1][same]
-    after = order[1:][same]
+    is_same_role = role_ids[order[:-1]] == role_ids[order[1:]]
+    before = order[:-1][is_same_role]
+    after = order[1:][is_same_role]
     breaks = 0
     for first in range(0, len(before), _BLOCK):
-        one = before[first : first + _BLOCK]
-        other = after[first : first + _BLOCK]
-        breaks += int((np.column_stack([x[one, 1:], y[one]]) != x[other]).any(1).sum())
+        previous_rows = before[first : first + _BLOCK]
+        next_rows = after[first : first + _BLOCK]
+        breaks += int(
+            (np.column_stack([x[previous_rows, 1:], y[previous_rows]]) != x[next_rows]).any(1).sum()
+        )
     if breaks > _BREAKS * len(before):
         raise ValueError(
             f"{source}: {breaks} of {len(x)} windows do not continue the previous window of their"
@@ -137,17 +139,17 @@ def _check_order(
         )
 
 
-def _split(owners: IntArray, order: IntArray, test_fraction: float) -> tuple[IntArray, IntArray]:
+def _split(role_ids: IntArray, order: IntArray, test_fraction: float) -> tuple[IntArray, IntArray]:
     """Return the training rows and the test rows, holding out the end of each speaking role.
 
-    `owners` has the role of each row, and `order` sorts the rows by role, stably.
+    `role_ids` has the role of each row, and `order` sorts the rows by role, stably.
     """
-    sizes = np.bincount(owners)
+    sizes = np.bincount(role_ids)
     cuts = np.maximum(sizes - np.ceil(test_fraction * sizes).astype(np.int64), 1)
     cuts = np.repeat(np.where(cuts + _LENGTH < sizes, cuts, sizes), sizes)
-    places = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    positions = np.arange(len(order)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     # The window i and its target are the characters i..i + 80.
-    return order[places < cuts], order[places >= cuts + _LENGTH]
+    return order[positions < cuts], order[positions >= cuts + _LENGTH]
 
 
 def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
@@ -158,8 +160,8 @@ def _tokenize_in_place(*texts: NDArray[np.uint8]) -> str:
     step = _BLOCK * _LENGTH
     blocks = [text[first : first + step] for text in texts for first in range(0, len(text), step)]
     counts = np.sum([np.bincount(block, minlength=128) for block in blocks], axis=0)
-    found = "".join(map(chr, np.flatnonzero(counts)))
-    alphabet = CHARACTERS if {*found} <= {*CHARACTERS} else found
+    characters = "".join(map(chr, np.flatnonzero(counts)))
+    alphabet = CHARACTERS if {*characters} <= {*CHARACTERS} else characters
     tokens = np.zeros(128, np.uint8)
     tokens[[*map(ord, alphabet)]] = np.arange(len(alphabet))
     for block in blocks:

@@ -38,8 +38,8 @@ class Vocabulary:
 
     def to_json(self) -> str:
         """Return the content of `vocabulary.json`."""
-        known = {key: value for key, value in asdict(self).items() if value}
-        return json.dumps({"format": FORMAT, "vocabulary": known}) + "\n"
+        fields = {key: value for key, value in asdict(self).items() if value}
+        return json.dumps({"format": FORMAT, "vocabulary": fields}) + "\n"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -61,28 +61,28 @@ def is_vocabulary_file(path: str | Path | None) -> bool:
     return path is not None and Path(path).name == VOCABULARY
 
 
-def read_vocabulary(path: str | Path, needed: str = "") -> Vocabulary:
+def read_vocabulary(path: str | Path, required_field: str = "") -> Vocabulary:
     """Read the vocabulary file of a run.
 
     Args:
         path: The file.
-        needed: A field that must not be empty, if any.
+        required_field: A field that must not be empty, if any.
 
     Raises:
         FileNotFoundError: Nothing at `path`.
-        ValueError: Another kind of file, a later format, or an empty `needed` field.
+        ValueError: Another kind of file, a later format, or an empty `required_field` field.
     """
     path = Path(path).expanduser()
     content = read_json(path)
     with explain_parse_errors(path, "the vocabulary of a run", "give the file that the run wrote"):
         check_format(path, content["format"])
-        found = Vocabulary(**content["vocabulary"])
+        vocabulary = Vocabulary(**content["vocabulary"])
         for key, value in content["vocabulary"].items():
             kind = list if key in ("words", "classes") else str
             if not isinstance(value, kind) or not all(isinstance(one, str) for one in value):
                 raise ValueError(f"{key} is not text")
-    if needed and not getattr(found, needed):
+    if required_field and not getattr(vocabulary, required_field):
         raise ValueError(
-            f"{path} has no {needed}; give the vocabulary file of a run whose tokens are {needed}"
+            f"{path} has no {required_field}; give the vocabulary file of a run whose tokens are {required_field}"
         )
-    return found
+    return vocabulary

@@ -120,29 +120,31 @@ def text_csv(
     for file in files:
         file = require_file(file, "text_csv", "rows of a class and texts, plain or .gz,")
         with explain_memory_errors(file):
-            found, column = read_rows(file, target, first_class, reading, encoding)
-        rows += _examples(file, found, column, reading, first=not sizes)
+            file_rows, column = read_rows(file, target, first_class, reading, encoding)
+        rows += _examples(file, file_rows, column, reading, first=not sizes)
         sizes.append(len(rows))
     warn_of_unused_splits(files[0], "only a folder's train.csv and test.csv are read", files)
     contents = [row.text for row in rows]
-    splits = reading > 5
-    given = None
-    vectors = list[str]()
+    splits_scripts = reading > 5
+    fixed_words = None
+    vector_words = list[str]()
     stored = None
     if word_vectors is not None:
-        given = vectors = read_word_vectors(word_vectors, max_words)[0]
+        fixed_words = vector_words = read_word_vectors(word_vectors, max_words)[0]
         if reading > 4:
             # The byte order mark of the file.
-            given[0] = given[0].removeprefix("\ufeff")
+            fixed_words[0] = fixed_words[0].removeprefix("\ufeff")
     elif preparation is not None and is_vocabulary_file(preparation):
         stored = read_vocabulary(preparation, "words")
-        given = stored.words
+        fixed_words = stored.words
     elif preparation is not None:
-        given = read_public_words(preparation, "text_csv", max_words, reading, splits)
+        fixed_words = read_public_words(preparation, "text_csv", max_words, reading, splits_scripts)
     # Vectors exist for both words and characters, so only the words without one are split.
-    split = splits and (count_unspaced_entries(vectors)[0] > 0 or needs_splitting(contents, given))
+    split = splits_scripts and (
+        count_unspaced_entries(vector_words)[0] > 0 or needs_splitting(contents, fixed_words)
+    )
     with explain_memory_errors(files[0]):
-        texts = Texts(contents, reading, vectors if reading > 3 else (), split)
+        texts = Texts(contents, reading, vector_words if reading > 3 else (), split)
     y, classes = encode_labels(path, [row.cell for row in rows], first_class, reading)
     if path.is_dir():
         train = np.arange(sizes[0])
@@ -150,13 +152,13 @@ def text_csv(
     else:
         train, test = stratified_split(y, test_fraction, seed)
     # A run may have taken its vocabulary from private texts.
-    known = word_vectors is not None or (preparation is not None and stored is None)
+    is_public_vocabulary = word_vectors is not None or (preparation is not None and stored is None)
     if stored is not None:
         y, classes = _renumber_labels(y, classes, stored.classes)
-    words = given or texts.most_frequent(train, min_count, max_words, path)
+    words = fixed_words or texts.most_frequent(train, min_count, max_words, path)
     x = texts.tokens(train, words, length)
     x_test = texts.tokens(test, words, length)
-    warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if given else "")
+    warn_of_unknown_words(path, x, x_test, OTHER_VOCABULARY if fixed_words else "")
     texts.warn_of_cut_words(path, length)
     return DatasetWithVocabulary(
         "text_csv",
@@ -166,22 +168,22 @@ def text_csv(
         torch.from_numpy(y[test]) if len(test) else None,
         num_classes=len(classes),
         num_tokens=UNKNOWN + 1 + len(words),
-        learnt=() if known else LEARNT,
+        learnt=() if is_public_vocabulary else LEARNT,
         set_aside=() if path.is_dir() else ("test",),
         vocabulary=Vocabulary(words=words, classes=classes),
     )
 
 
 def _renumber_labels(
-    y: IntArray, classes: Sequence[str], stored: Sequence[str]
+    y: IntArray, classes: Sequence[str], stored_classes: Sequence[str]
 ) -> tuple[IntArray, Sequence[str]]:
-    """Return the labels and the class names in the order of an earlier run's `stored`.
+    """Return the labels and the class names in the order of an earlier run's `stored_classes`.
 
     Both are returned unchanged if `y` has a class that the earlier run lacked.
     """
-    index = {name: at for at, name in enumerate(stored)}
+    index = {name: at for at, name in enumerate(stored_classes)}
     labels = np.array([index.get(name, -1) for name in classes])[y]
-    return (y, classes) if (labels < 0).any() else (labels, stored)
+    return (y, classes) if (labels < 0).any() else (labels, stored_classes)
 
 
 def _examples(path: Path, rows: list[Row], column: str, reading: int, first: bool) -> list[Row]:

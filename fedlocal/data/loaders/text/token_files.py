@@ -45,29 +45,37 @@ def read_streams(
         ImportError: The tokenizer needs a package that is missing.
         ValueError: A file cannot be read, or the tokenizer cannot be loaded.
     """
-    texts = [path for path in paths if path.suffix not in NUMBERS]
+    text_paths = [path for path in paths if path.suffix not in NUMBERS]
     if tokenizer == "bytes":
-        cut = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in texts]
+        token_arrays = [np.frombuffer(_bytes(path, reads_json), np.uint8) for path in text_paths]
         size = 256
-        known = Vocabulary.of_tokenizer(tokenizer, {})
+        vocabulary = Vocabulary.of_tokenizer(tokenizer, {})
     elif tokenizer is not None and is_vocabulary_file(tokenizer):
-        cut, size, known = _encode_characters(texts, most, reads_json, Path(tokenizer))
+        token_arrays, size, vocabulary = _encode_characters(
+            text_paths, most, reads_json, Path(tokenizer)
+        )
     elif tokenizer not in (None, "characters"):
-        cut, size, known = _encode_with_tokenizer(texts, tokenizer, reads_json)
-    elif 0 < len(texts) < len(paths):
+        token_arrays, size, vocabulary = _encode_with_tokenizer(text_paths, tokenizer, reads_json)
+    elif 0 < len(text_paths) < len(paths):
         raise ValueError(
-            f"{texts[0]} is text and another file has numbers; name the dataset.tokenizer that"
+            f"{text_paths[0]} is text and another file has numbers; name the dataset.tokenizer that"
             " produced these token ids, or give all files in one form"
         )
-    elif texts:
-        cut, size, known = _encode_characters(texts, most, reads_json)
+    elif text_paths:
+        token_arrays, size, vocabulary = _encode_characters(text_paths, most, reads_json)
     else:
-        cut = []
+        token_arrays = []
         size = None
-        known = Vocabulary()
-    of_text = {path: TokenStream(tokens[:most]) for path, tokens in zip(texts, cut, strict=True)}
-    streams = [of_text[path] if path in of_text else map_tokens(path, most, form) for path in paths]
-    return streams, size, known
+        vocabulary = Vocabulary()
+    text_streams = {
+        path: TokenStream(tokens[:most])
+        for path, tokens in zip(text_paths, token_arrays, strict=True)
+    }
+    streams = [
+        text_streams[path] if path in text_streams else map_tokens(path, most, form)
+        for path in paths
+    ]
+    return streams, size, vocabulary
 
 
 def _bytes(path: Path, reads_json: bool) -> bytes:
@@ -79,20 +87,22 @@ def _bytes(path: Path, reads_json: bool) -> bytes:
     return content
 
 
-def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None) -> str:
+def _text(
+    path: Path, reads_json: bool, bytes_per_character: int, max_characters: int | None = None
+) -> str:
     """Read a whole text; raise FileRefused if tokenizing it would exceed the free memory.
 
     Args:
         path: The file.
         reads_json: Whether a JSON file stands for the texts of its records.
-        bytes_each: Memory that tokenization needs per character.
-        most: Number of characters that will be tokenized; None for all.
+        bytes_per_character: Memory that tokenization needs per character.
+        max_characters: Number of characters that will be tokenized; None for all.
     """
     if not reads_json or (text := read_json_texts(path)) is None:
         text = read_text(path, zeros_are_text=True)
         warn_of_markup(path, text)
-    count = min(len(text), most or len(text))
-    needed = bytes_each * count
+    count = min(len(text), max_characters or len(text))
+    needed = bytes_per_character * count
     free = free_memory()
     if needed > free:
         raise FileRefused(
@@ -103,9 +113,9 @@ def _text(path: Path, reads_json: bool, bytes_each: int, most: int | None = None
 
 
 def _encode_characters(
-    paths: Sequence[Path], most: int | None, reads_json: bool, stored: Path | None = None
+    paths: Sequence[Path], max_tokens: int | None, reads_json: bool, stored: Path | None = None
 ) -> tuple[list[Tokens], int, Vocabulary]:
-    """Encode the first `most` characters of each text file as token ids.
+    """Encode the first `max_tokens` characters of each text file as token ids.
 
     The ids come from an earlier run's vocabulary file `stored`, or else follow the code points of
     all characters in the whole texts.
@@ -113,20 +123,20 @@ def _encode_characters(
     Returns:
         The tokens of each file, the vocabulary size, and the vocabulary.
     """
-    texts = [_text(path, reads_json, _OWN_BYTES, most) for path in paths]
+    texts = [_text(path, reads_json, _OWN_BYTES, max_tokens) for path in paths]
     if stored is None:
         alphabet = "".join(sorted(set[str]().union(*texts)))
     else:
         alphabet = read_vocabulary(stored, "characters").characters
         for path, text in zip(paths, texts, strict=True):
-            if unknown := "".join(sorted({*text[:most]} - {*alphabet})):
+            if unknown := "".join(sorted({*text[:max_tokens]} - {*alphabet})):
                 raise FileRefused(
                     f"{path} has characters that {stored} lacks: {unknown[:20]!r}; remove them, or"
                     " train both runs with dataset.tokenizer=bytes"
                 )
     index = np.zeros(0x110000, np.min_scalar_type(len(alphabet)))
     index[[*map(ord, alphabet)]] = np.arange(len(alphabet))
-    points = (np.frombuffer(text[:most].encode("utf-32-le"), "<u4") for text in texts)
+    points = (np.frombuffer(text[:max_tokens].encode("utf-32-le"), "<u4") for text in texts)
     return [index[each] for each in points], len(alphabet), Vocabulary(characters=alphabet)
 
 
@@ -136,8 +146,8 @@ def _encode_with_tokenizer(
     """Tokenize text files; return each file's tokens, the vocabulary size and the vocabulary."""
     tokenizer = _load_tokenizer(name)
     texts = (_text(path, reads_json, _TOKENIZER_BYTES) for path in paths)
-    cut = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
-    streams: list[Tokens] = [np.array(one.ids, np.int32) for one in cut]
+    encodings = (tokenizer.encode(text, add_special_tokens=False) for text in texts)
+    streams: list[Tokens] = [np.array(one.ids, np.int32) for one in encodings]
     indices = tokenizer.get_vocab()
     if (unknown := _find_unknown_token(tokenizer, indices)) is not None:
         parts = {str(path): stream for path, stream in zip(paths, streams, strict=True)}

@@ -80,23 +80,23 @@ def find_split_files(path: Path, test: str | Path | None, reading: int) -> Split
         ValueError: `test` is the only file to train on.
     """
     if path.is_dir():
-        found = _find_folder_splits(path, reading)
+        split_files = _find_folder_splits(path, reading)
     else:
-        found = _find_file_splits(path, reading, test is None)
-    train, validation, tests = ([*map(_require_token_file, files)] for files in found)
+        split_files = _find_file_splits(path, reading, test is None)
+    train, validation, tests = ([*map(_require_token_file, files)] for files in split_files)
     if test is None:
         if reading > 1 and not (validation or tests):
             _warn_of_split_folders(path)
         return SplitFiles(train, validation, tests)
-    tested = _require_token_file(test)
+    test_file = _require_token_file(test)
     train, validation = (
-        [file for file in files if not file.samefile(tested)] for files in (train, validation)
+        [file for file in files if not file.samefile(test_file)] for files in (train, validation)
     )
     if not train:
         raise ValueError(
             f"{test} is both the test file and the training file; give another dataset.test"
         )
-    return SplitFiles(train, validation, [tested])
+    return SplitFiles(train, validation, [test_file])
 
 
 def match_test_files(files: SplitFiles) -> list[int] | None:
@@ -160,11 +160,11 @@ def _group_by_split(files: Sequence[Path]) -> SplitFiles:
     """Assign files to splits by the words in their names; unmarked files are for training."""
     names = {file: _Name.of(file) for file in files}
     has_train = any(name.word and name.split == "train" for name in names.values())
-    found = SplitFiles([], [], [])
+    split_files = SplitFiles([], [], [])
     for file, name in names.items():
         is_client = name.word in _AMBIGUOUS and not has_train
-        getattr(found, "train" if is_client else name.split).append(file)
-    return found
+        getattr(split_files, "train" if is_client else name.split).append(file)
+    return split_files
 
 
 def _list_subfolders(folder: Path) -> list[Path]:
@@ -182,10 +182,10 @@ def _collect_split_files(folder: Path, endings: tuple[str, ...]) -> SplitFiles:
         [file for one in _list_split_folders(folder, split) for file in _list_files(one, endings)]
         for split in SplitFiles._fields
     )
-    found = _group_by_split([*_list_files(folder, endings), *train])
+    by_name = _group_by_split([*_list_files(folder, endings), *train])
     # A folder called train holds all training files.
-    trained = [file for file in found.train if file.parent != folder] or found.train
-    return SplitFiles(trained, [*found.validation, *validation], [*found.test, *test])
+    train_files = [file for file in by_name.train if file.parent != folder] or by_name.train
+    return SplitFiles(train_files, [*by_name.validation, *validation], [*by_name.test, *test])
 
 
 def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
@@ -194,9 +194,9 @@ def _find_folder_splits(folder: Path, reading: int) -> SplitFiles:
     `reading` is the loader version. A folder without training files raises FileNotFoundError.
     """
     for endings in (NUMBERS, _TEXTS, _JSON_LINES):
-        if reading > 1 and (found := _collect_split_files(folder, endings)).train:
-            _warn_of_other_files(folder, found)
-            return found
+        if reading > 1 and (split_files := _collect_split_files(folder, endings)).train:
+            _warn_of_other_files(folder, split_files)
+            return split_files
         files = _list_files(folder, endings)
         if train := [f for f in files if f.name.partition(".")[0] not in _FORMERLY_NOT_TRAINED]:
             if reading > 1:
@@ -220,11 +220,11 @@ def _list_unread_folders(folder: Path) -> list[Path]:
     return [one for one in below if one not in splits and _list_files(one, _ENDINGS)]
 
 
-def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
+def _warn_of_other_files(folder: Path, split_files: SplitFiles) -> None:
     """Warn about token and text files in and around a folder that belong to no split."""
-    used = {*chain(*found)}
-    places = (folder, *_list_split_folders(folder, *SplitFiles._fields))
-    unused = [file for one in places for file in _list_files(one, _ENDINGS) if file not in used]
+    used = {*chain(*split_files)}
+    folders = (folder, *_list_split_folders(folder, *SplitFiles._fields))
+    unused = [file for one in folders for file in _list_files(one, _ENDINGS) if file not in used]
     _warn_of_unused_files(
         folder,
         unused,
@@ -237,9 +237,9 @@ def _warn_of_other_files(folder: Path, found: SplitFiles) -> None:
 def _warn_of_split_folders(path: Path) -> None:
     """Warn about unread validation and test folders next to a training file or folder."""
     path = path.absolute()
-    inner = next((one for one in (path, path.parent) if _is_train_folder(one)), None)
-    if inner or path.is_file():
-        root = (inner or path).parent
+    train_folder = next((one for one in (path, path.parent) if _is_train_folder(one)), None)
+    if train_folder or path.is_file():
+        root = (train_folder or path).parent
         folders = _list_split_folders(root, "validation", "test")
         unused = [one for one in folders if _list_files(one, _ENDINGS) and one != path.parent]
         _warn_of_unused_files(root, unused, f"dataset.path={root} reads the folders of all splits")
@@ -274,14 +274,16 @@ def _find_val_file(path: Path) -> list[Path]:
 
 def _match_sibling_splits(path: Path) -> SplitFiles:
     """Return a training file with the files whose names differ only in the split word."""
-    own = _Name.of(path)
-    files = _list_same_type_files(path) if own.split == "train" else []
+    train_name = _Name.of(path)
+    files = _list_same_type_files(path) if train_name.split == "train" else []
     names = {file: _Name.of(file) for file in files}
 
     def find_siblings(split: str) -> list[Path]:
         shards = [
-            f for f, name in names.items() if (name.split, name.corpus) == (split, own.corpus)
+            f
+            for f, name in names.items()
+            if (name.split, name.corpus) == (split, train_name.corpus)
         ]
-        return [file for file in shards if names[file].source == own.source] or shards
+        return [file for file in shards if names[file].source == train_name.source] or shards
 
     return SplitFiles([path], find_siblings("validation"), find_siblings("test"))

@@ -105,48 +105,61 @@ def tokens(
     check_test_fraction(test_fraction)
     check_token_dtype(token_dtype)
     is_whole = isinstance(max_tokens, float) and max_tokens.is_integer()
-    most: Any = int(max_tokens or 0) if is_whole else max_tokens
-    sizes = {"vocabulary": vocabulary, "max_tokens": most, "test_windows": test_windows}
+    token_limit: Any = int(max_tokens or 0) if is_whole else max_tokens
+    sizes = {"vocabulary": vocabulary, "max_tokens": token_limit, "test_windows": test_windows}
     for key, value in sizes.items():
         if value is not None:
             check_integer(f"dataset.{key}", value, 2)
-    place = Path(path).expanduser()
-    files = find_split_files(place, test, reading)
-    form = BinaryFormat(token_dtype, detects_npy=reading > 2)
-    read = partial(read_streams, tokenizer=tokenizer, most=most, form=form, reads_json=reading > 2)
+    data_path = Path(path).expanduser()
+    files = find_split_files(data_path, test, reading)
+    file_format = BinaryFormat(token_dtype, detects_npy=reading > 2)
+    read = partial(
+        read_streams,
+        tokenizer=tokenizer,
+        most=token_limit,
+        form=file_format,
+        reads_json=reading > 2,
+    )
     try:
-        streams, size, known = read([*chain(*files)])
+        streams, tokenizer_size, token_vocabulary = read([*chain(*files)])
     except ValueError:
-        if place.is_dir() and files.train[0].parent != place:
+        if data_path.is_dir() and files.train[0].parent != data_path:
             # Subfolders leave no doubt about which files are meant.
             raise
-        files = _drop_unreadable_files(files, find_split_files(place, test, 1), read)
-        streams, size, known = read([*chain(*files)])
-    report_dtypes([*chain(*files)], form)
+        files = _drop_unreadable_files(files, find_split_files(data_path, test, 1), read)
+        streams, tokenizer_size, token_vocabulary = read([*chain(*files)])
+    report_dtypes([*chain(*files)], file_format)
     spans = {
         file: Span(str(file), stream, 0, len(stream.tokens))
         for file, stream in zip(chain(*files), streams, strict=True)
     }
     if reading > 1:
         files = _used(files, spans, context, test is not None)
-    starts, middles, ends = ([spans[file] for file in split] for split in files)
-    _check_memory(path, starts, context)
+    train_spans, validation_spans, test_spans = ([spans[file] for file in split] for split in files)
+    _check_memory(path, train_spans, context)
     if not files.test and test_fraction:
-        starts, ends = _split_off_test_spans(starts, test_fraction)
-    sources = [_windows(each, context, vocabulary or size) for each in (starts, middles, ends)]
+        train_spans, test_spans = _split_off_test_spans(train_spans, test_fraction)
+    sources = [
+        _windows(each, context, vocabulary or tokenizer_size)
+        for each in (train_spans, validation_spans, test_spans)
+    ]
     train, validation, tests = sources
-    every = range(context + 1)
-    count = vocabulary or size or 1 + max(one.extremes(every)[1] for one in sources if one)
+    all_positions = range(context + 1)
+    num_tokens = (
+        vocabulary
+        or tokenizer_size
+        or 1 + max(one.extremes(all_positions)[1] for one in sources if one)
+    )
     x_val, y_val = _build_eval_set(validation, test_windows) if validation else (None, None)
-    names, owners = _clients(files.train, reading)
-    several = len(files.train) > 1
-    is_learnt = tokenizer in (None, "characters") or is_vocabulary_file(tokenizer)
-    is_known = not is_learnt or (vocabulary and size is None)
+    names, client_of_file = _clients(files.train, reading)
+    has_client_files = len(files.train) > 1
+    is_fitted = tokenizer in (None, "characters") or is_vocabulary_file(tokenizer)
+    is_public_vocabulary = not is_fitted or (vocabulary and tokenizer_size is None)
     x_train, y_train = lazy_examples(train)
     x_test, y_test = _build_eval_set(tests, test_windows)
-    if several:
-        client_ids = np.repeat(owners, train.counts)
-        test_client_ids = _find_test_client_ids(files, owners, tests, test_windows)
+    if has_client_files:
+        client_ids = np.repeat(client_of_file, train.counts)
+        test_client_ids = _find_test_client_ids(files, client_of_file, tests, test_windows)
     else:
         client_ids = _parts(len(train), num_clients, path)
         test_client_ids = None
@@ -158,14 +171,14 @@ def tokens(
         y_test,
         x_val=x_val,
         y_val=y_val,
-        num_classes=count,
-        num_tokens=count,
+        num_classes=num_tokens,
+        num_tokens=num_tokens,
         client_ids=client_ids,
         test_client_ids=test_client_ids,
-        client_names=names if several else None,
-        learnt=() if is_known else ("the vocabulary of the texts",),
+        client_names=names if has_client_files else None,
+        learnt=() if is_public_vocabulary else ("the vocabulary of the texts",),
         set_aside=() if files.test else ("test",),
-        vocabulary=known,
+        vocabulary=token_vocabulary,
     )
 
 
@@ -191,17 +204,17 @@ def _used(
 
     If no test file remains, the validation files become the test set.
     """
-    found = [*files.validation, *([] if is_test_given else files.test)]
-    if short := [file for file in found if len(spans[file].tokens) <= context]:
+    detected = [*files.validation, *([] if is_test_given else files.test)]
+    if short := [file for file in detected if len(spans[file].tokens) <= context]:
         log.warning("not used, as they are shorter than a window: %s", format_file_names(short))
     validation, test = ([file for file in split if file not in short] for split in files[1:])
     if not test:
         test = validation
         validation = []
     # nanoGPT's layout needs no explanation.
-    if len(short) < len(found) and [file.stem for file in found] != ["val"]:
-        also = f"; validation set: {format_file_names(validation)}" * bool(validation)
-        log.warning("test set: %s%s", format_file_names(test), also)
+    if len(short) < len(detected) and [file.stem for file in detected] != ["val"]:
+        validation_note = f"; validation set: {format_file_names(validation)}" * bool(validation)
+        log.warning("test set: %s%s", format_file_names(test), validation_note)
     return SplitFiles(files.train, validation, test)
 
 
@@ -215,13 +228,13 @@ def _clients(files: Sequence[Path], reading: int) -> tuple[list[str], IntArray]:
 
 
 def _find_test_client_ids(
-    files: SplitFiles, owners: IntArray, tests: WindowSource, most: int | None
+    files: SplitFiles, client_of_file: IntArray, tests: WindowSource, max_windows: int | None
 ) -> IntArray | None:
     """Return the client of each test window; None unless each client has its own test tokens."""
-    of_spans = match_test_files(files) if files.test else slice(None)
-    if of_spans is None or not tests:
+    train_file_indices = match_test_files(files) if files.test else slice(None)
+    if train_file_indices is None or not tests:
         return None
-    return owners[of_spans][tests.spans_of(_select_eval_rows(tests, most))]
+    return client_of_file[train_file_indices][tests.spans_of(_select_eval_rows(tests, max_windows))]
 
 
 def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None:
@@ -238,48 +251,48 @@ def _check_memory(path: str | Path, spans: Sequence[Span], context: int) -> None
 
 def _split_off_test_spans(spans: Sequence[Span], fraction: float) -> tuple[list[Span], list[Span]]:
     """Split each stream into its start, for training, and its end, for testing."""
-    starts = []
-    ends = []
+    train_spans = []
+    test_spans = []
     for name, stream, _, stop in spans:
         cut = stop - math.ceil(fraction * stop)
-        starts.append(Span(f"the training part of {name}", stream, 0, cut))
-        tested = f"the test part of {name} (dataset.test_fraction={fraction})"
-        ends.append(Span(tested, stream, cut, stop))
-    return starts, ends
+        train_spans.append(Span(f"the training part of {name}", stream, 0, cut))
+        test_name = f"the test part of {name} (dataset.test_fraction={fraction})"
+        test_spans.append(Span(test_name, stream, cut, stop))
+    return train_spans, test_spans
 
 
-def _windows(spans: Sequence[Span], context: int, size: int | None) -> WindowSource:
+def _windows(spans: Sequence[Span], context: int, vocabulary_size: int | None) -> WindowSource:
     """Validate ranges of token streams, and return their windows of `context` tokens."""
     for span in spans:
-        _check(span, context, size)
+        _check(span, context, vocabulary_size)
     return WindowSource(tuple(spans), context)
 
 
-def _select_eval_rows(source: WindowSource, most: int | None) -> IntArray:
-    """Return the indices of up to `most` evenly spaced windows; None selects all."""
-    return np.arange(len(source))[select_evenly_spaced(len(source), most)]
+def _select_eval_rows(source: WindowSource, max_windows: int | None) -> IntArray:
+    """Return the indices of up to `max_windows` evenly spaced windows; None selects all."""
+    return np.arange(len(source))[select_evenly_spaced(len(source), max_windows)]
 
 
-def _build_eval_set(source: WindowSource, most: int | None) -> tuple[Tensor, Tensor]:
-    """Return the inputs and targets of up to `most` evenly spaced windows.
+def _build_eval_set(source: WindowSource, max_windows: int | None) -> tuple[Tensor, Tensor]:
+    """Return the inputs and targets of up to `max_windows` evenly spaced windows.
 
     None returns all windows, as lazy tensors.
     """
-    if source and most is None:
+    if source and max_windows is None:
         return lazy_examples(source)
-    rows = _select_eval_rows(source, most)
+    rows = _select_eval_rows(source, max_windows)
     windows = torch.from_numpy(source.read(rows, range(source.context + 1)))
     return windows[:, :-1], windows[:, 1:]
 
 
-def select_evenly_spaced(count: int, most: int | None) -> slice | list[int]:
+def select_evenly_spaced(count: int, limit: int | None) -> slice | list[int]:
     """Return the indices of a limited number of evenly spaced windows, the same in every run."""
-    if most is None or count <= most:
+    if limit is None or count <= limit:
         return slice(None)
-    return [i * count // most for i in range(most)]
+    return [i * count // limit for i in range(limit)]
 
 
-def _check(span: Span, context: int, size: int | None) -> None:
+def _check(span: Span, context: int, vocabulary_size: int | None) -> None:
     """Raise ValueError if a span is too short for a window, or has a token out of range."""
     name = span.name
     stream = span.tokens
@@ -291,23 +304,23 @@ def _check(span: Span, context: int, size: int | None) -> None:
     low, high = span.stream.extremes(span.start, span.stop)
     if low < 0:
         raise ValueError(f"{name} has the token {low} at {span.find(low)}; tokens count from 0")
-    if high >= (size or _MOST_TOKENS):
+    if high >= (vocabulary_size or _MOST_TOKENS):
         raise ValueError(
             f"{name} has the token {high} at {span.find(high)}, above the vocabulary of"
-            f" {size or f'at most {_MOST_TOKENS}'}; if that is right, give"
+            f" {vocabulary_size or f'at most {_MOST_TOKENS}'}; if that is right, give"
             f" dataset.vocabulary={high + 1}"
         )
 
 
-def _parts(count: int, num_clients: int | None, path: str | Path) -> IntArray:
+def _parts(num_windows: int, num_clients: int | None, path: str | Path) -> IntArray:
     """Return the client of each window: consecutive parts whose sizes differ by at most one."""
-    parts = min(8, count) if num_clients is None else num_clients
+    parts = min(8, num_windows) if num_clients is None else num_clients
     check_integer("K", parts, 1)
-    if parts > count:
+    if parts > num_windows:
         raise ValueError(
-            f"{path} has {count} windows to train on, too few for K={parts} clients; give a smaller"
+            f"{path} has {num_windows} windows to train on, too few for K={parts} clients; give a smaller"
             " K or dataset.context"
         )
     # Window i belongs to part i * parts // count.
-    starts = -(-np.arange(parts + 1) * count // parts)
+    starts = -(-np.arange(parts + 1) * num_windows // parts)
     return np.repeat(np.arange(parts), np.diff(starts))

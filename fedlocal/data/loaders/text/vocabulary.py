@@ -58,17 +58,17 @@ class Texts:
         self._index.default_factory = self._index.__len__
         self._words = array("i")
         self._ends = array("q", [0])
-        whole = {word.lower() for word in known}
+        unsplit_words = {word.lower() for word in known}
 
         @cache
         def split_word(word: str) -> list[str]:
-            pieces = split_characters(word) if split and word not in whole else [word]
-            return [part for piece in pieces for part in parts_of(piece, whole)]
+            pieces = split_characters(word) if split and word not in unsplit_words else [word]
+            return [part for piece in pieces for part in parts_of(piece, unsplit_words)]
 
         for text in texts:
             words = split_words(text, self._reading)
-            parted = chain.from_iterable(map(split_word, words)) if known or split else words
-            self._words.extend(map(self._index.__getitem__, parted))
+            split_parts = chain.from_iterable(map(split_word, words)) if known or split else words
+            self._words.extend(map(self._index.__getitem__, split_parts))
             self._ends.append(len(self._words))
 
     def most_frequent(
@@ -80,20 +80,20 @@ class Texts:
             ValueError: No word occurs often enough.
         """
         words, ends = self._arrays()
-        chosen = np.zeros(len(ends) - 1, dtype=bool)
-        chosen[rows] = True
-        counted = words[np.repeat(chosen, np.diff(ends))]
+        is_selected = np.zeros(len(ends) - 1, dtype=bool)
+        is_selected[rows] = True
+        counted = words[np.repeat(is_selected, np.diff(ends))]
         counts = np.zeros(len(self._index), dtype=np.int64)
         for first in range(0, len(counted), _BLOCK):
             counts += np.bincount(counted[first : first + _BLOCK], minlength=len(counts))
-        often = [
+        frequent = [
             (-count, word)
             for word, count in zip(self._index, counts.tolist(), strict=True)
             if count >= min_count
         ]
-        if not often:
+        if not frequent:
             raise ValueError(f"{path}: no word occurs {min_count} times; lower dataset.min_count")
-        return [word for _, word in sorted(often)[:max_words]]
+        return [word for _, word in sorted(frequent)[:max_words]]
 
     def tokens(self, rows: IntArray, vocabulary: Sequence[str], length: int) -> Tensor:
         """Encode the texts at `rows` as token ids, truncated or left-padded: int64 [n, length]."""
@@ -101,12 +101,12 @@ class Texts:
         if self._reading > 1:
             # Given vectors may have Paris alone, or before paris: words are in lower case.
             rank = {word.lower(): rank[word] for word in reversed(vocabulary)} | rank
-        token = np.array([rank.get(word, UNKNOWN) for word in self._index], dtype=np.int64)
+        token_of_word = np.array([rank.get(word, UNKNOWN) for word in self._index], dtype=np.int64)
         words, ends = self._arrays()
         x = np.full((len(rows), length), PADDING, dtype=np.int64)
         for tokens, start, end in zip(x, ends[rows].tolist(), ends[rows + 1].tolist(), strict=True):
-            kept = words[start : min(end, start + length)]
-            tokens[length - len(kept) :] = token[kept]
+            word_ids = words[start : min(end, start + length)]
+            tokens[length - len(word_ids) :] = token_of_word[word_ids]
         return torch.from_numpy(x)
 
     def warn_of_cut_words(self, path: Path, length: int) -> None:
@@ -143,11 +143,11 @@ def _has_escapes(texts: Collection[str]) -> bool:
     """
     escapes = lone = 0
     for text in texts:
-        for found in re.findall(r"\\(u[0-9a-fA-F]{4}|\\|[^\W\d_])", text):
-            escape = found == "n" or len(found) > 1
-            escapes += escape
+        for sequence in re.findall(r"\\(u[0-9a-fA-F]{4}|\\|[^\W\d_])", text):
+            is_escape = sequence == "n" or len(sequence) > 1
+            escapes += is_escape
             # \r and \t come with both.
-            lone += not escape and found not in "rt\\"
+            lone += not is_escape and sequence not in "rt\\"
     if escapes > lone:
         log.warning(
             "texts: \\n is read as a line break and \\u00e9 as a letter, in %d places", escapes
@@ -161,9 +161,9 @@ def _has_escapes(texts: Collection[str]) -> bool:
     return escapes > lone
 
 
-def _unescaped(found: re.Match[str]) -> str:
+def _unescaped(match: re.Match[str]) -> str:
     """Decode a Unicode or apostrophe escape; any other escape becomes a space."""
-    code = found[1]
+    code = match[1]
     if len(code) > 1:
         return chr(int(code[1:], 16))
     return code if code == "'" else " "
@@ -185,8 +185,8 @@ def split_words(text: str, reading: int = 3) -> list[str]:
     if reading == 1 or text.isascii():
         return re.findall(r"\w+(?:'\w+)*", text.lower())
     # Typographic apostrophes, and places where a word may be hyphenated.
-    for given, plain in (("\u2019", "'"), ("\u02bc", "'"), ("\u00ad", "")):
-        text = text.replace(given, plain)
+    for typographic, plain in (("\u2019", "'"), ("\u02bc", "'"), ("\u00ad", "")):
+        text = text.replace(typographic, plain)
     return _compile_word_regex().findall(unicodedata.normalize("NFC", text.lower()))
 
 
@@ -197,9 +197,9 @@ def parts_of(word: str, known: Collection[str]) -> list[str]:
     [['does', "n't"], ['ann', "'s"], ["it's"], ["we'll"]]
     """
     endings: list[str] = []
-    while word not in known and (found := _ENDING.search(word, 1)) and found[0] in known:
-        word = word[: found.start()]
-        endings = [found[0], *endings]
+    while word not in known and (match := _ENDING.search(word, 1)) and match[0] in known:
+        word = word[: match.start()]
+        endings = [match[0], *endings]
     return [word, *endings]
 
 
@@ -255,12 +255,12 @@ def read_word_vectors(
 
 
 @contextmanager
-def _lines(path: Path, packed: bool) -> Iterator[Iterator[str]]:
+def _lines(path: Path, is_gzipped: bool) -> Iterator[Iterator[str]]:
     """Stream the lines that are not blank; only the start of several gigabytes may be needed."""
-    with gzip.GzipFile(path) if packed else path.open("rb") as file:
-        mark, encoding = find_encoding(file.read(SAMPLE_BYTES))
+    with gzip.GzipFile(path) if is_gzipped else path.open("rb") as file:
+        bom_length, encoding = find_encoding(file.read(SAMPLE_BYTES))
         # Older loader versions of `text_csv` have the mark of UTF-8 in their first word.
-        file.seek(0 if encoding == "utf-8" else mark)
+        file.seek(0 if encoding == "utf-8" else bom_length)
         with io.TextIOWrapper(file, encoding, newline="\n") as text:
             yield (line for line in text if not line.isspace())
 

@@ -52,8 +52,8 @@ def extract_features(
     if data.x_val is not None and data.y_val is not None:
         arrays["x_val"] = _compute_features(backbone, data.x_val, batch_size, data.pixels)
         arrays["y_val"] = data.y_val.cpu().numpy()
-    owners = {"client_ids": data.client_ids, "test_client_ids": data.test_client_ids}
-    arrays |= {name: ids for name, ids in owners.items() if ids is not None}
+    id_arrays = {"client_ids": data.client_ids, "test_client_ids": data.test_client_ids}
+    arrays |= {name: ids for name, ids in id_arrays.items() if ids is not None}
     np.savez(path, **arrays)
     return path
 
@@ -63,16 +63,16 @@ def _compute_features(
     backbone: nn.Module, x: Tensor, batch_size: int, pixels: Pixels | None
 ) -> NDArray[np.floating]:
     """Return the backbone's flattened outputs in eval mode; `pixels` normalizes uint8 images."""
-    like = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
-    scale = None if pixels is None else pixels.scale(like)
-    training = backbone.training
+    reference = next(backbone.parameters(), x if x.is_floating_point() else torch.zeros(1))
+    scale = None if pixels is None else pixels.scale(reference)
+    was_training = backbone.training
     backbone.eval()
     try:
-        batches = (load_inputs(part).to(like.device) for part in x.split(batch_size))
-        shown = batches if scale is None else map(scale.numbers, batches)
-        parts = [backbone(batch).cpu() for batch in shown]
+        batches = (load_inputs(part).to(reference.device) for part in x.split(batch_size))
+        inputs = batches if scale is None else map(scale.numbers, batches)
+        parts = [backbone(batch).cpu() for batch in inputs]
     finally:
-        backbone.train(training)
+        backbone.train(was_training)
     features = torch.cat(parts)
     if len(features) != len(x) or not torch.isfinite(features).all():
         raise ValueError(

@@ -63,8 +63,8 @@ def femnist(
     split = load_single_split(
         "femnist", ("image", "writer_id", "character"), path, revision, download
     )
-    names, owners = split.owners("writer_id")
-    train, test = split_by_position(owners, len(owners), test_fraction, seed)
+    names, client_ids = split.owners("writer_id")
+    train, test = split_by_position(client_ids, len(client_ids), test_fraction, seed)
     with explain_parse_errors(
         Path(split.source), "FEMNIST", "give an unchanged copy of flwrlabs/femnist"
     ):
@@ -77,9 +77,9 @@ def femnist(
         x[test],
         y[test],
         len(_CLASSES),
-        client_ids=owners[train],
+        client_ids=client_ids[train],
         pixels=UNIT,
-        test_client_ids=owners[test],
+        test_client_ids=client_ids[test],
         client_names=names,
         learnt=(),
         set_aside=("test",),

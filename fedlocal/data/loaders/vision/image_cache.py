@@ -142,8 +142,8 @@ def read_images(
         _decode(name, files, size, fit, images, background)
         return torch.from_numpy(images)
     folder = Path(cache).expanduser()
-    kept = folder / f"{name}-{size}-{_digest(files, fit)}.npy"
-    if not kept.exists():
+    cache_file = folder / f"{name}-{size}-{_digest(files, fit)}.npy"
+    if not cache_file.exists():
         folder.mkdir(parents=True, exist_ok=True)
 
         def write(draft: Path) -> None:
@@ -151,10 +151,10 @@ def read_images(
             _decode(name, files, size, fit, images)
             images.flush()
 
-        write_atomically(kept, write)
+        write_atomically(cache_file, write)
     # Copy on write: torch has no tensors that cannot be written to.
-    with explain_parse_errors(kept, "a cache of decoded images", "delete it"):
-        return torch.from_numpy(np.load(require_regular_file(kept), mmap_mode="c"))
+    with explain_parse_errors(cache_file, "a cache of decoded images", "delete it"):
+        return torch.from_numpy(np.load(require_regular_file(cache_file), mmap_mode="c"))
 
 
 def _decode(
@@ -201,5 +201,5 @@ def _decode(
 def _digest(files: Sequence[Path], fit: "Fit") -> str:
     """Hash the files' paths, sizes and modification times, and the resize function's name."""
     stats = ((file.absolute(), file.stat()) for file in files)
-    seen = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)
-    return sha256(f"{fit.__name__}\n{seen}".encode()).hexdigest()[:16]
+    listing = "\n".join(f"{file} {stat.st_size} {stat.st_mtime_ns}" for file, stat in stats)
+    return sha256(f"{fit.__name__}\n{listing}".encode()).hexdigest()[:16]

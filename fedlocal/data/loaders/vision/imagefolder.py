@@ -79,24 +79,24 @@ def imagefolder(
             or images outside of the class folders.
     """
     path = Path(path).expanduser()
-    colour = () if reading == 1 and background is None else _parse_background(background)
+    color = () if reading == 1 and background is None else _parse_background(background)
     if not path.is_dir():
         raise FileNotFoundError(
             f"dataset imagefolder: no folder {path}; it should hold one subfolder of images per"
             " class, or such folders inside train/ and test/"
         )
-    if parts := find_splits(path, reading):
-        train, test = (_list_images(part, clients, reading) for part in parts)
+    if split_folders := find_splits(path, reading):
+        train, test = (_list_images(part, clients, reading) for part in split_folders)
         for kind in ("classes", "clients"):
             names = [getattr(part, kind) for part in (train, test)]
             if names[0] != names[1]:
                 raise ValueError(
-                    f"dataset imagefolder: {kind} {names[0]} in {parts[0]} but {names[1]} in"
-                    f" {parts[1]}"
+                    f"dataset imagefolder: {kind} {names[0]} in {split_folders[0]} but {names[1]} in"
+                    f" {split_folders[1]}"
                 )
     else:
-        whole = _list_images(path, clients, reading)
-        train, test = map(whole.rows, stratified_split(whole.y, test_fraction, seed))
+        listing = _list_images(path, clients, reading)
+        train, test = map(listing.rows, stratified_split(listing.y, test_fraction, seed))
 
     def build_dataset(x_train: Tensor, x_test: Tensor) -> Dataset:
         return DatasetWithVocabulary(
@@ -110,15 +110,15 @@ def imagefolder(
             test_client_ids=test.client_ids if clients else None,
             client_names=train.clients if clients else None,
             learnt=(),
-            set_aside=() if parts else ("test",),
+            set_aside=() if split_folders else ("test",),
             vocabulary=Vocabulary(classes=train.classes),
         )
 
     def open_scaled(scaling: Pixels) -> Dataset:
-        each = (
-            ImageFiles(one.files, one.y, size, stretch, colour, scaling) for one in (train, test)
+        image_sets = (
+            ImageFiles(one.files, one.y, size, stretch, color, scaling) for one in (train, test)
         )
-        return build_dataset(*(files.stream("imagefolder", workers) for files in each))
+        return build_dataset(*(files.stream("imagefolder", workers) for files in image_sets))
 
     normalize = "imagenet" if normalize is None else normalize
     if stream:
@@ -126,7 +126,7 @@ def imagefolder(
     # A value takes a byte when it is decoded, and four more as a float.
     check_data_fit(f"dataset imagefolder at size={size}", len(train.y) + len(test.y), 15 * size**2)
     files = [*map(Path, train.files + test.files)]
-    images = read_images("imagefolder", files, size, stretch, background=colour).numpy()
+    images = read_images("imagefolder", files, size, stretch, background=color).numpy()
     scaled = (
         standardize_bytes(part, UNIT.mean, UNIT.std) for part in np.split(images, [len(train.y)])
     )
@@ -164,30 +164,32 @@ def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
         if others:
             log.warning("dataset imagefolder: %s has %s, not read", path, ", ".join(others))
         return train, test
-    if one := train or test:
+    if folder := train or test:
         raise ValueError(
-            f"dataset imagefolder: {path} has only one of train/ and test/, the folder {one.name}"
+            f"dataset imagefolder: {path} has only one of train/ and test/, the folder {folder.name}"
         )
     return None
 
 
 def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
     """List the images in `folder/CLASS/`, or in `folder/CLIENT/CLASS/` if `clients` is set."""
-    places = list_subfolders(folder) if clients else [("", folder)]
-    found = {name for _, place in places for name in class_names(place, reading)}
-    check_case_collisions(sorted(found), str(folder))
-    owner_of = _names({owner for owner, _ in places}, f"{folder}: clients", reading)
-    class_of = _names(found, f"{folder}: classes", reading)
-    owners = sorted({*owner_of.values()})
+    client_folders = list_subfolders(folder) if clients else [("", folder)]
+    class_folders = {
+        name for _, client_folder in client_folders for name in class_names(client_folder, reading)
+    }
+    check_case_collisions(sorted(class_folders), str(folder))
+    client_of = _names({client for client, _ in client_folders}, f"{folder}: clients", reading)
+    class_of = _names(class_folders, f"{folder}: classes", reading)
+    client_names = sorted({*client_of.values()})
     classes = sorted({*class_of.values()})
     if not classes:
         raise FileNotFoundError(f"Couldn't find any class folder in {folder}.")
-    listed = [
-        (owner_of[owner], (file, class_of[name]))
-        for owner, place in places
-        for file, name in list_class_images(place, reading)
+    entries = [
+        (client_of[client], (file, class_of[name]))
+        for client, client_folder in client_folders
+        for file, name in list_class_images(client_folder, reading)
     ]
-    labeled = [entry for _, entry in listed]
+    labeled = [entry for _, entry in entries]
     labels = [name for _, name in labeled]
     empty = sorted(set(classes) - set(labels))
     if empty:
@@ -196,18 +198,18 @@ def _list_images(folder: Path, clients: bool | None, reading: int) -> _Listing:
             " in a format that is read, such as PNG; convert them, or move folders that are not"
             " classes elsewhere"
         )
-    inside = find_shared_subfolders(folder, labeled) if clients is None else []
-    if inside:
+    shared_subfolders = find_shared_subfolders(folder, labeled) if clients is None else []
+    if shared_subfolders:
         log.warning(
             "dataset imagefolder: the folders %s are treated as the classes, but share the"
             " subfolders %s; if the folders are clients and the subfolders are the classes, set"
             " dataset.clients=true, otherwise false",
             ", ".join(classes),
-            ", ".join(inside),
+            ", ".join(shared_subfolders),
         )
     files = [str(file) for file, _ in labeled]
-    client_ids = _places([owner for owner, _ in listed], owners)
-    return _Listing(files, _places(labels, classes), client_ids, classes, owners)
+    client_ids = _places([client for client, _ in entries], client_names)
+    return _Listing(files, _places(labels, classes), client_ids, classes, client_names)
 
 
 def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
@@ -217,10 +219,10 @@ def _names(spellings: set[str], where: str, reading: int) -> dict[str, str]:
     return unify_names(sorted(spellings), where)
 
 
-def _places(names: list[str], among: list[str]) -> NDArray[np.int64]:
-    """Return the index of each name in `among`."""
-    place = {name: i for i, name in enumerate(among)}
-    return np.array([place[name] for name in names], dtype=np.int64)
+def _places(names: list[str], all_names: list[str]) -> NDArray[np.int64]:
+    """Return the index of each name in `all_names`."""
+    index_by_name = {name: i for i, name in enumerate(all_names)}
+    return np.array([index_by_name[name] for name in names], dtype=np.int64)
 
 
 def _parse_background(background: Sequence[int] | None) -> Colour | None:
@@ -241,10 +243,10 @@ def list_subfolders(folder: Path, reading: int = 2) -> list[tuple[str, Path]]:
 
     With reading=1 names stay as they are, see `fedlocal.data.imagefolder`.
     """
-    found = (path for path in folder.iterdir() if path.is_dir() and not hidden(path))
+    subfolders = (path for path in folder.iterdir() if path.is_dir() and not hidden(path))
     if reading == 1:
-        return sorted((path.name, path) for path in found)
-    return sorted((unicodedata.normalize("NFC", path.name), path) for path in found)
+        return sorted((path.name, path) for path in subfolders)
+    return sorted((unicodedata.normalize("NFC", path.name), path) for path in subfolders)
 
 
 def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None, Path | None]:
@@ -252,8 +254,11 @@ def find_train_test_folders(folder: Path, reading: int = 2) -> tuple[Path | None
     if reading == 1:
         exact = dict(list_subfolders(folder, reading))
         return exact.get("train"), exact.get("test")
-    found = {path.name.lower(): path for _, path in list_subfolders(folder)}
-    train, test = ([found[name] for name in names if name in found] for names in (_TRAIN, _TEST))
+    folder_by_name = {path.name.lower(): path for _, path in list_subfolders(folder)}
+    train, test = (
+        [folder_by_name[name] for name in names if name in folder_by_name]
+        for names in (_TRAIN, _TEST)
+    )
     return next(iter(train), None), next(iter(test), None)
 
 
@@ -275,11 +280,13 @@ def class_names(folder: Path, reading: int = 2) -> list[str]:
             f"{folder} has the splits {parts[0]} and {parts[1]}, which are not classes; give the"
             " folder of one of them"
         )
-    beside = sorted(path.name for path in folder.iterdir() if path.is_file() and _is_image(path))
-    if beside:
+    stray_images = sorted(
+        path.name for path in folder.iterdir() if path.is_file() and _is_image(path)
+    )
+    if stray_images:
         raise ValueError(
-            f"{folder} has {len(beside)} images outside of the class folders, the first is"
-            f" {beside[0]}; move them into the folder of their class"
+            f"{folder} has {len(stray_images)} images outside of the class folders, the first is"
+            f" {stray_images[0]}; move them into the folder of their class"
         )
     return names
 
@@ -294,15 +301,15 @@ def list_class_images(folder: Path, reading: int = 2) -> list[tuple[Path, str]]:
         for name, path in list_subfolders(folder, reading)
         for file in _walk_visible_files(path)
     ]
-    left = [file for file, _ in files if not _is_image(file)]
-    if left:
-        endings = sorted({file.suffix.lower() or "without ending" for file in left})
+    skipped = [file for file, _ in files if not _is_image(file)]
+    if skipped:
+        endings = sorted({file.suffix.lower() or "without ending" for file in skipped})
         log.warning(
             "%s: %d files are left out (%s), the first is %s; convert images to PNG",
             folder,
-            len(left),
+            len(skipped),
             ", ".join(endings),
-            left[0].relative_to(folder),
+            skipped[0].relative_to(folder),
         )
     return [(file, name) for file, name in files if _is_image(file)]
 
@@ -314,19 +321,19 @@ def find_shared_subfolders(folder: Path, images: Iterable[tuple[Path, str]]) -> 
     directly, or if all have the same single subfolder, such as `images`.
     """
     depth = len(folder.parts) + 1
-    inside = {(name, file.parts[depth:-1][:1]) for file, name in images}
-    found = {inner for _, inner in inside}
-    shared = () not in found and 1 < len(found) < len(inside)
-    return sorted(name for (name,) in found) if shared else []
+    class_subfolder_pairs = {(name, file.parts[depth:-1][:1]) for file, name in images}
+    subfolders = {inner for _, inner in class_subfolder_pairs}
+    shared = () not in subfolders and 1 < len(subfolders) < len(class_subfolder_pairs)
+    return sorted(name for (name,) in subfolders) if shared else []
 
 
 def check_case_collisions(names: list[str], where: str) -> None:
     """Raise ValueError where two classes differ in upper and lower case only."""
     lowered = Counter(name.lower() for name in names)
-    twice = [name for name in names if lowered[name.lower()] > 1]
-    if twice:
+    collisions = [name for name in names if lowered[name.lower()] > 1]
+    if collisions:
         raise ValueError(
-            f"{where}: the classes {twice[0]} and {twice[1]} differ in upper and lower case only;"
+            f"{where}: the classes {collisions[0]} and {collisions[1]} differ in upper and lower case only;"
             " use one spelling for each class"
         )
 

@@ -111,9 +111,9 @@ def _load(
     else:
         val = _list_class_images(name, root / "val")
     parts: list[Tensor] = []
-    for listed in (train, val):
-        files = [file for file, _ in listed]
-        y = _indices(name, classes, listed)
+    for images in (train, val):
+        files = [file for file, _ in images]
+        y = _indices(name, classes, images)
         if stream:
             x = ImageFiles([*map(str, files)], y.numpy(), size, crop).stream(name, workers)
         else:
@@ -138,18 +138,18 @@ def _list_class_images(name: str, folder: Path) -> list[tuple[Path, str]]:
             " class, named by its WordNet id"
         )
     wnids = sorted(path.name for path in folder.iterdir() if path.is_dir() and not hidden(path))
-    listed = [
+    images = [
         (file, wnid)
         for wnid in wnids
         for file in sorted((folder / wnid).rglob("*"))
         if file.suffix.lower() in _ENDINGS and not _has_hidden_part(file, folder)
     ]
-    if not listed:
+    if not images:
         raise FileNotFoundError(
             f"dataset {name}: no images in {folder}/WNID/; it has the subfolders {wnids[:5]}. Sort"
             " the images into one subfolder per class"
         )
-    return listed
+    return images
 
 
 def _has_hidden_part(file: Path, folder: Path) -> bool:
@@ -175,13 +175,13 @@ def _list_annotated_images(name: str, folder: Path) -> list[tuple[Path, str]]:
     ]
 
 
-def _indices(name: str, classes: list[str], listed: list[tuple[Path, str]]) -> Tensor:
+def _indices(name: str, classes: list[str], images: list[tuple[Path, str]]) -> Tensor:
     """Return each image's class index; raise ValueError for a class that train/ lacks."""
     index = {wnid: i for i, wnid in enumerate(classes)}
-    unknown = next((pair for pair in listed if pair[1] not in index), None)
+    unknown = next((pair for pair in images if pair[1] not in index), None)
     if unknown is not None:
         raise ValueError(
             f"dataset {name}: {unknown[0]} belongs to the class {unknown[1]}, which train/ does"
             " not have"
         )
-    return torch.from_numpy(np.array([index[wnid] for _, wnid in listed], dtype=np.int64))
+    return torch.from_numpy(np.array([index[wnid] for _, wnid in images], dtype=np.int64))

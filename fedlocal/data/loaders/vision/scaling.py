@@ -87,10 +87,10 @@ def normalize_streamed(open_scaled: Callable[[Pixels], Dataset], normalize: Norm
         open_scaled: Returns the dataset whose images are scaled by these constants.
         normalize: See `resolve_mean_std`; "standard" reads the training images twice.
     """
-    stated = resolve_mean_std(normalize, channels=3)
-    pixels = stated or _measure_mean_std(open_scaled(UNIT).x_train)
+    fixed = resolve_mean_std(normalize, channels=3)
+    pixels = fixed or _measure_mean_std(open_scaled(UNIT).x_train)
     data = open_scaled(pixels)
-    return _record_scaling(data if stated else replace(data, learnt=(*data.learnt, LEARNT)), pixels)
+    return _record_scaling(data if fixed else replace(data, learnt=(*data.learnt, LEARNT)), pixels)
 
 
 def _record_scaling(data: Dataset, pixels: Pixels) -> Dataset:
@@ -127,16 +127,16 @@ def resolve_mean_std(normalize: Normalize, channels: int) -> Pixels | None:
     >>> resolve_mean_std("symmetric", 3)
     Pixels(mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5))
     """
-    given = None if normalize is None else _parse_normalize(normalize)
-    if given is None:
+    parsed = None if normalize is None else _parse_normalize(normalize)
+    if parsed is None:
         return None
-    for values in (given.mean, given.std):
+    for values in (parsed.mean, parsed.std):
         if len(values) not in (1, channels):
             raise ValueError(
                 f"dataset.normalize={normalize} has constants for {len(values)} channels, but the"
                 f" images have {channels}; use standard, or give constants: {_EXAMPLE}"
             )
-    return Pixels(*(values * (channels // len(values)) for values in (given.mean, given.std)))
+    return Pixels(*(values * (channels // len(values)) for values in (parsed.mean, parsed.std)))
 
 
 def _parse_normalize(normalize: object) -> Pixels | None:
@@ -144,10 +144,10 @@ def _parse_normalize(normalize: object) -> Pixels | None:
     if isinstance(normalize, str) and normalize in _NAMED:
         return _NAMED[normalize]
     if not isinstance(normalize, Mapping) or {*normalize} != {"mean", "std"}:
-        near = did_you_mean(normalize, _NAMED) if isinstance(normalize, str) else ""
+        hint = did_you_mean(normalize, _NAMED) if isinstance(normalize, str) else ""
         raise ValueError(
             f"dataset.normalize must be {', '.join(_NAMED)}, null or a mean and a std as in"
-            f" {_EXAMPLE}, got {normalize!r}{near}"
+            f" {_EXAMPLE}, got {normalize!r}{hint}"
         )
     mean = _numbers("mean", normalize["mean"])
     std = _numbers("std", normalize["std"])
@@ -161,13 +161,13 @@ def _parse_normalize(normalize: object) -> Pixels | None:
     return Pixels(mean, std)
 
 
-def _numbers(key: str, given: object) -> tuple[float, ...]:
+def _numbers(key: str, setting: object) -> tuple[float, ...]:
     """Parse a mean or std setting into a non-empty tuple of finite floats."""
-    values = [*given] if isinstance(given, Sequence) else [given]
+    values = [*setting] if isinstance(setting, Sequence) else [setting]
     numbers = [float(v) for v in values if isinstance(v, Real) and not isinstance(v, bool)]
     if not values or len(numbers) < len(values) or not all(map(isfinite, numbers)):
         raise ValueError(
-            f"dataset.normalize.{key} must be a number or a list of numbers, got {given!r}"
+            f"dataset.normalize.{key} must be a number or a list of numbers, got {setting!r}"
         )
     return tuple(numbers)
 
@@ -193,7 +193,7 @@ def _explain_not_images(data: Dataset, parts: Sequence[Tensor]) -> str:
 
 def _measure_mean_std(images: Tensor) -> Pixels:
     """Return the mean and std of each channel; a constant channel gets the std 1."""
-    top = 1 if images.is_floating_point() else 255
+    max_value = 1 if images.is_floating_point() else 255
     # A float64 copy of all images may not fit into memory.
     blocks = images.split(max(1, 2**20 // images.shape[1:].numel()))
     count = images.numel() // images.shape[1]
@@ -205,5 +205,5 @@ def _measure_mean_std(images: Tensor) -> Pixels:
     sums, lows, highs = map(torch.stack, zip(*each, strict=True))
     mean = sums.sum(0) / count
     squares = torch.stack([(x.double() - mean).square().sum(axes) for x in blocks]).sum(0)
-    std = torch.where(lows.amin(0) == highs.amax(0), top, (squares / count).sqrt())
-    return Pixels(*(tuple((each.flatten() / top).tolist()) for each in (mean, std)))
+    std = torch.where(lows.amin(0) == highs.amax(0), max_value, (squares / count).sqrt())
+    return Pixels(*(tuple((each.flatten() / max_value).tolist()) for each in (mean, std)))

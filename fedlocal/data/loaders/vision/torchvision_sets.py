@@ -168,13 +168,13 @@ def emnist(
 
 
 def _build_dataset(
-    name: str, parts: _Parts, num_classes: int, normalize: Normalize, merge_test: bool
+    name: str, splits: _Parts, num_classes: int, normalize: Normalize, merge_test: bool
 ) -> Dataset:
     """Build a normalized dataset from the (uint8 images, labels) of the training and test sets."""
     standard = _STANDARD[name]
     pixels = resolve_mean_std(normalize, len(standard.mean)) or standard
     train, test = (
-        (standardize_bytes(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in parts
+        (standardize_bytes(x, pixels.mean, pixels.std), torch.from_numpy(y)) for x, y in splits
     )
     data = ScaledImages(name, *train, *test, num_classes, scaling=pixels, learnt=(), set_aside=())
     return merge_test_set(data) if merge_test else data
@@ -312,9 +312,14 @@ def _load_cifar(
 
 
 def _open(
-    name: str, class_name: str, root: str | Path, content: str, download: bool, **part: str | bool
+    name: str,
+    class_name: str,
+    root: str | Path,
+    content: str,
+    download: bool,
+    **split_options: str | bool,
 ) -> Any:
-    """Instantiate `torchvision.datasets.<class_name>` for the split that `part` selects.
+    """Instantiate `torchvision.datasets.<class_name>` for the split that `split_options` selects.
 
     `content` describes the files that `root` should hold, for the error message.
     """
@@ -326,9 +331,9 @@ def _open(
         # what those store in a dtype. https://github.com/numpy/numpy/pull/31177
         warnings.filterwarnings("ignore", message=r"dtype\(\): align should be passed")
         if download:
-            return download_with_torchvision(class_name, root, name, **part)
+            return download_with_torchvision(class_name, root, name, **split_options)
         try:
-            return getattr(datasets, class_name)(str(root), **part)
+            return getattr(datasets, class_name)(str(root), **split_options)
         except RuntimeError as error:
             raise FileNotFoundError(
                 f"dataset {name}: {root} should hold {content}, complete and as published "
