@@ -78,21 +78,21 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             f" resume={folder}"
         )
     try:
-        job, saved = _build_on_training_data(folder, cfg)
+        job, checkpoint = _build_on_training_data(folder, cfg)
     except ConfigError as error:
         if (job := _build_on_placeholders(folder, cfg)) is None:
             raise ValueError(
                 f"{folder} is unfinished, and using its checkpoint needs its training data: {error}"
             ) from error
-        saved = _checkpoint(folder)
+        checkpoint = _checkpoint(folder)
     sim = job.simulation
-    if _is_missing_site_models(sim, saved.progress.state.clients):
+    if _is_missing_site_models(sim, checkpoint.progress.state.clients):
         raise ValueError(
             f"{folder} is unfinished, and its model is the mean of models that the sites hold;"
             " after `fedlocal-deploy stop`, predict with models/ at a site"
         )
-    kept = saved.progress.best
-    progress = saved.progress if best else saved.progress._replace(best=None)
+    best_so_far = checkpoint.progress.best
+    progress = checkpoint.progress if best else checkpoint.progress._replace(best=None)
     result = create_trainer(sim).build_result(expand_shared_rows(progress))
     result.save_files(into)
     if job.preparation is not None:
@@ -100,8 +100,8 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
     if (folder / IMAGE_FORMAT).exists():
         (into / IMAGE_FORMAT).write_bytes((folder / IMAGE_FORMAT).read_bytes())
     rounds = len((result.best or result).history)
-    which = "model" if result.best is None else "best model so far,"
-    log.warning("%s is unfinished: this is its %s after round %d", folder, which, rounds)
+    description = "model" if result.best is None else "best model so far,"
+    log.warning("%s is unfinished: this is its %s after round %d", folder, description, rounds)
     # Runs of version 0.4 did not store the names.
     has_names = job.simulation.clients.names is not None or (folder / CLIENT_NAMES).exists()
     if result.own_models and cfg.dataset.get("client") and not has_names:
@@ -110,9 +110,9 @@ def export_checkpoint(folder: Path, into: Path, best: bool = False) -> dict[str,
             " of the column %s",
             cfg.dataset.client,
         )
-    own = {"own_models": result.own_models} if result.own_models else {}
-    best_round = {} if kept is None else {"best_round": kept.state.round_index}
-    return {"config": OmegaConf.to_container(cfg, resolve=True)} | own | best_round
+    personal_entry = {"own_models": result.own_models} if result.own_models else {}
+    best_round = {} if best_so_far is None else {"best_round": best_so_far.state.round_index}
+    return {"config": OmegaConf.to_container(cfg, resolve=True)} | personal_entry | best_round
 
 
 def _read_run_config(folder: Path) -> DictConfig:
@@ -154,48 +154,52 @@ def _build_on_training_data(folder: Path, cfg: DictConfig) -> tuple[Job, Checkpo
     Raises:
         ConfigError: The data are missing, or are not those of the checkpoint.
     """
-    stored = (folder / PREPARATION).absolute()
-    is_table = cfg.dataset.get("_target_") == TABLE and stored.exists()
+    preprocessing_path = (folder / PREPARATION).absolute()
+    is_table = cfg.dataset.get("_target_") == TABLE and preprocessing_path.exists()
     # A run of format 3 reads its table anew.
-    reading = stored if is_table and read_preparation(stored).layouts else None
+    reused_preprocessing = (
+        preprocessing_path if is_table and read_preparation(preprocessing_path).layouts else None
+    )
     hydra_record = read_hydra_record(folder, "hydra") or {}
-    began = hydra_record.get("hydra", {}).get("runtime", {}).get("cwd", ".")
+    original_cwd = hydra_record.get("hydra", {}).get("runtime", {}).get("cwd", ".")
     path = str(cfg.dataset.get("path"))
-    is_there = not Path(path).expanduser().exists() and Path(began, path).exists()
-    kept = deepcopy(cfg)
-    with chdir(began if is_there else "."):
-        keep_split(kept, stored.parent)
-        job = build(kept, reading)
-    saved = _checkpoint(folder)
+    needs_original_cwd = not Path(path).expanduser().exists() and Path(original_cwd, path).exists()
+    run_config = deepcopy(cfg)
+    with chdir(original_cwd if needs_original_cwd else "."):
+        keep_split(run_config, preprocessing_path.parent)
+        job = build(run_config, reused_preprocessing)
+    checkpoint = _checkpoint(folder)
     trainer = create_trainer(job.simulation)
-    if saved.identity.data not in ("", trainer.identify(saved.identity).data):
+    if checkpoint.identity.data not in ("", trainer.identify(checkpoint.identity).data):
         source = cfg.dataset.get("path") or cfg.dataset.get("repo") or "the dataset"
         raise ConfigError(f"{source} has changed, or is read differently now; restore it")
-    return job, saved
+    return job, checkpoint
 
 
 def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     """Rebuild a run on dummy data; None if its models may depend on the real examples."""
     if not (folder / PREPARATION).exists() or cfg.get("attack"):
         return None
-    preparation = read_preparation(folder / PREPARATION)
+    preprocessing = read_preparation(folder / PREPARATION)
     dataset = {
         "_target_": f"{__name__}.{placeholder_rows.__name__}",
         "count": cfg.K * max(*list_sizes(cfg.batch_size), _PLACEHOLDERS),
-        "inputs": len(preparation.feature_names),
-        "classes": None if preparation.target.classes is None else len(preparation.target.classes),
+        "inputs": len(preprocessing.feature_names),
+        "classes": None
+        if preprocessing.target.classes is None
+        else len(preprocessing.target.classes),
         "validation_fraction": 0.0,
     }
-    plain: Any = OmegaConf.to_container(cfg)
-    unobserved = {key: _read_defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
-    unobserved["evaluate"]["clients"] = False
+    config: Any = OmegaConf.to_container(cfg)
+    monitoring = {key: _read_defaults()[key] for key in ("evaluate", "goal", "checkpoint")}
+    monitoring["evaluate"]["clients"] = False
     # These defaults need fedlocal's resolvers, which `predict` does not register.
-    unobserved["evaluate"]["every"] = unobserved["checkpoint"]["every"] = 1
-    unobserved["goal"]["metric"] = None
+    monitoring["evaluate"]["every"] = monitoring["checkpoint"]["every"] = 1
+    monitoring["goal"]["metric"] = None
     partition = {"_target_": "partitions.iid", "_partial_": True, "seed": None}
-    changes = {"dataset": dataset, "partition": partition, "metrics": {}} | unobserved
+    changes = {"dataset": dataset, "partition": partition, "metrics": {}} | monitoring
     try:
-        job = build(DictConfig(plain | changes))
+        job = build(DictConfig(config | changes))
     except ConfigError:
         return None
     if isinstance(job.simulation, MethodSimulation):
@@ -206,7 +210,7 @@ def _build_on_placeholders(folder: Path, cfg: DictConfig) -> Job | None:
     is_tuned = companion is not None and companion.tuning_steps
     if hooks.clients_choose or is_tuned or isinstance(companion, LearnsOnReceipt):
         return None
-    return replace(job, preparation=preparation)
+    return replace(job, preparation=preprocessing)
 
 
 def placeholder_rows(count: int, inputs: int, classes: int | None) -> Dataset:

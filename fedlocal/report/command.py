@@ -87,9 +87,9 @@ def main(arguments: list[str] | None = None) -> None:
 
     try:
         clock = {
-            key: read(given)
-            for option, key, read, _ in CLOCK
-            if (given := getattr(options, option.strip("-").replace("-", "_"))) is not None
+            key: parse(text)
+            for option, key, parse, _ in CLOCK
+            if (text := getattr(options, option.strip("-").replace("-", "_"))) is not None
         }
         if options.html:
             from fedlocal.report.webpage.page import check_plotly
@@ -98,7 +98,7 @@ def main(arguments: list[str] | None = None) -> None:
         runs, notes = read_all_runs(options.folders)
         _resolve_aliases(options, runs)
         runs = declare_directions(select(runs, options.only), options.maximize, options.minimize)
-        into = _choose_output_folder(options.out, options.folders, runs, bool(clock))
+        out_dir = _choose_output_folder(options.out, options.folders, runs, bool(clock))
         if options.by and not options.best:
             raise ValueError(
                 "--by names the metric for --best; give both, as --best lr --by " + options.by
@@ -108,7 +108,7 @@ def main(arguments: list[str] | None = None) -> None:
                 "--against names the baseline of --compare; give both, as --compare strategy"
                 f" --against {options.against}"
             )
-        chosen = ReportOptions(
+        report_options = ReportOptions(
             options.heat,
             options.metric,
             options.target,
@@ -118,20 +118,26 @@ def main(arguments: list[str] | None = None) -> None:
             options.label,
             options.compare,
         )
-        report = build_report(runs, chosen, options.percent)
+        report = build_report(runs, report_options, options.percent)
         # They may explain why a comparison is refused.
         _print_notes([*notes, *report.notes])
         paper = build_paper_tables(report, options.columns, options.across, options.against)
-        asked = [key for key in options.columns if is_evaluation(key) and not key.endswith("_std")]
+        ranked_columns = [
+            key for key in options.columns if is_evaluation(key) and not key.endswith("_std")
+        ]
         _print_notes(
-            [explain_unknown_direction(key) for key in asked if not direction(key, report.groups)]
+            [
+                explain_unknown_direction(key)
+                for key in ranked_columns
+                if not direction(key, report.groups)
+            ]
         )
         table = options.table and _inside(options.out, options.table)
-        with hide_private_report(report, into):
-            write_report(report, into, options.html)
-            paper.write(into, table)
+        with hide_private_report(report, out_dir):
+            write_report(report, out_dir, options.html)
+            paper.write(out_dir, table)
             _print_notes([f"warning of {line}" for line in report.warnings])
-            _print_notes(note_outdated_comparison(report, into))
+            _print_notes(note_outdated_comparison(report, out_dir))
             if options.figure is not None:
                 design = report.design._replace(
                     panels=options.panel, width=_parse_figure_width(options.width)
@@ -142,12 +148,12 @@ def main(arguments: list[str] | None = None) -> None:
         _print_notes([str(error)])
         sys.exit(2)
     if table or options.columns or options.across or options.best or options.compare:
-        for one in filter(None, [paper.results, paper.comparison]):
-            show_table(one)
+        for paper_table in filter(None, [paper.results, paper.comparison]):
+            show_table(paper_table)
         show_published(report.published, report.design.names)
-        print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {into}"))
+        print(visible(f"{len(runs)} run{'s' * (len(runs) > 1)} -> {out_dir}"))
     else:
-        show(report, into)
+        show(report, out_dir)
 
 
 def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> None:
@@ -159,8 +165,8 @@ def _resolve_aliases(options: argparse.Namespace, runs: list[FinishedRun]) -> No
     names |= {name.rpartition(".")[2] for name in names}
     resolve = partial(_NAME.sub, lambda found: match_spelling(found[0], names))
     for flag in ("only", "compare", "best", "panel", "across", "heat", "against"):
-        if given := getattr(options, flag):
-            resolved = resolve(given) if isinstance(given, str) else [*map(resolve, given)]
+        if value := getattr(options, flag):
+            resolved = resolve(value) if isinstance(value, str) else [*map(resolve, value)]
             setattr(options, flag, resolved)
     labels = (label.partition("=") for label in options.label)
     options.label = [resolve(name) + equals + text for name, equals, text in labels]
@@ -322,28 +328,28 @@ def _build_parser() -> argparse.ArgumentParser:
         "Recompute the simulated seconds with these clock settings; the other settings of each"
         " run's clock are unchanged. Comma-separated values are assigned to the clients in turn.",
     )
-    for option, key, _, about in CLOCK:
-        clock.add_argument(option, metavar="FILE" if key == "path" else "VALUE", help=about)
+    for option, key, _, help_text in CLOCK:
+        clock.add_argument(option, metavar="FILE" if key == "path" else "VALUE", help=help_text)
     return parser
 
 
 def _choose_output_folder(
-    out: Path | None, folders: list[Path], runs: list[FinishedRun], clock: bool
+    out: Path | None, folders: list[Path], runs: list[FinishedRun], is_retimed: bool
 ) -> Path:
     """Return the output folder, which is never a run's folder if the runs are retimed."""
-    here = folders[0].resolve()
+    source = folders[0].resolve()
     if out is None and len(folders) > 1:
         # A comparison of several folders belongs in none of them.
         return Path(f"reports/{datetime.now():%Y-%m-%d/%H-%M-%S-%f}")
-    if not clock:
+    if not is_retimed:
         return out or folders[0]
-    into = out or here.with_name(f"{here.name}-replayed")
-    if into.resolve() in {run.folder for run in runs}:
+    out_dir = out or source.with_name(f"{source.name}-replayed")
+    if out_dir.resolve() in {run.folder for run in runs}:
         raise ValueError(
-            f"--out {into} is a run's folder, which keeps the simulated times of its own clock;"
+            f"--out {out_dir} is a run's folder, which keeps the simulated times of its own clock;"
             " choose another folder"
         )
-    return into
+    return out_dir
 
 
 def _inside(out: Path | None, file: Path) -> Path:

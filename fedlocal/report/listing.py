@@ -70,7 +70,8 @@ def main(arguments: list[str] | None = None) -> None:
     )
     folders = parser.parse_args(arguments).folders or [Path(name) for name in USUAL]
     runs = sorted(
-        (listed(found) for folder in folders for found in find_run_folders(folder)), reverse=True
+        (listed(run_folder) for folder in folders for run_folder in find_run_folders(folder)),
+        reverse=True,
     )
     if not runs:
         searched = ", ".join(map(str, folders))
@@ -85,9 +86,9 @@ def main(arguments: list[str] | None = None) -> None:
 
 def find_run_folders(folder: Path) -> Iterator[Path]:
     """Yield the folders of runs in or below a folder."""
-    for path, below, files in os.walk(folder):
-        if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in below:
-            below.clear()
+    for path, subfolders, files in os.walk(folder):
+        if SUMMARY in files or ORIGIN in files or HYDRA_RECORDS in subfolders:
+            subfolders.clear()
             yield Path(path)
 
 
@@ -96,16 +97,16 @@ def listed(folder: Path) -> Listed:
     file = folder / SUMMARY
     try:
         if file.exists():
-            row = about = json.loads(file.read_bytes())
-            state = "diverged" if about.get("diverged") else "finished"
+            row = record = json.loads(file.read_bytes())
+            state = "diverged" if record.get("diverged") else "finished"
         else:
             row = _read_last_row(folder)
             state = _read_unfinished_status(folder)
-            about = _begun(folder)
-        given = apply_used_settings(about.get("overrides") or [], read_used_settings(about))
-        plain = [one.lstrip("+") for one in given]
+            record = _begun(folder)
+        overrides = apply_used_settings(record.get("overrides") or [], read_used_settings(record))
+        plain = [one.lstrip("+") for one in overrides]
         name = next((one[5:] for one in plain if one.startswith("name=")), "")
-        name = str((about.get("config") or {}).get("name") or name)
+        name = str((record.get("config") or {}).get("name") or name)
         settings = " ".join(one for one in plain if not one.startswith(("name=", "tracking")))
         result = _format_result(row)
         rounds = format_count(row.get("round", 0), "round", ".0f")
@@ -117,15 +118,15 @@ def listed(folder: Path) -> Listed:
 
 def lines(runs: list[Listed]) -> list[str]:
     """Return the lines of the table of runs; long settings are cut at the end of the line."""
-    room = get_terminal_size().columns if sys.stdout.isatty() else WIDE
+    line_width = get_terminal_size().columns if sys.stdout.isatty() else WIDE
     dates = [f"{datetime.fromtimestamp(run.began):%Y-%m-%d %H:%M}" for run in runs]
     cells = [[date, *map(visible, run[1:])] for date, run in zip(dates, runs, strict=True)]
     *columns, settings = zip(*cells, strict=True)
     padded = [
         [cell.ljust(max(map(len, column))) for cell in column] for column in columns if any(column)
     ]
-    rest = max(LEAST, room - sum(len(column[0]) + 2 for column in padded))
-    cut = [text if len(text) <= rest else f"{text[: rest - 1]}…" for text in settings]
+    max_length = max(LEAST, line_width - sum(len(column[0]) + 2 for column in padded))
+    cut = [text if len(text) <= max_length else f"{text[: max_length - 1]}…" for text in settings]
     return ["  ".join(row).rstrip() for row in zip(*padded, cut, strict=True)]
 
 
@@ -134,8 +135,8 @@ def _begun(folder: Path) -> dict[str, Any]:
     origin = folder / ORIGIN
     if origin.exists():
         return json.loads(origin.read_bytes())
-    given = (folder / HYDRA_RECORDS / "overrides.yaml").read_text(encoding="utf-8")
-    return {"overrides": yaml.safe_load(given)}
+    text = (folder / HYDRA_RECORDS / "overrides.yaml").read_text(encoding="utf-8")
+    return {"overrides": yaml.safe_load(text)}
 
 
 def _began(folder: Path) -> float:

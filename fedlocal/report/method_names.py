@@ -36,9 +36,9 @@ class OwnMethods(NamedTuple):
         if not self.names or STRATEGY not in row:
             return {**row}
         choice = row[STRATEGY]
-        is_one = len(self.targets.get(choice, ())) <= 1
-        path = choice if is_one or choice != OWN else row.get(TARGET, choice)
-        implied = [TARGET] * (is_one or choice == OWN)
+        is_unique = len(self.targets.get(choice, ())) <= 1
+        path = choice if is_unique or choice != OWN else row.get(TARGET, choice)
+        implied = [TARGET] * (is_unique or choice == OWN)
         implied += [NAME] * (row.get(NAME) == self.names.get(self.find_path(path)))
         return {**row, STRATEGY: path} | {key: "" for key in implied if key in row}
 
@@ -54,21 +54,22 @@ def find_user_methods(runs: Sequence[FinishedRun], spellings: Mapping[str, str])
         spellings: Display names of the built-in methods.
     """
     targets: dict[str, set[str]] = {}
-    given: dict[str, set[str]] = {}
+    run_names: dict[str, set[str]] = {}
     for run in runs:
         choice = get_resolved_value(run, STRATEGY)
         target = get_resolved_value(run, TARGET)
         targets.setdefault(choice, set()).add(target)
         path = target or choice if choice == OWN else choice
-        given.setdefault(path, set()).add(get_resolved_value(run, NAME))
-    short = {path: _shorten_path(path) for path in given}
-    taken = Counter(
+        run_names.setdefault(path, set()).add(get_resolved_value(run, NAME))
+    short = {path: _shorten_path(path) for path in run_names}
+    name_counts = Counter(
         name
         for path, last in short.items()
         for name in {last.lower(), spellings.get(path, last).lower()}
     )
     names = {
-        path: _find_given_name(path, given) or (last if taken[last.lower()] == 1 else path)
+        path: _find_given_name(path, run_names)
+        or (last if name_counts[last.lower()] == 1 else path)
         for path, last in short.items()
         if last != path
     }
@@ -81,12 +82,12 @@ def _shorten_path(path: str) -> str:
     return parts[-1] if all(map(str.isidentifier, parts)) else path
 
 
-def _find_given_name(path: str, given: Mapping[str, set[str]]) -> str:
+def _find_given_name(path: str, run_names: Mapping[str, set[str]]) -> str:
     """Return the run name that identifies the strategy at `path`, or "".
 
     All runs of the strategy and no other runs must have that name, and some other run must be
-    unnamed. `given` maps the path of each strategy to the names of its runs.
+    unnamed. `run_names` maps the path of each strategy to the names of its runs.
     """
-    others = {name for other, names in given.items() if other != path for name in names}
-    is_unique = len(given[path]) == 1 and not given[path] & others
-    return min(given[path]) if is_unique and "" in others else ""
+    others = {name for other, names in run_names.items() if other != path for name in names}
+    is_unique = len(run_names[path]) == 1 and not run_names[path] & others
+    return min(run_names[path]) if is_unique and "" in others else ""

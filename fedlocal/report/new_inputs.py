@@ -56,8 +56,8 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
             return reading
     if (path := folder / PREPARATION).exists():
         check_unchanged(path)
-        if (preparation := read_preparation(path)).columns:
-            return preparation
+        if (preprocessing := read_preparation(path)).columns:
+            return preprocessing
         raise ValueError(
             f"{folder} does not record how its data were read, as for a site's own function; load"
             f" {MODEL} into your model, and prepare the inputs as for training"
@@ -69,76 +69,84 @@ def read_preprocessing(folder: Path) -> Preparation | ImageReading:
     )
 
 
-def read_inputs(given: Any, how: Preparation | ImageReading, dataset: DictConfig) -> NewInputs:
+def read_inputs(
+    source: Any, preprocessing: Preparation | ImageReading, dataset: DictConfig
+) -> NewInputs:
     """Read the rows or images passed to `predict`, and preprocess them as in training."""
-    if isinstance(how, Preparation):
-        return _read_rows(given, how, dataset)
-    files = _list_images(given)
+    if isinstance(preprocessing, Preparation):
+        return _read_rows(source, preprocessing, dataset)
+    files = _list_images(source)
     blocks = (files[first : first + _IMAGES] for first in range(0, len(files), _IMAGES))
-    batches = (torch.stack([_read_image(file, how) for file in block]) for block in blocks)
-    tabulate = partial(
-        tabulate_classes, classes=how.classes, name="class", index=[*map(str, files)]
+    batches = (
+        torch.stack([_read_image(file, preprocessing) for file in block]) for block in blocks
     )
-    return NewInputs(batches, how.shape, how.classes, tabulate, how.scaling)
+    tabulate = partial(
+        tabulate_classes, classes=preprocessing.classes, name="class", index=[*map(str, files)]
+    )
+    return NewInputs(
+        batches, preprocessing.shape, preprocessing.classes, tabulate, preprocessing.scaling
+    )
 
 
-def _list_images(given: Any) -> list[Path]:
+def _list_images(source: Any) -> list[Path]:
     """Expand a file, a folder or a list of them into image files, skipping hidden ones."""
     from torchvision.datasets.folder import IMG_EXTENSIONS
 
-    is_listed = isinstance(given, Iterable) and not isinstance(given, str | Mapping)
-    paths: Any = [*given] if is_listed and not hasattr(given, "columns") else [given]
+    is_listed = isinstance(source, Iterable) and not isinstance(source, str | Mapping)
+    paths: Any = [*source] if is_listed and not hasattr(source, "columns") else [source]
     files = list[Path]()
     if not paths or not all(isinstance(one, str | Path) for one in paths):
         raise ValueError(
             "this run trained on images; give an image file, a folder or a list of them"
         )
     for path in (Path(one).expanduser() for one in paths):
-        inside = (one for one in sorted(path.rglob("*")) if one.suffix.lower() in IMG_EXTENSIONS)
-        shown = [
-            one for one in inside if not any(map(hidden, map(Path, one.parts[len(path.parts) :])))
+        images = (one for one in sorted(path.rglob("*")) if one.suffix.lower() in IMG_EXTENSIONS)
+        visible = [
+            one for one in images if not any(map(hidden, map(Path, one.parts[len(path.parts) :])))
         ]
-        if path.is_dir() and not shown:
+        if path.is_dir() and not visible:
             raise FileNotFoundError(f"{path} has no images in a format that is read, such as PNG")
-        files += shown or [path]
+        files += visible or [path]
     return files
 
 
-def _read_image(file: Path, how: ImageReading) -> Tensor:
+def _read_image(file: Path, preprocessing: ImageReading) -> Tensor:
     """Load an image file, resized and normalized like the training images."""
-    image, _ = read_rgb(file, how.background)  # type: ignore[arg-type]
-    height, width = how.shape[-2:]
-    if how.fit is not None:
-        image = (crop if how.fit == "crop" else stretch)(image, height)
+    image, _ = read_rgb(file, preprocessing.background)  # type: ignore[arg-type]
+    height, width = preprocessing.shape[-2:]
+    if preprocessing.fit is not None:
+        image = (crop if preprocessing.fit == "crop" else stretch)(image, height)
     if image.size != (width, height):
         raise ValueError(
             f"{file} has {image.width} x {image.height} pixels, and the run's images had"
             f" {width} x {height}; resize it as they were"
         )
     values = np.asarray(image).transpose(2, 0, 1)
-    if how.shape[:-2] != (3,):
+    if preprocessing.shape[:-2] != (3,):
         if (values != values[0]).any():
             raise ValueError(f"{file} has colors, and the run's images were gray; convert it")
         values = values[:1]
-    return standardize_bytes(values[None], how.scaling.mean, how.scaling.std).view(how.shape)
+    return standardize_bytes(
+        values[None], preprocessing.scaling.mean, preprocessing.scaling.std
+    ).view(preprocessing.shape)
 
 
-def _read_rows(rows: Any, preparation: Preparation, dataset: DictConfig) -> NewInputs:
+def _read_rows(rows: Any, preprocessing: Preparation, dataset: DictConfig) -> NewInputs:
     """Encode a table file, a DataFrame or dicts of rows like the training table."""
     if isinstance(rows, str | Path):
-        reading = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
-        sheet = read_sheet(Path(rows).expanduser(), **reading, texts=preparation.texts)
+        read_options = {key: dataset.get(key) for key in ("header", "encoding", "decimal")}
+        sheet = read_sheet(Path(rows).expanduser(), **read_options, texts=preprocessing.texts)
     else:
         frame = rows if hasattr(rows, "columns") else _build_frame(rows)
-        frame = _normalize_frame(frame, preparation)
-        sheet = preparation.sheet_of(frame)
-    sheet = preparation.adopted(sheet)
+        frame = _normalize_frame(frame, preprocessing)
+        sheet = preprocessing.sheet_of(frame)
+    sheet = preprocessing.adopted(sheet)
     with locate_cell_errors([sheet]) if isinstance(rows, str | Path) else nullcontext():
-        x = torch.from_numpy(preparation.encoded(sheet.frame))
-    log_schema_warnings(sheet, preparation)
+        x = torch.from_numpy(preprocessing.encoded(sheet.frame))
+    log_schema_warnings(sheet, preprocessing)
     index = sheet.frame.index if sheet.places is None else sheet.places
-    tabulate = partial(preparation.answers, index=index)
-    return NewInputs(x.split(_ROWS), (x.shape[1],), preparation.target.classes, tabulate)
+    tabulate = partial(preprocessing.answers, index=index)
+    return NewInputs(x.split(_ROWS), (x.shape[1],), preprocessing.target.classes, tabulate)
 
 
 def _build_frame(rows: Any) -> Frame:
@@ -148,13 +156,13 @@ def _build_frame(rows: Any) -> Frame:
     return pd.DataFrame([rows] if isinstance(rows, Mapping) else rows)
 
 
-def _normalize_frame(frame: Frame, preparation: Preparation) -> Frame:
+def _normalize_frame(frame: Frame, preprocessing: Preparation) -> Frame:
     """Return a user's frame with column names and strings normalized as for a file.
 
     Raises:
         ValueError: Its columns are unnamed but the table's are named, or a name occurs twice.
     """
-    inputs = [column.name for column in preparation.columns]
+    inputs = [column.name for column in preprocessing.columns]
     names = [" ".join(str(name).split()) for name in frame.columns]
     if names == [*map(str, range(len(names)))] and not {*inputs} <= {*names}:
         # Those of a table without a header.
@@ -164,8 +172,8 @@ def _normalize_frame(frame: Frame, preparation: Preparation) -> Frame:
                 f"the frame has {len(names)} unnamed columns, but the training table has column"
                 f" names; pass pandas.DataFrame(rows, columns=[...]) with {listed(inputs)}"
             )
-    if twice := [name for name in inputs if names.count(name) > 1]:
-        raise ValueError(f"the frame has several columns {twice[0]}; keep the right one")
+    if duplicates := [name for name in inputs if names.count(name) > 1]:
+        raise ValueError(f"the frame has several columns {duplicates[0]}; keep the right one")
     frame = frame.set_axis(names, axis=1)
     texts = {
         name: frame[name].map(lambda cell: cell.strip() if isinstance(cell, str) else cell)

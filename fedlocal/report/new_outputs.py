@@ -25,7 +25,7 @@ log = get_logger(__name__)
 
 @torch.no_grad()
 def compute_outputs(
-    folder: Path, model: nn.Module, inputs: NewInputs, stated: Scoring
+    folder: Path, model: nn.Module, inputs: NewInputs, user_scoring: Scoring
 ) -> FloatArray:
     """Return a row of outputs for each input; this may change the model's parameters.
 
@@ -33,7 +33,7 @@ def compute_outputs(
         folder: The folder of the run, with its scoring.
         model: The trained model.
         inputs: The new rows or images.
-        stated: Fields that take precedence over the stored scoring.
+        user_scoring: Fields that take precedence over the stored scoring.
 
     Raises:
         ValueError: The outputs are not finite, or do not fit the scoring.
@@ -48,17 +48,21 @@ def compute_outputs(
         raise ValueError(f"{folder}: the model's outputs are not finite; did the run diverge?")
     stored = _read_stored_scoring(folder)
     if inputs.classes is None:
-        is_logit = (stated.outputs or stored.outputs) == "logits" and stated.task != "regression"
+        is_logit = (
+            user_scoring.outputs or stored.outputs
+        ) == "logits" and user_scoring.task != "regression"
         return (outputs.sigmoid() if is_logit else outputs).numpy()
-    if (stated.task or stored.task) == "regression":
+    if (user_scoring.task or stored.task) == "regression":
         raise ValueError(
             f"{folder}: the targets are classes, but scoring.task is regression; train with"
             " dataset.task=regression, or give scoring=fedlocal.Scoring(task=..., outputs=...)"
         )
-    if stated.outputs == "probabilities" and not is_in_unit_range(outputs):
+    if user_scoring.outputs == "probabilities" and not is_in_unit_range(outputs):
         log.warning("scoring states probabilities, but some outputs are not between 0 and 1")
-    meaning = stated.outputs or stored.outputs or _infer_output_kind(folder, model, batch, outputs)
-    if meaning == "probabilities":
+    output_kind = (
+        user_scoring.outputs or stored.outputs or _infer_output_kind(folder, model, batch, outputs)
+    )
+    if output_kind == "probabilities":
         outputs = convert_to_logits(outputs.squeeze(1)).reshape(outputs.shape)
     return outputs.numpy()
 

@@ -29,19 +29,23 @@ FEW = 4
 
 def overrides(run: FinishedRun) -> dict[str, str]:
     """Return the values that were given on the run's command line, by key."""
-    given = run.summary.get("overrides", [])
+    stored = run.summary.get("overrides", [])
     # A setting of the run's own strategy is also stored as an ordinary override.
-    given = [one for one in given if not _parse_applied_setting(one, given)]
+    stored = [one for one in stored if not _parse_applied_setting(one, stored)]
     # Hydra escapes the colons of a graph's settings.
-    plain = [override.lstrip("+").replace("\\:", ":") for override in given]
+    plain = [override.lstrip("+").replace("\\:", ":") for override in stored]
     return dict(round_override(override).split("=", 1) for override in plain if "=" in override)
 
 
 def add_per_strategy_keys(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Add the setting `per_strategy` to all runs; it lists the keys overridden per strategy."""
     stored = (run.summary.get("overrides", []) for run in runs)
-    found = (_parse_applied_setting(one, given) for given in stored for one in given)
-    keys = ",".join(dict.fromkeys(setting.key for setting in found if setting))
+    settings = (
+        _parse_applied_setting(one, run_overrides)
+        for run_overrides in stored
+        for one in run_overrides
+    )
+    keys = ",".join(dict.fromkeys(setting.key for setting in settings if setting))
     return [add_setting(run, PER_STRATEGY, keys) for run in runs]
 
 
@@ -143,40 +147,40 @@ def list_varied_keys(rows: list[dict[str, str]]) -> list[str]:
     >>> list_varied_keys(rows)
     ['loss']
     """
-    differ = [key for key in rows[0] if len({row[key] for row in rows}) > 1]
-    differ = [
+    varied = [key for key in rows[0] if len({row[key] for row in rows}) > 1]
+    varied = [
         key
-        for key in differ
+        for key in varied
         if not _is_implied_by_option(rows, key) and not _is_copy_of_top_level(rows, key)
     ]
-    if NAME not in differ or not all(row[NAME] for row in rows):
-        return differ
-    return [key for key in differ if key in (NAME, *ADDED) or not is_determined(rows, key, NAME)]
+    if NAME not in varied or not all(row[NAME] for row in rows):
+        return varied
+    return [key for key in varied if key in (NAME, *ADDED) or not is_determined(rows, key, NAME)]
 
 
 def find_usual_values(rows: list[dict[str, str]]) -> dict[str, str]:
     """Return {key: value} for varying settings that most rows share, which labels omit."""
-    usual = dict[str, str]()
+    majority = dict[str, str]()
     for key in list_varied_keys(rows):
         (value, count), *others = Counter(row[key] for row in rows).most_common()
         # An empty value cannot be named in its place.
-        named = not value or all(other for other, _ in others)
-        common = count >= USUAL * len(rows) and len(rows) > FEW
+        can_name_others = not value or all(other for other, _ in others)
+        is_common = count >= USUAL * len(rows) and len(rows) > FEW
         if (
-            common
-            and named
+            is_common
+            and can_name_others
             and key not in (NAME, "strategy", *ADDED)
             and not _find_single_target_options(rows, key)
         ):
-            usual[key] = value
-    return usual
+            majority[key] = value
+    return majority
 
 
 def describe_usual_values(rows: list[dict[str, str]]) -> str:
     """Return a legend line with the majority settings that labels omit; "" if there are none."""
-    usual = {key: value for key, value in find_usual_values(rows).items() if value}
-    short = shorten_keys([*usual])
-    values = "  ".join(f"{short[key]}={value}" for key, value in usual.items())
+    majority = {key: value for key, value in find_usual_values(rows).items() if value}
+    short = shorten_keys([*majority])
+    values = "  ".join(f"{short[key]}={value}" for key, value in majority.items())
     return f"unless named: {values}" if values else ""
 
 
@@ -189,25 +193,25 @@ def labels(rows: list[dict[str, str]], heads: Mapping[str, str] | None = None) -
     >>> labels([{"K": "4", "partition.alpha": "1"}, {"K": "4", "partition.alpha": "5"}])
     ['alpha=1', 'alpha=5']
     """
-    usual = find_usual_values(rows)
+    majority = find_usual_values(rows)
     keys = sorted(list_varied_keys(rows), key=lambda key: key != NAME)
     heads = heads or {key: f"{name}=" for key, name in shorten_keys(keys).items()} | {NAME: ""}
-    of_name = {"": {*keys}}
+    keys_by_name = {"": {*keys}}
     for name in _values(rows, NAME) - {""}:
-        of_name[name] = {
+        keys_by_name[name] = {
             NAME,
             *ADDED,
             *list_varied_keys([row for row in rows if row.get(NAME) == name]),
         }
-    told = {key: _find_single_target_options(rows, key) for key in keys}
+    implying_options = {key: _find_single_target_options(rows, key) for key in keys}
     text = {key: _shorten_numbers([row[key] for row in rows]) for key in keys}
     parts = [
         [
             heads[key] + text[key][row[key]]
             for key in keys
-            if key in of_name[row.get(NAME, "")]
-            and row[key] != usual.get(key, "")
-            and row.get(key.rpartition(".")[0]) not in told[key]
+            if key in keys_by_name[row.get(NAME, "")]
+            and row[key] != majority.get(key, "")
+            and row.get(key.rpartition(".")[0]) not in implying_options[key]
         ]
         for row in rows
     ]
@@ -251,7 +255,7 @@ def _find_single_target_options(rows: list[dict[str, str]], key: str) -> set[str
     paths: dict[str, set[str]] = {}
     for row in rows:
         paths.setdefault(row[group], set()).add(row[key])
-    return {choice for choice, found in paths.items() if len(found) == 1}
+    return {choice for choice, targets in paths.items() if len(targets) == 1}
 
 
 def _format_nested_value(value: Any) -> str:

@@ -136,9 +136,9 @@ class Names:
         """
         (row,) = self.merge_method_keys([{key: row[key] for key in keys}])
         keys = [*row]
-        heads = self._heads(keys)
+        prefixes = self._heads(keys)
         return ", ".join(
-            heads[key] + self.value(key, row[key] or empty) for key in keys if row[key] or empty
+            prefixes[key] + self.value(key, row[key] or empty) for key in keys if row[key] or empty
         )
 
     def labels(self, rows: Sequence[Mapping[str, str]]) -> list[str]:
@@ -168,15 +168,17 @@ class Names:
 
     def _name_variant(self, row: Mapping[str, str]) -> Mapping[str, str]:
         """Replace `fedopt` and its optimizer with the variant's name, unless either has a label."""
-        given = row.get("strategy", ""), row.get(VARIANT, "")
-        if given not in VARIANTS or self.chosen.keys() & {*given}:
+        variant = row.get("strategy", ""), row.get(VARIANT, "")
+        if variant not in VARIANTS or self.chosen.keys() & {*variant}:
             return row
-        return {**row, "strategy": VARIANTS[given], VARIANT: ""}
+        return {**row, "strategy": VARIANTS[variant], VARIANT: ""}
 
     def _heads(self, keys: Sequence[str]) -> dict[str, str]:
         """Return the prefix "name = " of each key; "" if its values need no prefix."""
-        plain = NAME, STRATEGY, "client", *[TARGET] * bool(self.own.names)
-        return {key: "" if key in plain else f"{name} = " for key, name in self.keys(keys).items()}
+        unprefixed = NAME, STRATEGY, "client", *[TARGET] * bool(self.own.names)
+        return {
+            key: "" if key in unprefixed else f"{name} = " for key, name in self.keys(keys).items()
+        }
 
 
 PLAIN = Names()
@@ -210,8 +212,8 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
     finite = [(mean, deviation) for mean, deviation in clean if isfinite(mean)]
     sizes = [abs(mean) for mean, _ in finite if mean] or [1.0]
     decimals = _choose_decimal_places(finite, min(sizes))
-    plain = decimals <= LONGEST and (max(sizes) < WIDEST * min(sizes) or not decimals)
-    if plain and max(sizes) < 1e15:
+    is_fixed_point = decimals <= LONGEST and (max(sizes) < WIDEST * min(sizes) or not decimals)
+    if is_fixed_point and max(sizes) < 1e15:
         mean_format = deviation_format = f".{decimals}f"
     else:
         mean_format = ".2e"
@@ -230,11 +232,11 @@ def column(values: Sequence[tuple[float, float]]) -> list[str]:
 
 def _choose_decimal_places(values: Sequence[tuple[float, float]], smallest: float) -> int:
     """Return the decimals for (mean, deviation) pairs, given the smallest nonzero |mean|."""
-    most = max(0, DIGITS - 1 - floor(log10(smallest)))
+    limit = max(0, DIGITS - 1 - floor(log10(smallest)))
     if deviations := [one for _, one in values if 0 < one < float("inf")]:
-        return min(most, max(0, -floor(log10(min(deviations)))))
-    same = (n for n in range(most) if all(round(x, n) == round(x, most) for x, _ in values))
-    return next(same, most)
+        return min(limit, max(0, -floor(log10(min(deviations)))))
+    sufficient = (n for n in range(limit) if all(round(x, n) == round(x, limit) for x, _ in values))
+    return next(sufficient, limit)
 
 
 def format_interval_columns(rows: Sequence[Sequence[float]]) -> tuple[list[str], list[str]]:

@@ -140,15 +140,17 @@ class Report:
         """Notes under every table, on ineffective keys and on unequal code, data or protocols."""
         rows = [group.settings for group in self.shown]
         names = self.design.names
-        contest = split_comparison_keys(rows, [k for k in self.design.compared if k in rows[0]])
+        comparison_keys = split_comparison_keys(
+            rows, [k for k in self.design.compared if k in rows[0]]
+        )
         finished = select_finished(self.shown)
         return [
             *note_missing_keys(self.runs),
             *note_identical_weights(self.runs),
             *note_budgets(self.runs),
             *list_record_notes(select_finished(self.groups)),
-            *note_conditions(self.shown, contest, names),
-            *note_protocols(finished, contest, names),
+            *note_conditions(self.shown, comparison_keys, names),
+            *note_protocols(finished, comparison_keys, names),
             *note_dense_broadcast(self.runs, names),
             *note_update_shares(self.runs),
         ]
@@ -171,14 +173,14 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         ValueError: An option does not fit the runs; names the values that would.
     """
     runs, notes = _timed(runs, options.clock)
-    runs, more = drop_incomparable_metrics(add_per_strategy_keys(runs))
-    notes = notes + more
-    runs, more = mark_data_versions(runs)
+    runs, new_notes = drop_incomparable_metrics(add_per_strategy_keys(runs))
+    notes = notes + new_notes
+    runs, new_notes = mark_data_versions(runs)
     runs, compared = expose_conditions(runs, options.compared)
-    runs, compared, on_schedules = separate_by_schedule_length(runs, compared)
-    uncapped, on_caps = drop_unused_round_limits(runs)
+    runs, compared, schedule_notes = separate_by_schedule_length(runs, compared)
+    uncapped, limit_notes = drop_unused_round_limits(runs)
     groups = group_runs(uncapped)
-    notes = notes + more + on_schedules + on_caps + note_unequal_repeats(groups)
+    notes = notes + new_notes + schedule_notes + limit_notes + note_unequal_repeats(groups)
     names = _read_labels(options.labels, groups)
     names = replace(names, percent=percent, time_kind=describe_time(runs))
     tuned = select_best_values(groups, options.best, options.by) if options.best else None
@@ -189,22 +191,24 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
     notes += note_unequal_schedules(
         rows, split_comparison_keys(rows, [key for key in compared if key in rows[0]])
     )
-    heat = choose_heat_map_keys(
+    heat_keys = choose_heat_map_keys(
         groups if options.heat else names.merge_groups(groups), options.heat
     )
-    mapped = _select_heat_groups(groups, names, heat)
+    heat_groups = _select_heat_groups(groups, names, heat_keys)
     is_automatic = options.heat is None
-    if heat is not None and (reason := explain_skipped_heat_maps(mapped, heat, is_automatic)):
+    if heat_keys is not None and (
+        reason := explain_skipped_heat_maps(heat_groups, heat_keys, is_automatic)
+    ):
         if options.heat is not None:
             raise ValueError(reason)
-        heat = None
+        heat_keys = None
         notes = [*notes, reason]
     target, reason = _target(select_finished(groups) or groups, options.target)
-    priced = options.clock is not None and "seconds_per_example" in options.clock
+    has_time_per_example = options.clock is not None and "seconds_per_example" in options.clock
     remarks = note_mixed_datasets(runs) + note_unequal_training_sets(runs) + notes
     remarks += list_scoring_notes(runs) + note_measured_seconds(runs)
     remarks += _note_untimed_copies(runs)
-    if not priced:
+    if not has_time_per_example:
         remarks += _note_untimed_batch_sizes(runs)
     return Report(
         runs,
@@ -214,7 +218,7 @@ def build_report(runs: list[FinishedRun], options: ReportOptions, percent: bool 
         target,
         reason,
         None if target is None else tabulate_target(groups, target),
-        heat,
+        heat_keys,
         _choose_heat_map_metric(groups, options.metric),
         remarks,
         Design(names=names, compared=compared),
@@ -237,9 +241,11 @@ def _select_heat_groups(
 def _read_labels(arguments: Sequence[str], groups: list[Group]) -> Names:
     """Build the display names from the `--label` arguments and the runs' custom strategies."""
     runs = [run for group in groups for run in group.runs]
-    own = find_user_methods(runs, read_strategy_spellings())
-    allowed = {*_list_labelable_names(groups), *own.names, *own.names.values()} if arguments else ()
-    return replace(Names.of(arguments, allowed), own=own)
+    custom = find_user_methods(runs, read_strategy_spellings())
+    allowed = (
+        {*_list_labelable_names(groups), *custom.names, *custom.names.values()} if arguments else ()
+    )
+    return replace(Names.of(arguments, allowed), own=custom)
 
 
 def _list_labelable_names(groups: list[Group]) -> set[str]:
@@ -253,12 +259,12 @@ def _list_labelable_names(groups: list[Group]) -> set[str]:
 def _note_untimed_copies(runs: list[FinishedRun]) -> list[str]:
     """Return a note on runs from before 0.4, whose simulated time ignores duplicated examples."""
     paths = {run.label: run.folder / LEDGER for run in runs if _has_copies(run)}
-    former = [label for label, path in paths.items() if load_ledger(path).examples is None]
-    if not former:
+    legacy = [label for label, path in paths.items() if load_ledger(path).examples is None]
+    if not legacy:
         return []
     return [
         "simulated seconds ignore the extra time of steps on duplicated examples, as before"
-        f" fedlocal 0.4, in these runs: {', '.join(former)}"
+        f" fedlocal 0.4, in these runs: {', '.join(legacy)}"
     ]
 
 
@@ -308,32 +314,32 @@ def _timed(
     return runs, notes
 
 
-def _target(groups: list[Group], given: float | None) -> tuple[float | None, str]:
+def _target(groups: list[Group], requested: float | None) -> tuple[float | None, str]:
     """Return (target for time to accuracy, description of how it was chosen).
 
-    The target is `given`, else the runs' `goal.target`, else an accuracy that half of the
+    The target is `requested`, else the runs' `goal.target`, else an accuracy that half of the
     groups reach.
     """
-    found = choose_target_accuracy(groups)
-    if given is None:
+    automatic = choose_target_accuracy(groups)
+    if requested is None:
         # A run that ended at its goal might have reached more.
         goal = find_shared_target(groups)
-        if isinstance(goal, MetricTarget) or (goal and found is not None):
+        if isinstance(goal, MetricTarget) or (goal and automatic is not None):
             return goal, "goal.target of the runs"
-        return found, (
+        return automatic, (
             "the best accuracy that at least half of the configurations reach with all their"
             " seeds, rounded down to a whole percent"
         )
-    if found is None:
+    if automatic is None:
         raise ValueError("--target needs a test accuracy, and no run has one in all of its seeds")
-    return check_target(given), "given with --target"
+    return check_target(requested), "given with --target"
 
 
-def _choose_heat_map_metric(groups: list[Group], given: str | None) -> str:
-    if given is None:
+def _choose_heat_map_metric(groups: list[Group], requested: str | None) -> str:
+    if requested is None:
         return choose_default_metric(groups)
     values = [item for group in groups for run in group.runs for item in run.summary.items()]
     known = dict.fromkeys(key for key, value in values if type(value) in (int, float))
-    if given not in known:
-        raise ValueError(f"--metric must be one of {', '.join(known)}, got {given!r}")
-    return given
+    if requested not in known:
+        raise ValueError(f"--metric must be one of {', '.join(known)}, got {requested!r}")
+    return requested

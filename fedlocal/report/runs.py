@@ -107,14 +107,14 @@ def read_runs(folders: list[Path]) -> list[FinishedRun]:
     Raises:
         ValueError: There is no summary.json in or below the folders.
     """
-    found = find_folders(folders, SUMMARY)
-    if not found:
+    run_folders = find_folders(folders, SUMMARY)
+    if not run_folders:
         searched = ", ".join(str(folder) for folder in folders)
         raise ValueError(
             f"no finished run in {searched}: no summary.json there or below; give the folder of a"
             " run or of a sweep"
         )
-    return [*map(read_run, found, labels_of(found))]
+    return [*map(read_run, run_folders, labels_of(run_folders))]
 
 
 def find_folders(folders: list[Path], *names: str) -> list[Path]:
@@ -131,12 +131,16 @@ def labels_of(folders: list[Path]) -> list[str]:
 
 def unfinished_notes(folders: list[Path]) -> list[str]:
     """Return a note on the unfinished runs in or below the folders; [] if there are none."""
-    begun = {path.parent for folder in folders for path in folder.rglob(ORIGIN)}
-    left = sorted(
-        (one for one in begun if not (one / SUMMARY).exists()), key=_build_natural_sort_key
+    started = {path.parent for folder in folders for path in folder.rglob(ORIGIN)}
+    unfinished = sorted(
+        (one for one in started if not (one / SUMMARY).exists()), key=_build_natural_sort_key
     )
-    more = f" and {len(left) - 1} more" * (len(left) > 1)
-    return [f"not finished, and left out: {left[0]}{more}; continue with resume="] if left else []
+    more = f" and {len(unfinished) - 1} more" * (len(unfinished) > 1)
+    return (
+        [f"not finished, and left out: {unfinished[0]}{more}; continue with resume="]
+        if unfinished
+        else []
+    )
 
 
 def read_rows(folder: Path) -> list[dict[str, Any]]:
@@ -183,18 +187,18 @@ def read_run(folder: Path, label: str) -> FinishedRun:
     with explain_parse_errors(path, "the summary of a run"):
         _check_summary(summary, rows)
         check_format(path, summary.get("format", 0))
-    end = rows[-1] if rows else {}
+    last_row = rows[-1] if rows else {}
     for key in PLACES:
-        if summary.get(key, end.get(key)) != end.get(key):
+        if summary.get(key, last_row.get(key)) != last_row.get(key):
             raise ValueError(
-                f"{folder / METRICS_CSV} ends with {key} {end.get(key)}, and summary.json with"
+                f"{folder / METRICS_CSV} ends with {key} {last_row.get(key)}, and summary.json with"
                 f" {summary[key]}: the file was cut or changed; restore it, or run again"
             )
     if summary.get("divergence") and rows:
         # The last metrics of a diverged run may be finite, but are not a valid result.
-        lost = [k for k, v in rows[-1].items() if isinstance(v, float) and k not in NO_RESULT]
-        rows[-1] |= dict.fromkeys(lost, nan)
-        summary |= dict.fromkeys(lost)
+        invalid = [k for k, v in rows[-1].items() if isinstance(v, float) and k not in NO_RESULT]
+        rows[-1] |= dict.fromkeys(invalid, nan)
+        summary |= dict.fromkeys(invalid)
     return FinishedRun(folder, label, rows, upgrade_summary_settings(summary))
 
 

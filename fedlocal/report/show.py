@@ -71,13 +71,15 @@ def show(report: "Report", folder: Path) -> None:
     table = apply_names(report.run_table, names).to_dict("records")
     settings = [key for key in table[0] if key not in COLUMNS and not is_evaluation(key)]
     texts = [{key: str(row[key]) for key in settings} for row in table]
-    same = [key for key in settings if len({row[key] for row in texts}) == 1 and texts[0][key]]
-    shared = _describe_shared_settings({key: table[0][key] for key in same}, len(table))
-    means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
-    majority_note = "" if means else describe_usual_values(_drop_run_columns(texts))
+    shared_keys = [
+        key for key in settings if len({row[key] for row in texts}) == 1 and texts[0][key]
+    ]
+    shared = _describe_shared_settings({key: table[0][key] for key in shared_keys}, len(table))
+    shows_means = len(report.groups) < len(table) and any(group.size > 1 for group in report.groups)
+    majority_note = "" if shows_means else describe_usual_values(_drop_run_columns(texts))
     if head := "; ".join(filter(None, (shared, majority_note))):
         print(visible(head))
-    if means:
+    if shows_means:
         from fedlocal.report.tabular.for_paper import build_paper_tables
 
         show_table(build_paper_tables(report).results)
@@ -85,21 +87,25 @@ def show(report: "Report", folder: Path) -> None:
         print_rows(table, list_varied_keys(texts), names)
     show_published(report.published, names)
     print(visible(f"{len(table)} run{'s' * (len(table) > 1)} -> {folder}"))
-    if not means:
+    if not shows_means:
         for remark in report.below:
             print(visible(remark))
 
 
-def _describe_shared_settings(same: dict[str, Any], runs: int) -> str:
+def _describe_shared_settings(shared: dict[str, Any], run_count: int) -> str:
     """Return the settings and the length that all runs have in common; "" if there are none."""
-    given = [f"{key}={value}" for key, value in same.items() if key not in (*PLACE, PER_STRATEGY)]
+    settings = [
+        f"{key}={value}" for key, value in shared.items() if key not in (*PLACE, PER_STRATEGY)
+    ]
     nouns = {"round": "round", "local_steps": "local step"}
     length = [
-        format_count(same[key], noun) for key, noun in nouns.items() if same.get(key) is not None
+        format_count(shared[key], noun)
+        for key, noun in nouns.items()
+        if shared.get(key) is not None
     ]
     ran = f"ran {' and '.join(length)}" if length else ""
-    text = "; ".join(filter(None, [" ".join(given), ran]))
-    return f"all runs: {text}" if text and runs > 1 else text
+    text = "; ".join(filter(None, [" ".join(settings), ran]))
+    return f"all runs: {text}" if text and run_count > 1 else text
 
 
 def show_published(comparisons: "Sequence[Comparison]", names: Names = PLAIN) -> None:
@@ -177,12 +183,14 @@ def print_rows(rows: list[dict[str, Any]], settings: list[str], names: Names = P
         for key in shown
     }
     # The setting privacy.epsilon is no metric.
-    heads = {key: key if name in metrics else name for key, name in shorten_keys(settings).items()}
-    texts = {name: [visible(str(row[key])) for row in rows] for key, name in heads.items()}
-    least = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
-    least += sum(_width([name, *cells]) + 2 for name, cells in metrics.items())
+    headings = {
+        key: key if name in metrics else name for key, name in shorten_keys(settings).items()
+    }
+    texts = {name: [visible(str(row[key])) for row in rows] for key, name in headings.items()}
+    min_width = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
+    min_width += sum(_width([name, *cells]) + 2 for name, cells in metrics.items())
     others = _drop_run_columns([{key: str(row[key]) for key in settings} for row in rows])
-    if "run" in texts and (least > _create_console().width or describe_usual_values(others)):
+    if "run" in texts and (min_width > _create_console().width or describe_usual_values(others)):
         texts = {"run": texts["run"], "settings": labels(others)}
     _print_columns(texts, metrics)
 
@@ -211,7 +219,7 @@ def _create_console() -> Console:
 
 
 def _print_columns(
-    texts: dict[str, list[str]], metrics: dict[str, list[str]], repeated: int = 1
+    settings: dict[str, list[str]], metrics: dict[str, list[str]], repeated: int = 1
 ) -> None:
     """Print columns of settings and of metrics, each {heading: cells}, in tables that fit.
 
@@ -220,20 +228,20 @@ def _print_columns(
     """
     console = _create_console()
     while metrics:
-        taken = sum(min(WHOLE, _width(cells)) + 2 for cells in texts.values())
-        part = _fitting(metrics, console.width - taken)
+        settings_width = sum(min(WHOLE, _width(cells)) + 2 for cells in settings.values())
+        part = _fitting(metrics, console.width - settings_width)
         table = Table(box=None, header_style="bold")
-        for name, cells in texts.items():
+        for name, cells in settings.items():
             # In a narrow terminal long texts go over several lines, and numbers stay whole.
-            least = min(WHOLE, _width(cells))
-            table.add_column(terminal(name), justify="right", overflow="fold", min_width=least)
+            min_width = min(WHOLE, _width(cells))
+            table.add_column(terminal(name), justify="right", overflow="fold", min_width=min_width)
         for name in part:
             table.add_column(terminal(name), justify="right", no_wrap=True)
-        for cells in zip(*texts.values(), *part.values(), strict=True):
+        for cells in zip(*settings.values(), *part.values(), strict=True):
             table.add_row(*map(terminal, cells))
         console.print(table)
         metrics = {name: cells for name, cells in metrics.items() if name not in part}
-        texts = dict([*texts.items()][:repeated])
+        settings = dict([*settings.items()][:repeated])
 
 
 def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
@@ -241,10 +249,10 @@ def _drop_run_columns(rows: list[dict[str, str]]) -> list[dict[str, str]]:
     return [{key: row[key] for key in row if key not in PLACE} for row in rows]
 
 
-def _fitting(metrics: dict[str, list[str]], room: int) -> dict[str, list[str]]:
+def _fitting(metrics: dict[str, list[str]], max_width: int) -> dict[str, list[str]]:
     """Return the first columns that fit into the given width, at least one."""
     widths = accumulate(_width([name, *cells]) + 2 for name, cells in metrics.items())
-    count = sum(width <= room for width in widths)
+    count = sum(width <= max_width for width in widths)
     return dict([*metrics.items()][: max(1, count)])
 
 

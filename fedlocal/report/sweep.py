@@ -67,8 +67,8 @@ class SweepReport(Callback):
 
 def _has_private_jobs(config: DictConfig) -> bool:
     """Return whether a sweep selects privacy for all jobs, or sweeps over its options."""
-    given: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
-    is_swept = any(re.match(r"privacy=(?!none$)", one) for one in given)
+    overrides: Any = OmegaConf.to_container(config.hydra.overrides.task, resolve=False)
+    is_swept = any(re.match(r"privacy=(?!none$)", one) for one in overrides)
     return is_swept or is_private(config) or "privacy" in (config.hydra.sweeper.get("params") or {})
 
 

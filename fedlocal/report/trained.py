@@ -104,63 +104,65 @@ def predict(
                 f"{folder} holds only the model of site {stored.site} after round {stored.round};"
                 " leave out best=True, or give the run folder"
             )
-        about = {"config": stored.config, "client": stored.clients[0]}
-        return _predict_from_files(folder, folder, about, rows, None, best, scoring)
+        site_summary = {"config": stored.config, "client": stored.clients[0]}
+        return _predict_from_files(folder, folder, site_summary, rows, None, best, scoring)
     if (folder / SUMMARY).exists() or not (folder / ORIGIN).exists():
         return _predict_from_files(
             folder, folder, read_runs([folder])[0].summary, rows, client, best, scoring
         )
-    with TemporaryDirectory() as place:
-        summary = export_checkpoint(folder, Path(place), bool(best))
-        return _predict_from_files(folder, Path(place), summary, rows, client, best, scoring)
+    with TemporaryDirectory() as export_dir:
+        summary = export_checkpoint(folder, Path(export_dir), bool(best))
+        return _predict_from_files(folder, Path(export_dir), summary, rows, client, best, scoring)
 
 
 def _predict_from_files(
     folder: Path,
-    files: Path,
+    model_dir: Path,
     summary: Mapping[str, Any],
     rows: Any,
     client: int | str | None,
     best: bool | None,
     scoring: Scoring | None,
 ) -> "DataFrame":
-    """Predict with the models stored in `files`; see `predict` for the other arguments.
+    """Predict with the models stored in `model_dir`; see `predict` for the other arguments.
 
-    `files` is the run's `folder`, or a temporary export of an unfinished run's checkpoint.
+    `model_dir` is the run's `folder`, or a temporary export of an unfinished run's checkpoint.
     """
     cfg = OmegaConf.create(with_present_targets(summary["config"]))
     assert isinstance(cfg, DictConfig)
-    preprocessing = read_preprocessing(files)
+    preprocessing = read_preprocessing(model_dir)
     suffix = _choose_round(folder, summary.get("best_round"), best)
-    number = None if client is None else _resolve_client_index(client, folder, files, cfg.K)
+    client_index = (
+        None if client is None else _resolve_client_index(client, folder, model_dir, cfg.K)
+    )
     inputs = read_inputs(rows, preprocessing, cfg.dataset)
-    model = _choose_model(folder, files, suffix, summary, cfg, inputs, number)
+    model = _choose_model(folder, model_dir, suffix, summary, cfg, inputs, client_index)
     return inputs.tabulate(compute_outputs(folder, model, inputs, scoring or Scoring()))
 
 
 def _choose_model(
     folder: Path,
-    files: Path,
+    model_dir: Path,
     suffix: str,
     summary: Mapping[str, Any],
     cfg: DictConfig,
     inputs: NewInputs,
     client: int | None,
 ) -> nn.Module:
-    """Load the global model, or the personalized model of `client`, from `files`.
+    """Load the global model, or the personalized model of `client`, from `model_dir`.
 
     `suffix` is ".best" for the best round and "" for the last. `folder` names the run in errors.
     """
-    check_whole_model(get_client_file(files, client or 0, suffix).with_suffix(""))
-    check_whole_model(files / insert_suffix(MODEL, suffix))
+    check_whole_model(get_client_file(model_dir, client or 0, suffix).with_suffix(""))
+    check_whole_model(model_dir / insert_suffix(MODEL, suffix))
     # Folders of earlier versions do not record which personal state the clients have.
     is_global = client is None and summary.get("own_models") == "beside"
-    if get_client_file(files, 0, suffix).exists() and not is_global:
+    if get_client_file(model_dir, 0, suffix).exists() and not is_global:
         if client is None:
             raise _build_missing_client_error(folder, cfg.K)
-        return _model(get_client_file(files, client, suffix), cfg, inputs, client)
-    path = files / insert_suffix(MODEL, suffix)
-    personal = files / insert_suffix(PERSONAL, suffix)
+        return _model(get_client_file(model_dir, client, suffix), cfg, inputs, client)
+    path = model_dir / insert_suffix(MODEL, suffix)
+    personal = model_dir / insert_suffix(PERSONAL, suffix)
     if "own_models" in summary and not (is_global or personal.exists()):
         raise ValueError(
             f"{folder}: the personalized models are on the clients' machines, and not in this"
@@ -172,9 +174,9 @@ def _choose_model(
     return model
 
 
-def _build_missing_client_error(folder: Path, count: int) -> ValueError:
+def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
     return ValueError(
-        f"{folder}: each client has a personalized model; give client=0 to {count - 1}, got None"
+        f"{folder}: each client has a personalized model; give client=0 to {client_count - 1}, got None"
     )
 
 
@@ -207,50 +209,52 @@ def _model(path: Path, cfg: DictConfig, inputs: NewInputs, client: int) -> nn.Mo
     classes = inputs.classes
     binary = cfg.get("loss") and isinstance(loss_function(cfg.loss), BinaryCrossEntropy)
     outputs = 1 if classes is None or binary else len(classes)
-    own = {"client_id": client} if has_client_id_parameter(cfg) else {}
-    own |= select_scaling(cfg, inputs.scaling)
+    model_kwargs = {"client_id": client} if has_client_id_parameter(cfg) else {}
+    model_kwargs |= select_scaling(cfg, inputs.scaling)
     # As in the run: the file lacks random tensors that are no part of the model's state_dict.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(cfg.get("seed") or 0)
-        model = build_model_factory(cfg)(inputs.shape, outputs, **own).float()
+        model = build_model_factory(cfg)(inputs.shape, outputs, **model_kwargs).float()
     check_unchanged(path)
     load_weights(model, path)
     # After loading: `eval()` may cache values of the weights.
     return model.eval()
 
 
-def _resolve_client_index(client: int | str, folder: Path, files: Path, count: int) -> int:
+def _resolve_client_index(
+    client: int | str, folder: Path, model_dir: Path, client_count: int
+) -> int:
     """Return the index of a client that is given by index or name.
 
     Raises:
         ValueError: There is no such client, or the number may be a name.
     """
-    names = _read_tested_clients(files)
+    names = _read_tested_clients(model_dir)
     # A finished run has always accepted a number that is the name of an untested client.
-    if isinstance(client, str) or files != folder:
-        stored = read_client_names(folder, count) or ()
+    if isinstance(client, str) or model_dir != folder:
+        stored = read_client_names(folder, client_count) or ()
         names |= {csv_cell(name): number for number, name in enumerate(stored)}
     # A client may hold the rows of several names, and some of them with another client.
     parts = [(part, number) for name, number in names.items() for part in name.split(", ")]
-    several = Counter(part for part, _ in parts)
-    each = {part: number for part, number in parts if several[part] == 1}
-    number = (each | names).get(csv_cell(client)) if isinstance(client, str) else client
-    if number is client and each.get(str(client), client) != client:
+    name_counts = Counter(part for part, _ in parts)
+    unique_names = {part: number for part, number in parts if name_counts[part] == 1}
+    number = (unique_names | names).get(csv_cell(client)) if isinstance(client, str) else client
+    if number is client and unique_names.get(str(client), client) != client:
         raise ValueError(
             f"{folder}: client={client} is ambiguous: the client with this name is not client"
             f" number {client}; give a name as text, client={str(client)!r}"
         )
-    if isinstance(number, int | np.integer) and 0 <= number < count:
+    if isinstance(number, int | np.integer) and 0 <= number < client_count:
         return int(number)
     named = f", or one of the names {listed(names)}" if names else ""
     raise ValueError(
-        f"{folder}: there is no client {client!r}; give client=0 to {count - 1}{named}"
+        f"{folder}: there is no client {client!r}; give client=0 to {client_count - 1}{named}"
     )
 
 
-def _read_tested_clients(files: Path) -> dict[str, int]:
+def _read_tested_clients(model_dir: Path) -> dict[str, int]:
     """Return {client name: client index} from the `clients.csv` in a folder; {} without one."""
-    table = files / CLIENT_SCORES
+    table = model_dir / CLIENT_SCORES
     if not table.exists():
         return {}
     check_unchanged(table)
@@ -258,12 +262,10 @@ def _read_tested_clients(files: Path) -> dict[str, int]:
         return {row["name"]: int(row["client"]) for row in csv.DictReader(text) if "name" in row}
 
 
-def _load_personal_state(
-    model: nn.Module, folder: Path, personal: Path, client: int | None
-) -> None:
+def _load_personal_state(model: nn.Module, folder: Path, path: Path, client: int | None) -> None:
     """Load a client's personalized tensors into the model."""
-    check_unchanged(personal)
-    parts: dict[str, Any] = load_file(personal)
+    check_unchanged(path)
+    parts: dict[str, Any] = load_file(path)
     if client is None:
         raise _build_missing_client_error(folder, len(next(iter(parts.values()))))
     model.load_state_dict({name: part[client] for name, part in parts.items()}, strict=False)

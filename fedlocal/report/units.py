@@ -61,9 +61,9 @@ def _parse_quantity(
     """
     if text == "0":
         return 0.0
-    found = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){after}", text)
-    if found is None:
+    match = fullmatch(rf"(\d+\.?\d*|\.\d+)(e[+-]?\d+)? *({'|'.join(units)}){after}", text)
+    if match is None:
         raise ValueError(
             f"{text!r} is not {kind}: write a number and one of {', '.join(units)}, as in {example}"
         )
-    return float(found[1] + (found[2] or "")) * units[found[3]]
+    return float(match[1] + (match[2] or "")) * units[match[3]]

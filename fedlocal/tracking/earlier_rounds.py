@@ -19,9 +19,13 @@ HEAD = 7
 ENDS = (1, 4)
 
 
-def read_earlier_rows(folder: Path, resumed: int) -> list[dict[str, Any]]:
-    """Return the first `resumed` rows of metrics.csv, which precede the resume."""
-    return read_rows(folder)[:resumed] if resumed and (folder / METRICS_CSV).exists() else []
+def read_earlier_rows(folder: Path, completed_rounds: int) -> list[dict[str, Any]]:
+    """Return the first `completed_rounds` rows of metrics.csv, which precede the resume."""
+    return (
+        read_rows(folder)[:completed_rounds]
+        if completed_rounds and (folder / METRICS_CSV).exists()
+        else []
+    )
 
 
 def read_last_step(folder: Path) -> int:
@@ -30,17 +34,17 @@ def read_last_step(folder: Path) -> int:
 
     files = sorted(folder.glob("events.out.tfevents.*"))
     log = files[-1].read_bytes() if files else b""
-    at = 0
-    last = b""
-    while at + 8 <= len(log):
+    offset = 0
+    last_event = b""
+    while offset + 8 <= len(log):
         # Length, its checksum, the event and its checksum.
-        first = at + 12
-        end = at + 12 + int.from_bytes(log[at : at + 8], "little")
+        start = offset + 12
+        end = offset + 12 + int.from_bytes(log[offset : offset + 8], "little")
         if end + 4 > len(log):
             break
-        last = log[first:end]
-        at = end + 4
-    return Event.FromString(last).step
+        last_event = log[start:end]
+        offset = end + 4
+    return Event.FromString(last_event).step
 
 
 def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
@@ -60,17 +64,17 @@ def read_offline_rounds(folder: Path, run_id: str) -> set[int]:
 
 def _records(log: bytes) -> Iterator[bytes]:
     """Yield the complete records of a W&B log, which may be truncated."""
-    at = HEADER
-    parts = b""
-    while at + HEAD <= len(log):
-        if (left := BLOCK - at % BLOCK) < HEAD:
-            at += left
+    offset = HEADER
+    record = b""
+    while offset + HEAD <= len(log):
+        if (remaining := BLOCK - offset % BLOCK) < HEAD:
+            offset += remaining
             continue
-        end = at + HEAD + int.from_bytes(log[at + 4 : at + 6], "little")
+        end = offset + HEAD + int.from_bytes(log[offset + 4 : offset + 6], "little")
         if end > len(log):
             return
-        parts += log[at + HEAD : end]
-        if log[at + 6] in ENDS:
-            yield parts
-            parts = b""
-        at = end
+        record += log[offset + HEAD : end]
+        if log[offset + 6] in ENDS:
+            yield record
+            record = b""
+        offset = end

@@ -78,14 +78,14 @@ class MlflowTracker:
         """
         self._client = _client(self.uri)
         self._folder = folder
-        known = load_run_id(folder, "mlflow") if resumed else None
-        if known is None:
+        saved_id = load_run_id(folder, "mlflow") if resumed else None
+        if saved_id is None:
             self._id = self._open(config, self.name or name, group)
             save_run_id(folder, "mlflow", self._id)
         else:
-            self._id = known
-            self._client.update_run(known, status="RUNNING")
-            self._sent = int(self._client.get_run(known).data.metrics.get("round", 0))
+            self._id = saved_id
+            self._client.update_run(saved_id, status="RUNNING")
+            self._sent = int(self._client.get_run(saved_id).data.metrics.get("round", 0))
         for row in read_earlier_rows(folder, resumed):
             self.log(row)
 
@@ -101,8 +101,8 @@ class MlflowTracker:
             defined = {key: x for key, x in defined.items() if not self._has(key, step)}
         # The round number is logged last, and so marks the round as complete.
         defined["round"] = defined.pop("round")
-        now = int(time.time() * 1000)
-        metrics = [Metric(key, value, now, step) for key, value in defined.items()]
+        timestamp_ms = int(time.time() * 1000)
+        metrics = [Metric(key, value, timestamp_ms, step) for key, value in defined.items()]
         self._client.log_batch(self._id, metrics=metrics)
 
     def _has(self, key: str, step: int) -> bool:
@@ -119,11 +119,11 @@ class MlflowTracker:
         """Create the run, and the experiment if there is none; returns the run's id."""
         from mlflow.entities import Param
 
-        place = _get_or_create_experiment(self._client, self.experiment)
+        experiment_id = _get_or_create_experiment(self._client, self.experiment)
         tags = {} if group is None else {"group": group}
-        run_id = self._client.create_run(place, tags=tags, run_name=name).info.run_id
-        for some in _batch_values(flatten(config), LONGEST_PARAM):
-            self._client.log_batch(run_id, params=[Param(key, text) for key, text in some])
+        run_id = self._client.create_run(experiment_id, tags=tags, run_name=name).info.run_id
+        for batch in _batch_values(flatten(config), LONGEST_PARAM):
+            self._client.log_batch(run_id, params=[Param(key, text) for key, text in batch])
         return run_id
 
     def _send(self, summary: dict[str, Any]) -> None:
@@ -131,9 +131,9 @@ class MlflowTracker:
         from mlflow.entities import RunTag
 
         metrics = self._client.get_run(self._id).data.metrics
-        rest = {key: x for key, x in summary.items() if key not in {*metrics, "config"}}
-        for some in _batch_values(rest, LONGEST_TAG):
-            self._client.log_batch(self._id, tags=[RunTag(key, text) for key, text in some])
+        tags = {key: x for key, x in summary.items() if key not in {*metrics, "config"}}
+        for batch in _batch_values(tags, LONGEST_TAG):
+            self._client.log_batch(self._id, tags=[RunTag(key, text) for key, text in batch])
         for name in FILES if self.artifacts else ():
             if (self._folder / name).exists():
                 self._client.log_artifact(self._id, str(self._folder / name))
@@ -143,24 +143,24 @@ def _get_or_create_experiment(client: Any, name: str) -> str:
     """Return the id of the experiment, which is created if there is none."""
     from mlflow.exceptions import MlflowException
 
-    found = client.get_experiment_by_name(name)
-    if found is not None:
-        return found.experiment_id
+    experiment = client.get_experiment_by_name(name)
+    if experiment is not None:
+        return experiment.experiment_id
     try:
         return client.create_experiment(name)
     except MlflowException:
         # Another job of the sweep may have created it meanwhile.
-        found = client.get_experiment_by_name(name)
-        if found is None:
+        experiment = client.get_experiment_by_name(name)
+        if experiment is None:
             raise
-        return found.experiment_id
+        return experiment.experiment_id
 
 
-def _batch_values(values: dict[str, Any], longest: int) -> Iterator[list[tuple[str, str]]]:
+def _batch_values(values: dict[str, Any], max_length: int) -> Iterator[list[tuple[str, str]]]:
     """Yield batches of (key, truncated text) pairs within MLflow's limits."""
-    texts = [(key, str(value)[:longest]) for key, value in values.items()]
-    for at in range(0, len(texts), AT_ONCE):
-        yield texts[at : at + AT_ONCE]
+    texts = [(key, str(value)[:max_length]) for key, value in values.items()]
+    for start in range(0, len(texts), AT_ONCE):
+        yield texts[start : start + AT_ONCE]
 
 
 def _client(uri: str | None) -> Any:

@@ -35,12 +35,12 @@ class TensorBoardTracker:
         except ImportError as error:
             raise RuntimeError("not installed; uv pip install 'fedlocal[tensorboard]'") from error
         # A crash may have truncated the last round in the earlier event files.
-        first = min(read_last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
-        self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=first)
-        if first == 0:
+        purge_step = min(read_last_step(folder / TENSORBOARD), resumed + 1) if resumed else 0
+        self._writer = SummaryWriter(str(folder / TENSORBOARD), purge_step=purge_step)
+        if purge_step == 0:
             self._writer.add_text("config", _format_as_code_block(config))
             self._writer.file_writer.add_summary(hparams_pb(_to_hparams(config)))
-        for row in read_earlier_rows(folder, resumed)[max(first - 1, 0) :]:
+        for row in read_earlier_rows(folder, resumed)[max(purge_step - 1, 0) :]:
             self._write(row)
 
     def log(self, row: dict[str, Any]) -> None:

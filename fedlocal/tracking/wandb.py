@@ -78,13 +78,13 @@ class WandbTracker:
         mode: Any = os.environ.get("WANDB_MODE", "online") if self.mode == "online" else self.mode
         if mode == "online" and not _has_api_key(wandb):
             raise RuntimeError("no API key; run `wandb login`, or set tracking.mode=offline")
-        known = _choose_run_id(folder, group, resumed)
+        run_id = _choose_run_id(folder, group, resumed)
         if os.environ.get("WANDB_RUN_ID"):
             # Under an agent, `init` ignores its argument `id`.
-            wandb.setup(wandb.Settings(run_id=known))
+            wandb.setup(wandb.Settings(run_id=run_id))
         self._folder = folder
         is_stacked = getcurrent().parent is not None
-        is_alone = not (is_stacked and has_open_runs())
+        is_only_run = not (is_stacked and has_open_runs())
         # The output of a private run stays here, and stacked jobs share their output.
         console: dict[str, Any] = {"console": "off"} if config.get("privacy") or is_stacked else {}
         if not config.get("name"):
@@ -99,9 +99,9 @@ class WandbTracker:
             tags=_filter_valid_tags(tags),
             config=config,
             dir=str(folder),
-            id=known,
-            resume="allow" if resumed and known else None,
-            reinit="finish_previous" if is_alone else "create_new",
+            id=run_id,
+            resume="allow" if resumed and run_id else None,
+            reinit="finish_previous" if is_only_run else "create_new",
             settings=wandb.Settings(init_timeout=SECONDS_TO_CONNECT, silent=True, **console),
         )
         # W&B counts steps on its own where runs are resumed offline.
@@ -111,7 +111,7 @@ class WandbTracker:
         has_steps = mode not in ("disabled", "shared")
         sent = _find_sent_rounds(self._run, folder, has_steps) if resumed else set[int]()
         self._history = SharedHistory(self._run, sent, has_steps)
-        self._history.attach(is_alone)
+        self._history.attach(is_only_run)
         for row in read_earlier_rows(folder, resumed):
             self.log(row)
 
@@ -158,13 +158,13 @@ def _choose_run_id(folder: Path, sweep: str | None, resumed: int) -> str | None:
 
     An agent sets `WANDB_RUN_ID` for a whole command. In a sweep, only job 0 gets it unchanged.
     """
-    given = os.environ.get("WANDB_RUN_ID")
-    stored = load_run_id(folder, "wandb") if resumed else None
-    if not given or (stored and stored.startswith(f"{given}-")):
-        return stored
+    agent_id = os.environ.get("WANDB_RUN_ID")
+    saved_id = load_run_id(folder, "wandb") if resumed else None
+    if not agent_id or (saved_id and saved_id.startswith(f"{agent_id}-")):
+        return saved_id
     if sweep is None or folder.parts[-2:] == (Path(sweep).name, "0"):
-        return given
-    return f"{given}-{sha256(bytes(folder.absolute())).hexdigest()[:8]}"
+        return agent_id
+    return f"{agent_id}-{sha256(bytes(folder.absolute())).hexdigest()[:8]}"
 
 
 def _find_sent_rounds(run: Any, folder: Path, has_steps: bool) -> set[int]:

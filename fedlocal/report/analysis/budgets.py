@@ -16,21 +16,27 @@ def read_budget(run: FinishedRun) -> CostBudget | None:
 
 def has_missed_budget(run: FinishedRun) -> bool:
     """Return whether a run ended far before or after its budget."""
-    share = _compute_spent_fraction(run)
-    return share is not None and round(abs(share - 1), 9) > TOLERANCE
+    spent_fraction = _compute_spent_fraction(run)
+    return spent_fraction is not None and round(abs(spent_fraction - 1), 9) > TOLERANCE
 
 
 def note_budgets(runs: list[FinishedRun]) -> list[str]:
     """Return a note for each cost budget, with the percentage of it that its runs spent."""
     notes = list[str]()
     for budget in filter(None, dict.fromkeys(map(read_budget, runs))):
-        own = [run for run in runs if read_budget(run) == budget]
-        shares = [share for share in map(_compute_spent_fraction, own) if share is not None]
-        if not shares:
+        budget_runs = [run for run in runs if read_budget(run) == budget]
+        fractions = [
+            fraction
+            for fraction in map(_compute_spent_fraction, budget_runs)
+            if fraction is not None
+        ]
+        if not fractions:
             continue
-        ends = dict.fromkeys(f"{100 * share:.0f}" for share in (min(shares), max(shares)))
-        note = f"The runs with a budget of {budget} spent {' to '.join(ends)} % of it."
-        if missed := [run.label for run in own if has_missed_budget(run)]:
+        percent_range = dict.fromkeys(
+            f"{100 * fraction:.0f}" for fraction in (min(fractions), max(fractions))
+        )
+        note = f"The runs with a budget of {budget} spent {' to '.join(percent_range)} % of it."
+        if missed := [run.label for run in budget_runs if has_missed_budget(run)]:
             note += (
                 f" Final metrics more than {100 * TOLERANCE:g} % from the budget are not ranked"
                 f" (runs: {', '.join(missed)})."

@@ -41,8 +41,8 @@ def read_run_predictions(run: FinishedRun) -> Predictions | None:
 
 
 @lru_cache(256)
-def _load_cached_predictions(path: Path, written: int) -> Predictions:
-    """Load a predictions file; `written`, its modification time, only invalidates the cache."""
+def _load_cached_predictions(path: Path, mtime_ns: int) -> Predictions:
+    """Load a predictions file; `mtime_ns`, its modification time, only invalidates the cache."""
     return load_predictions(path)
 
 
@@ -59,14 +59,15 @@ def predicted_value(run: FinishedRun, metric: str) -> float:
     return _pool_predictions([run]).score(metric)
 
 
-def split_by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
+def split_by_client(groups: Sequence[Group], include_local_models: bool = True) -> list[Group]:
     """Split each group into one per client and one for all clients, adding the setting `client`.
 
     Args:
         groups: The groups of runs; groups without predictions are left out.
-        alone: Whether each client's local-only model counts as a method, tested on all clients.
+        include_local_models: Whether each client's local-only model counts as a method,
+            tested on all clients.
     """
-    parts = [part for group in groups for part in _split_group(group, alone)]
+    parts = [part for group in groups for part in _split_group(group, include_local_models)]
     if not has_held_out_clients([run for group in groups for run in group.runs]):
         return parts
     # The setting `client` already names the held-out client.
@@ -76,20 +77,20 @@ def split_by_client(groups: Sequence[Group], alone: bool = True) -> list[Group]:
     ]
 
 
-def _split_group(group: Group, alone: bool) -> Iterator[Group]:
+def _split_group(group: Group, include_local_models: bool) -> Iterator[Group]:
     """Yield a group for each pair of model and tested client; see `split_by_client`."""
-    if (stored := _find_first_predictions(group)) is None:
+    if (predictions := _find_first_predictions(group)) is None:
         return
-    names = stored.names.tolist()
-    places = {name: name for name in names if len(names) <= MOST_CLIENTS}
+    names = predictions.names.tolist()
+    clients_by_label = {name: name for name in names if len(names) <= MOST_CLIENTS}
     if len(names) > 1:
-        places[ALL if ALL not in places else f"{ALL} clients"] = None
-    for owner in stored.owners.tolist() if alone else [""]:
+        clients_by_label[ALL if ALL not in clients_by_label else f"{ALL} clients"] = None
+    for owner in predictions.owners.tolist() if include_local_models else [""]:
         method = {"strategy": get_resolved_value(group.runs[0], "strategy")} | group.settings
         if owner:
-            called = [key for key in ("strategy", NAME) if method.get(key)]
-            method |= dict.fromkeys(called, f"{owner} alone")
-        for label, client in places.items():
+            name_keys = [key for key in ("strategy", NAME) if method.get(key)]
+            method |= dict.fromkeys(name_keys, f"{owner} alone")
+        for label, client in clients_by_label.items():
             runs = tuple(_restrict_run_to_client(run, owner, client) for run in group.runs)
             if _pool_predictions(runs[:1]).is_defined or any(run.diverged for run in runs):
                 yield Group(f"{group.label} {label}", method | {CLIENT: label}, runs)
@@ -104,9 +105,9 @@ def _restrict_run_to_client(run: FinishedRun, owner: str, client: str | None) ->
         client: The client whose test examples are scored; None for all clients.
     """
     costs = COSTS | REGION_COSTS
-    kept = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
-    kept |= {PART: (owner, client), "divergence": "diverged" * run.diverged}
-    return run._replace(history=[], summary=kept)
+    summary = {k: v for k, v in run.summary.items() if not is_evaluation(k) and k not in costs}
+    summary |= {PART: (owner, client), "divergence": "diverged" * run.diverged}
+    return run._replace(history=[], summary=summary)
 
 
 def _find_first_predictions(group: Group) -> Predictions | None:
@@ -137,27 +138,27 @@ def pool_folds_by_seed(group: Group) -> list[Tested]:
 
 def compute_group_scores(group: Group) -> dict[str, Any]:
     """Return the scores of a group, each a mean over its seeds, with the interval of the AUC."""
-    each = pool_folds_by_seed(group)
-    row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in each]))}
+    per_seed = pool_folds_by_seed(group)
+    row: dict[str, Any] = {"examples": round(np.mean([len(one.target) for one in per_seed]))}
     for name in ("accuracy", *OF_TWO_CLASSES):
-        row[name] = float(np.mean([one.score(name) for one in each]))
+        row[name] = float(np.mean([one.score(name) for one in per_seed]))
         if name == "auc":
-            half = NORMAL * sqrt(np.mean([one.auc()[1] for one in each]))
-            ends = np.clip([row[name] - half, row[name] + half], 0, 1).tolist()
-            row["auc_low"], row["auc_high"] = (nan, nan) if isnan(half) else ends
+            half_width = NORMAL * sqrt(np.mean([one.auc()[1] for one in per_seed]))
+            bounds = np.clip([row[name] - half_width, row[name] + half_width], 0, 1).tolist()
+            row["auc_low"], row["auc_high"] = (nan, nan) if isnan(half_width) else bounds
     return row
 
 
 def compute_classifier_curve(group: Group, kind: str) -> Series:
     """Return the mean over the seeds of the "roc" or "calibration" curves; empty without any."""
-    each = pool_folds_by_seed(group)
-    if not all(one.has_both for one in each):
+    per_seed = pool_folds_by_seed(group)
+    if not all(one.has_both for one in per_seed):
         return Series([], [], [])
     if kind == "roc":
         # Every ROC curve starts at the origin.
-        points = np.array([[np.r_[0, RATES], np.r_[0, one.roc()]] for one in each])
+        points = np.array([[np.r_[0, RATES], np.r_[0, one.roc()]] for one in per_seed])
     else:
-        bins = max(2, min(BINS, min(len(one.target) for one in each) // IN_A_BIN))
-        points = np.array([one.calibration(bins) for one in each])
-    deviation = points[:, 1].std(0, ddof=1).tolist() if len(each) > 1 else []
+        bins = max(2, min(BINS, min(len(one.target) for one in per_seed) // IN_A_BIN))
+        points = np.array([one.calibration(bins) for one in per_seed])
+    deviation = points[:, 1].std(0, ddof=1).tolist() if len(per_seed) > 1 else []
     return Series(points[:, 0].mean(0).tolist(), points[:, 1].mean(0).tolist(), deviation)

@@ -49,28 +49,28 @@ class Tested(NamedTuple):
         """Compute the metric `name`, one of `SCORES`; nan where it is undefined."""
         if not self.is_defined or (name != "accuracy" and not len(self.logit)):
             return nan
-        right = self.predicted == self.target
+        is_correct = self.predicted == self.target
         if name in ("sensitivity", "specificity"):
-            right = right[self.target == (name == "sensitivity")]
+            is_correct = is_correct[self.target == (name == "sensitivity")]
         if name == "brier":
             return float(np.mean((probabilities(self.logit) - self.target) ** 2))
         if name == "auc":
             return self.auc()[0]
         if name == "calibration_slope":
             return self._slope()
-        return float(right.mean()) if len(right) else nan
+        return float(is_correct.mean()) if len(is_correct) else nan
 
     def auc(self) -> tuple[float, float]:
         """Return (area under the ROC curve, DeLong's estimate of its variance)."""
         if not self.has_both:
             return nan, nan
-        sick = np.sort(self.logit[self.target == 1])
-        well = np.sort(self.logit[self.target == 0])
-        above = _compute_fraction_below(well, sick)
-        below = 1 - _compute_fraction_below(sick, well)
-        if min(len(sick), len(well)) < 2:
+        positives = np.sort(self.logit[self.target == 1])
+        negatives = np.sort(self.logit[self.target == 0])
+        above = _compute_fraction_below(negatives, positives)
+        below = 1 - _compute_fraction_below(positives, negatives)
+        if min(len(positives), len(negatives)) < 2:
             return float(above.mean()), nan
-        variance = above.var(ddof=1) / len(sick) + below.var(ddof=1) / len(well)
+        variance = above.var(ddof=1) / len(positives) + below.var(ddof=1) / len(negatives)
         return float(above.mean()), float(variance)
 
     def roc(self) -> FloatArray:
@@ -85,9 +85,11 @@ class Tested(NamedTuple):
         # Tied examples share their outcomes, or their order would decide which bin gets class 1.
         _, ties, counts = np.unique(self.logit, return_inverse=True, return_counts=True)
         outcomes = (np.bincount(ties, self.target) / counts)[ties]
-        shares = probabilities(self.logit)
+        class_probabilities = probabilities(self.logit)
         parts = np.array_split(np.argsort(self.logit, kind="stable"), bins)
-        return np.array([[each[part].mean() for part in parts] for each in (shares, outcomes)])
+        return np.array(
+            [[values[part].mean() for part in parts] for values in (class_probabilities, outcomes)]
+        )
 
     def _slope(self) -> float:
         """Return the slope of a logistic regression of the true labels on the logits."""

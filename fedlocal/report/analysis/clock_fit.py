@@ -99,24 +99,24 @@ def fit_clock(runs: list[Measurement]) -> FittedClock:
         ValueError: The runs have different setups, or cannot determine a term.
     """
     _check_setups(runs)
-    kinds = sorted({kind for run in runs for load in run.loads for kind in load.encodings})
-    quantities = np.array([_average_quantities(run, kinds) for run in runs])
+    compressors = sorted({kind for run in runs for load in run.loads for kind in load.encodings})
+    quantities = np.array([_average_quantities(run, compressors) for run in runs])
     scales = np.maximum(quantities.max(0), 1)
     # Overlap hides either the steps or the bytes. The other runs are linear in all terms.
     is_linear = np.array([not any(load.early_bytes for load in run.loads) for run in runs])
     design = quantities * is_linear[:, None] / scales
-    if missing := [*_list_missing_runs(design, kinds, runs)]:
+    if missing := [*_list_missing_runs(design, compressors, runs)]:
         raise ValueError(f"these runs cannot determine the clock; add {'; and '.join(missing)}")
     measured = np.array([run.seconds for run in runs])
-    longest = max(runs, key=_average_steps)
+    longest_run = max(runs, key=_average_steps)
 
     def compute_errors(scaled_terms: FloatArray) -> FloatArray:
-        clock = _create_clock(longest, kinds, scaled_terms / scales)
+        clock = _create_clock(longest_run, compressors, scaled_terms / scales)
         return np.array([predict_round(clock, run) for run in runs]) / measured - 1
 
     start, _ = nnls(design / measured[:, None], np.ones(len(runs)))
     solution = least_squares(compute_errors, start, bounds=(0, np.inf), method="dogbox")
-    return _create_clock(longest, kinds, solution.x / scales)
+    return _create_clock(longest_run, compressors, solution.x / scales)
 
 
 def _find_runtime(summary: dict[str, Any]) -> tuple[str, int]:
@@ -165,27 +165,29 @@ def _average_steps(run: Measurement) -> float:
     return fmean(load.steps for load in run.loads)
 
 
-def _average_quantities(run: Measurement, kinds: list[str]) -> list[float]:
+def _average_quantities(run: Measurement, compressors: list[str]) -> list[float]:
     """Return a run's row of the design matrix: mean encodings, exchanges, bytes and steps.
 
-    There is one count of encodings for each compressor in `kinds`. The order is that of the
+    There is one count of encodings for each compressor in `compressors`. The order is that of the
     coefficients of `_create_clock`.
     """
     return [
-        *(fmean(load.encodings[kind] for load in run.loads) for kind in kinds),
+        *(fmean(load.encodings[kind] for load in run.loads) for kind in compressors),
         fmean(load.exchanges for load in run.loads),
         fmean(load.early_bytes + load.late_bytes for load in run.loads),
         _average_steps(run),
     ]
 
 
-def _create_clock(run: Measurement, kinds: list[str], terms: FloatArray) -> FittedClock:
+def _create_clock(
+    run: Measurement, compressors: list[str], coefficients: FloatArray
+) -> FittedClock:
     """Create a clock for the setup of `run` from fitted coefficients.
 
-    `terms` holds the seconds per encoding for each compressor in `kinds`,
+    `coefficients` holds the seconds per encoding for each compressor in `compressors`,
     followed by the seconds per round, per byte and per step.
     """
-    *per_encoding, per_round, per_byte, per_step = terms.tolist()
+    *per_encoding, per_round, per_byte, per_step = coefficients.tolist()
     return FittedClock(
         runtime=run.runtime,
         processes=run.processes,
@@ -196,12 +198,12 @@ def _create_clock(run: Measurement, kinds: list[str], terms: FloatArray) -> Fitt
         seconds_per_round=per_round,
         seconds_per_step=per_step,
         bandwidth_bytes=1 / max(per_byte, 1 / MAX_BANDWIDTH),
-        seconds_per_encoding=dict(zip(kinds, per_encoding, strict=True)),
+        seconds_per_encoding=dict(zip(compressors, per_encoding, strict=True)),
     )
 
 
 def _list_missing_runs(
-    design: FloatArray, kinds: list[str], runs: list[Measurement]
+    design: FloatArray, compressors: list[str], runs: list[Measurement]
 ) -> Iterator[str]:
     """Yield a suggestion of a further run for each coefficient that the runs cannot determine.
 
@@ -213,7 +215,7 @@ def _list_missing_runs(
     has_doubled = any(run.workload.report_bytes >= run.workload.upload_range[1] / 3 for run in runs)
     momentum = "" if has_doubled else " strategy.momentum=0.5 strategy.buffers=average"
     remedies = [
-        *(f"strategy=fedavg and only the uplink {kind}, for its time" for kind in kinds),
+        *(f"strategy=fedavg and only the uplink {kind}, for its time" for kind in compressors),
         "strategy=local_sgd H=2, for the fixed cost of a round",
         f"strategy=local_sgd H=2{momentum}, for the bandwidth",
         f"strategy=local_sgd H={max(64, round(2 * period))}, for the time of a step",

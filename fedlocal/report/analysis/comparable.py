@@ -24,10 +24,10 @@ def choose_accuracy_metric(groups: list[Group]) -> str:
     runs = [run for group in groups for run in group.runs]
     if has_held_out_clients(runs):
         return "test_accuracy"
-    shared = sum(not _has_personal_parameters(run) for run in runs)
-    of_clients = sum(map(_has_client_accuracy, runs))
-    personal = shared < len(runs) and of_clients
-    return OF_CLIENTS if personal and of_clients >= shared else "test_accuracy"
+    global_count = sum(not _has_personal_parameters(run) for run in runs)
+    per_client_count = sum(map(_has_client_accuracy, runs))
+    has_personal = global_count < len(runs) and per_client_count
+    return OF_CLIENTS if has_personal and per_client_count >= global_count else "test_accuracy"
 
 
 def has_held_out_clients(runs: Sequence[FinishedRun]) -> bool:
@@ -57,44 +57,50 @@ def drop_incomparable_metrics(runs: list[FinishedRun]) -> tuple[list[FinishedRun
     ]
     lacking = [run.label for run in runs if not _has_client_accuracy(run)]
     if lacking and not has_held_out_clients(runs):
-        some = (
+        some_lack = (
             f"{len(lacking)} of {len(runs)} runs lack {OF_CLIENTS}, the first is run {lacking[0]}"
         )
-        which = f"no run has {OF_CLIENTS}" if len(lacking) == len(runs) else some
-        notes.append(f"{which}; evaluate.clients=true measures it")
+        problem = f"no run has {OF_CLIENTS}" if len(lacking) == len(runs) else some_lack
+        notes.append(f"{problem}; evaluate.clients=true measures it")
     if left_out:
-        found = zip(runs, personal, strict=True)
-        runs = [_hide_global_metrics(run) if own else run for run, own in found]
+        pairs = zip(runs, personal, strict=True)
+        runs = [_hide_global_metrics(run) if is_personal else run for run, is_personal in pairs]
     return runs, notes
 
 
 def _infer_personalization(run: FinishedRun, runs: list[FinishedRun]) -> FinishedRun:
     """Return an unfinished run with the personalization entries of a finished, similar run."""
 
-    def identify_method(one: FinishedRun) -> list[str]:
+    def identify_method(other: FinishedRun) -> list[str]:
         keys = "strategy._target_", "companion._target_", "model.personal", "model.buffers"
-        return [get_resolved_value(one, key) for key in keys]
+        return [get_resolved_value(other, key) for key in keys]
 
-    alike = (
-        one.summary
-        for one in runs
-        if not is_unfinished(one) and identify_method(one) == identify_method(run)
+    similar_summaries = (
+        other.summary
+        for other in runs
+        if not is_unfinished(other) and identify_method(other) == identify_method(run)
     )
-    summary = next(alike, {})
-    known = {key: summary[key] for key in ("own_models", "companion") if key in summary}
-    return run._replace(summary=run.summary | known)
+    summary = next(similar_summaries, {})
+    entries = {key: summary[key] for key in ("own_models", "companion") if key in summary}
+    return run._replace(summary=run.summary | entries)
 
 
 def _has_personal_parameters(run: FinishedRun) -> bool:
     model = run.summary.get("config", {}).get("model")
-    given = model if isinstance(model, dict) else {}
+    model_config = model if isinstance(model, dict) else {}
     # A result that was saved from Python has no such settings.
-    kept = (run.folder / PERSONAL).exists() or run.summary.get("own_models") == "parts"
-    kept = "own_models" in run.summary if is_unfinished(run) else kept
+    has_personal_state = (run.folder / PERSONAL).exists() or run.summary.get(
+        "own_models"
+    ) == "parts"
+    has_personal_state = "own_models" in run.summary if is_unfinished(run) else has_personal_state
     if "companion" not in run.summary and run.summary.get("own_models") == "beside":
         # The clients keep full models, as in gossip, and their mean is the run's result.
-        kept = False
-    return kept or bool(given.get("personal")) or given.get("buffers") == "personal"
+        has_personal_state = False
+    return (
+        has_personal_state
+        or bool(model_config.get("personal"))
+        or model_config.get("buffers") == "personal"
+    )
 
 
 def _has_client_accuracy(run: FinishedRun) -> bool:
@@ -105,10 +111,12 @@ def _hide_global_metrics(run: FinishedRun) -> FinishedRun:
     """Return a copy of a personalized run whose test and validation metrics are None."""
     rows: Sequence[dict[str, Any]] = [*run.history, run.summary]
     # With `local_only`, the training loss also belongs to a model that no client uses.
-    also = ("train_loss", "train_objective") if run.summary.get("own_models") == "instead" else ()
+    training_keys = (
+        ("train_loss", "train_objective") if run.summary.get("own_models") == "instead" else ()
+    )
     *history, summary = (
         {
-            key: None if key in also or ON_ALL_DATA.fullmatch(key) else value
+            key: None if key in training_keys or ON_ALL_DATA.fullmatch(key) else value
             for key, value in row.items()
         }
         for row in rows

@@ -61,17 +61,22 @@ class ComparisonKeys(NamedTuple):
 
         The last condition key varies fastest. The methods have the same order in each condition.
         """
-        places: dict[tuple[str, ...], list[int]] = {}
-        first: dict[tuple[str, ...], int] = {}
+        by_condition: dict[tuple[str, ...], list[int]] = {}
+        first_row_of_method: dict[tuple[str, ...], int] = {}
         for place, row in enumerate(rows):
-            places.setdefault(get_row_values(row, self.conditions), []).append(place)
-            first.setdefault(get_row_values(row, self.contenders), place)
-        for block in places.values():
-            block.sort(key=lambda place: first[get_row_values(rows[place], self.contenders)])
-        each = zip(*places, strict=True)
-        ranks = [{value: at for at, value in enumerate(dict.fromkeys(some))} for some in each]
-        order = sorted(places, key=lambda values: [*map(getitem, ranks, values)])
-        return [places[values] for values in order]
+            by_condition.setdefault(get_row_values(row, self.conditions), []).append(place)
+            first_row_of_method.setdefault(get_row_values(row, self.contenders), place)
+        for block in by_condition.values():
+            block.sort(
+                key=lambda place: first_row_of_method[get_row_values(rows[place], self.contenders)]
+            )
+        values_by_key = zip(*by_condition, strict=True)
+        ranks = [
+            {value: rank for rank, value in enumerate(dict.fromkeys(key_values))}
+            for key_values in values_by_key
+        ]
+        order = sorted(by_condition, key=lambda values: [*map(getitem, ranks, values)])
+        return [by_condition[values] for values in order]
 
 
 def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()) -> ComparisonKeys:
@@ -91,31 +96,33 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
     >>> split_comparison_keys([{"strategy": s, "H": h} for s in "ab" for h in "15"])
     ComparisonKeys(contenders=['strategy'], conditions=['H'])
     """
-    unnamed = list_varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
-    named = list_varied_keys([*rows])
+    varied_unnamed = list_varied_keys([{k: v for k, v in row.items() if k != NAME} for row in rows])
+    varied_named = list_varied_keys([*rows])
     for key in compared:
-        if key not in (varied := [*dict.fromkeys(named + unnamed)]):
+        if key not in (varied := [*dict.fromkeys(varied_named + varied_unnamed)]):
             raise ValueError(
                 f"--compare must be a setting that varies ({', '.join(varied) or 'none does'});"
                 f" got {key}"
             )
     if not compared:
-        names = [NAME] if NAME in named and all(row[NAME] for row in rows) else []
-        free = [key for key in unnamed if _get_root_key(key) not in CONDITIONS]
+        names = [NAME] if NAME in varied_named and all(row[NAME] for row in rows) else []
+        non_conditions = [key for key in varied_unnamed if _get_root_key(key) not in CONDITIONS]
         candidates = [
             *names,
-            *_intersect_keys(["strategy"], free),
-            *free,
-            *_intersect_keys(["H"], unnamed),
+            *_intersect_keys(["strategy"], non_conditions),
+            *non_conditions,
+            *_intersect_keys(["H"], varied_unnamed),
         ]
         compared = candidates[:1]
     if NAME in compared:
         # A run's name replaces every key that it determines, except for fixed conditions.
         keys = [
-            key for key in rows[0] if key in named or (is_fixed_condition(key) and key in unnamed)
+            key
+            for key in rows[0]
+            if key in varied_named or (is_fixed_condition(key) and key in varied_unnamed)
         ]
     else:
-        keys = [*_intersect_keys([NAME], named), *unnamed]
+        keys = [*_intersect_keys([NAME], varied_named), *varied_unnamed]
 
     def is_method_key(key: str) -> bool:
         if key == NAME or any(key == one or key.startswith(f"{one}.") for one in compared):
@@ -129,12 +136,12 @@ def split_comparison_keys(rows: Sequence[Settings], compared: Sequence[str] = ()
             sources = [one for one in compared if _get_root_key(one) == _get_root_key(key)]
         return any(is_determined([*rows], key, one) for one in sources)
 
-    contenders = sorted(filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared))
-    rates = [key for key in keys if key not in contenders and _is_learning_rate(key)]
-    others = [key for key in keys if key not in (*contenders, *rates)]
-    if rates and not is_crossed(rows, ComparisonKeys(contenders, others), rates):
-        return ComparisonKeys([*contenders, *rates], others)
-    return ComparisonKeys(contenders, [key for key in keys if key not in contenders])
+    method_keys = sorted(filter(is_method_key, keys), key=lambda key: key not in (NAME, *compared))
+    lr_keys = [key for key in keys if key not in method_keys and _is_learning_rate(key)]
+    others = [key for key in keys if key not in (*method_keys, *lr_keys)]
+    if lr_keys and not is_crossed(rows, ComparisonKeys(method_keys, others), lr_keys):
+        return ComparisonKeys([*method_keys, *lr_keys], others)
+    return ComparisonKeys(method_keys, [key for key in keys if key not in method_keys])
 
 
 def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
@@ -143,16 +150,16 @@ def find_per_method_keys(rows: Sequence[Settings]) -> list[str]:
     >>> find_per_method_keys([{"strategy": s, "lr": s + h, "H": h} for s in "12" for h in "15"])
     ['lr']
     """
-    contenders, conditions = split_comparison_keys(rows)
-    keys = [*contenders, *conditions]
-    own = list[str]()
-    if contenders[:1] not in (["strategy"], [NAME]):
-        return own
-    for key in reversed(contenders[1:]):
-        others = [one for one in keys if one not in (key, *own)]
+    method_keys, conditions = split_comparison_keys(rows)
+    keys = [*method_keys, *conditions]
+    per_method = list[str]()
+    if method_keys[:1] not in (["strategy"], [NAME]):
+        return per_method
+    for key in reversed(method_keys[1:]):
+        others = [one for one in keys if one not in (key, *per_method)]
         if is_determined_by_keys(rows, key, others):
-            own.insert(0, key)
-    return own
+            per_method.insert(0, key)
+    return per_method
 
 
 def is_determined_by_keys(rows: Sequence[Settings], key: str, others: Sequence[str]) -> bool:
@@ -172,12 +179,12 @@ def is_schedule(rows: Sequence[Settings], key: str) -> bool:
     return _get_root_key(key) == "rate" and not _is_learning_rate(key)
 
 
-def note_unequal_schedules(rows: Sequence[Settings], contest: ComparisonKeys) -> list[str]:
+def note_unequal_schedules(rows: Sequence[Settings], comparison_keys: ComparisonKeys) -> list[str]:
     """Return a note if methods are not compared because their schedules differ."""
-    for key in (key for key in contest.conditions if is_schedule(rows, key)):
-        others = [one for one in contest.conditions if not is_schedule(rows, one)]
-        if not is_crossed(rows, ComparisonKeys(contest.contenders, others), [key]):
-            first = contest.contenders[0]
+    for key in (key for key in comparison_keys.conditions if is_schedule(rows, key)):
+        others = [one for one in comparison_keys.conditions if not is_schedule(rows, one)]
+        if not is_crossed(rows, ComparisonKeys(comparison_keys.contenders, others), [key]):
+            first = comparison_keys.contenders[0]
             return [
                 f"runs with different schedules ({key}) are not compared, since a schedule can"
                 f" decide the result; --compare {first},{key} compares them"
@@ -187,27 +194,34 @@ def note_unequal_schedules(rows: Sequence[Settings], contest: ComparisonKeys) ->
 
 def _is_per_strategy(rows: Sequence[Settings], key: str) -> bool:
     """Return whether a key or its group is set per strategy; never true for fixed conditions."""
-    own = rows[0].get(PER_STRATEGY, "").split(",")
-    return not is_fixed_condition(key) and any(f"{key}.".startswith(f"{one}.") for one in own)
+    per_strategy = rows[0].get(PER_STRATEGY, "").split(",")
+    return not is_fixed_condition(key) and any(
+        f"{key}.".startswith(f"{one}.") for one in per_strategy
+    )
 
 
 def _is_learning_rate(key: str) -> bool:
     return key.rpartition(".")[2] == "lr"
 
 
-def is_crossed(rows: Sequence[Settings], contest: ComparisonKeys, keys: Sequence[str]) -> bool:
+def is_crossed(
+    rows: Sequence[Settings], comparison_keys: ComparisonKeys, keys: Sequence[str]
+) -> bool:
     """Return whether the values of `keys` form a grid with the methods, perhaps with gaps.
 
     That holds if, in each condition, one method ran with every value that any method ran with.
     """
     # Unfinished runs count as part of the grid.
-    conditions = [key for key in contest.conditions if key != UNFINISHED]
-    for block in ComparisonKeys(contest.contenders, conditions).blocks(rows):
-        tried: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
-        for row in (rows[at] for at in block):
-            method = get_row_values(row, contest.contenders)
-            tried.setdefault(method, set()).add(get_row_values(row, keys))
-        if set[tuple[str, ...]]().union(*tried.values()) not in tried.values():
+    conditions = [key for key in comparison_keys.conditions if key != UNFINISHED]
+    for block in ComparisonKeys(comparison_keys.contenders, conditions).blocks(rows):
+        values_by_method: dict[tuple[str, ...], set[tuple[str, ...]]] = {}
+        for row in (rows[index] for index in block):
+            method = get_row_values(row, comparison_keys.contenders)
+            values_by_method.setdefault(method, set()).add(get_row_values(row, keys))
+        if (
+            set[tuple[str, ...]]().union(*values_by_method.values())
+            not in values_by_method.values()
+        ):
             return False
     return True
 
@@ -232,26 +246,32 @@ def repeat_shared_groups(groups: list[Group]) -> list[Group]:
 
     These are the runs of a method that does not read H, and baselines in a sweep over attacks etc.
     """
-    open_keys = [_find_unread_keys(group) for group in groups]
-    served: dict[tuple[str, ...], Group] = {}
-    for group, keys in zip(groups, open_keys, strict=True):
-        others = (one for one, its in zip(groups, open_keys, strict=True) if not {*its} & {*keys})
-        values = dict.fromkeys(get_row_values(one.settings, keys) for one in others) if keys else {}
-        for each in values or [get_row_values(group.settings, keys)]:
-            settings = group.settings | dict(zip(keys, each, strict=True))
-            if served.setdefault((*settings.values(),), group).runs is not group.runs:
+    unread_keys = [_find_unread_keys(group) for group in groups]
+    by_settings: dict[tuple[str, ...], Group] = {}
+    for group, keys in zip(groups, unread_keys, strict=True):
+        others = (
+            other
+            for other, other_keys in zip(groups, unread_keys, strict=True)
+            if not {*other_keys} & {*keys}
+        )
+        values = (
+            dict.fromkeys(get_row_values(other.settings, keys) for other in others) if keys else {}
+        )
+        for combination in values or [get_row_values(group.settings, keys)]:
+            settings = group.settings | dict(zip(keys, combination, strict=True))
+            if by_settings.setdefault((*settings.values(),), group).runs is not group.runs:
                 # Another group has these settings, and differs only in a key that is not listed.
                 settings = group.settings
-            served[(*settings.values(),)] = group._replace(settings=settings)
-    return [*served.values()]
+            by_settings[(*settings.values(),)] = group._replace(settings=settings)
+    return [*by_settings.values()]
 
 
 def describe_shared_groups(groups: list[Group], names: Names) -> list[str]:
     """Return notes on the runs that `repeat_shared_groups` shows in several rows of a table."""
-    first: dict[int, Settings] = {}
+    first_settings: dict[int, Settings] = {}
     notes = dict[str, None]()
     for group in groups:
-        settings = first.setdefault(id(group.runs), group.settings)
+        settings = first_settings.setdefault(id(group.runs), group.settings)
         if keys := [key for key in settings if settings[key] != group.settings[key]]:
             method = names.value("strategy", get_resolved_value(group.runs[0], "strategy"))
             key = names.keys(keys)[keys[0]]

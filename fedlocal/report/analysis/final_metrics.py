@@ -46,8 +46,8 @@ class Finals(NamedTuple):
     def scores(self) -> list[str]:
         """The default columns for model quality: the accuracies, or else a loss."""
         metrics = collect_final_value_names(self.groups)
-        away = has_held_out_clients([run for group in self.groups for run in group.runs])
-        client_metrics = () if away else OF_CLIENTS
+        is_held_out = has_held_out_clients([run for group in self.groups for run in group.runs])
+        client_metrics = () if is_held_out else OF_CLIENTS
         accuracies = dict.fromkeys([choose_accuracy_metric(self.groups), *client_metrics])
         losses = [key for key in ("train_loss", "local_loss") if key in metrics]
         return [key for key in accuracies if key in metrics] or losses[:1]
@@ -66,8 +66,10 @@ class Finals(NamedTuple):
             raise ValueError(f"{option} must be among {', '.join(metrics)}, got {metric}")
         if self.is_cost(metric):
             return [self._cost(group, TO_TARGET[metric]) for group in self.groups]
-        value = last_value if metric in collect_final_value_names(self.groups) else predicted_value
-        return [_summarize_final_metric(one, metric, value) for one in self.groups]
+        read_value = (
+            last_value if metric in collect_final_value_names(self.groups) else predicted_value
+        )
+        return [_summarize_final_metric(one, metric, read_value) for one in self.groups]
 
     def _cost(self, group: Group, key: str) -> Sample:
         """Summarize a group's cost to the target; if a run misses it, count those that reach it."""
@@ -100,7 +102,7 @@ def direction(metric: str, groups: Sequence[Group] = ()) -> int:
 
 
 def declare_directions(
-    runs: list[FinishedRun], larger: Sequence[str], smaller: Sequence[str]
+    runs: list[FinishedRun], maximize: Sequence[str], minimize: Sequence[str]
 ) -> list[FinishedRun]:
     """Return the runs with the metrics of `--maximize` and `--minimize` marked as such.
 
@@ -108,14 +110,16 @@ def declare_directions(
         ValueError: No run has such a metric, or both options name it.
     """
     known = {key for run in runs for key in run.summary}
-    for metric in (*larger, *smaller):
+    for metric in (*maximize, *minimize):
         if metric not in known:
             raise ValueError(f"no run has the metric {metric}{did_you_mean(metric, known)}")
-        if metric in larger and metric in smaller:
+        if metric in maximize and metric in minimize:
             raise ValueError(f"--maximize and --minimize both name {metric}; give one of them")
-    given = {metric.removeprefix("best_"): metric in larger for metric in (*larger, *smaller)}
+    directions = {
+        metric.removeprefix("best_"): metric in maximize for metric in (*maximize, *minimize)
+    }
     return [
-        run._replace(summary=run.summary | {DECLARED: run.summary.get(DECLARED, {}) | given})
+        run._replace(summary=run.summary | {DECLARED: run.summary.get(DECLARED, {}) | directions})
         for run in runs
     ]
 
@@ -143,15 +147,15 @@ def _sample(group: Group, values: Sequence[float]) -> Sample:
     """Summarize one value per run as the group's `Sample`."""
     diverged = any(run.diverged for run in group.runs)
     with np.errstate(invalid="ignore"):
-        middle = mean(values)
+        average = mean(values)
         deviation = float(np.std(values, ddof=1)) if group.size > 1 else 0.0
     return Sample(
-        middle,
+        average,
         deviation,
         group.size,
         {run.repeat: value for run, value in zip(group.runs, values, strict=True)},
         _compute_test_train_ratio(group.runs),
-        text="diverged" if diverged and isnan(middle) else "",
+        text="diverged" if diverged and isnan(average) else "",
         contends=not diverged and not is_unfinished(group.runs[0]),
     )
 

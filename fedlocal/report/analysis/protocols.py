@@ -54,34 +54,34 @@ def read_protocol(run: FinishedRun) -> dict[str, str]:
     `model.hidden of mlp`. A text is "" if the aspect does not apply or was not recorded.
     """
     inferred = _infer_protocol(run)
-    known = inferred | run.summary.get("protocol", {})
+    protocol = inferred | run.summary.get("protocol", {})
     # A method may apply these settings outside its client optimizer.
-    known |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
-    optimizer = known.get("optimizer", UNKNOWN)
-    if optimizer == "SGD" and known.get("momentum"):
-        momentum_kind = "Nesterov momentum" if known.get("nesterov") else "momentum"
-        optimizer += f" with {momentum_kind} {known['momentum']}"
+    protocol |= {key: inferred[key] for key in ("weight_decay", "buffers") if key in inferred}
+    optimizer = protocol.get("optimizer", UNKNOWN)
+    if optimizer == "SGD" and protocol.get("momentum"):
+        momentum_kind = "Nesterov momentum" if protocol.get("nesterov") else "momentum"
+        optimizer += f" with {momentum_kind} {protocol['momentum']}"
     sizes = run.summary.get("client_weights")
     # Clients of one size get the same weights under both rules; isolated clients get none.
     has_weights = not sizes or max(sizes) > 1.01 * min(sizes)
     if not has_weights and get_resolved_value(run, "batch_size").startswith("["):
         # Only weights by batch size then differ from uniform ones.
         has_weights = True
-        if known.get("weights") == "examples":
-            known["weights"] = "uniform"
+        if protocol.get("weights") == "examples":
+            protocol["weights"] = "uniform"
     has_weights &= run.summary.get("own_models") != "instead"
     is_recorded = "protocol" in run.summary or not inferred
     choices = run.summary.get("choices", {})
-    optimizer_state = format_setting_value(known.get("buffers"))
-    client_weights = format_setting_value(known.get("weights", UNKNOWN if is_recorded else ""))
+    optimizer_state = format_setting_value(protocol.get("buffers"))
+    client_weights = format_setting_value(protocol.get("weights", UNKNOWN if is_recorded else ""))
     return {
         "client optimizer": optimizer,
-        "Adam's betas": format_setting_value(known.get("betas") or None),
+        "Adam's betas": format_setting_value(protocol.get("betas") or None),
         "optimizer state": "" if optimizer in ("SGD", UNKNOWN) else optimizer_state,
-        "weight decay": format_setting_value(known.get("weight_decay", UNKNOWN) or "none"),
-        "parameter groups": _describe_parameter_groups(known),
+        "weight decay": format_setting_value(protocol.get("weight_decay", UNKNOWN) or "none"),
+        "parameter groups": _describe_parameter_groups(protocol),
         **_describe_rates(run),
-        "clipping": format_setting_value(known.get("clip_norm", UNKNOWN) or "none"),
+        "clipping": format_setting_value(protocol.get("clip_norm", UNKNOWN) or "none"),
         "client weights": client_weights if has_weights else "",
         "batch_size": get_resolved_value(run, "batch_size"),
         "batch_order": get_resolved_value(run, "batch_order"),
@@ -171,26 +171,26 @@ def _infer_protocol(run: FinishedRun) -> dict[str, Any]:
     package, _, name = str(strategy.get("_target_")).partition(".")
     if package != "strategies" or name not in read_strategy_spellings():
         return {}
-    known = {key: strategy[key] for key in ("weight_decay", "buffers") if key in strategy}
+    protocol = {key: strategy[key] for key in ("weight_decay", "buffers") if key in strategy}
     is_grouped = strategy.get("decayed") == "matrices" and bool(strategy.get("weight_decay"))
-    known["parameter_groups"] = ["weight_decay=0"] if is_grouped else []
-    known["clip_norm"] = run.summary["config"].get("clip_norm")
+    protocol["parameter_groups"] = ["weight_decay=0"] if is_grouped else []
+    protocol["clip_norm"] = run.summary["config"].get("clip_norm")
     if get_resolved_value(run, "mixing") not in ("", "none"):
         weights = _get_group(run, "mixing").get("weights")
     else:
         weights = strategy.get("weights", "uniform" * (name in _UNIFORM))
     if weights and get_resolved_value(run, "privacy") in ("", "none"):
-        known["weights"] = weights
-    usual = "SGD"
+        protocol["weights"] = weights
+    default_optimizer = "SGD"
     if "betas" in strategy:
-        usual = "Muon" if "exclude" in strategy else "AdamW"
+        default_optimizer = "Muon" if "exclude" in strategy else "AdamW"
     choice = get_resolved_value(run, "inner")
-    names = {"": usual, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
-    known["optimizer"] = names.get(choice, choice)
+    names = {"": default_optimizer, "sgd": "SGD", "adam": "Adam", "adamw": "AdamW", "muon": "Muon"}
+    protocol["optimizer"] = names.get(choice, choice)
     for key in ("momentum", "nesterov"):
-        own = strategy.get(f"local_{key}" if name in _OTHER_MOMENTUM else key)
-        known[key] = inner.get(key) or own
-    return known
+        strategy_value = strategy.get(f"local_{key}" if name in _OTHER_MOMENTUM else key)
+        protocol[key] = inner.get(key) or strategy_value
+    return protocol
 
 
 def _get_group(run: FinishedRun, name: str) -> dict[str, Any]:

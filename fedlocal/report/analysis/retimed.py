@@ -68,10 +68,10 @@ def retime_runs(runs: list[FinishedRun], changes: dict[str, Any]) -> RetimedRuns
     )
 
 
-def describe_reasons(left_out: dict[str, str]) -> str:
+def describe_reasons(reasons: dict[str, str]) -> str:
     """Format {run label: reason} as one line that lists each reason with its runs."""
     labels: dict[str, list[str]] = {}
-    for label, reason in left_out.items():
+    for label, reason in reasons.items():
         labels.setdefault(reason, []).append(label)
     return "; ".join(f"{reason} (in {', '.join(names)})" for reason, names in labels.items())
 
@@ -114,12 +114,12 @@ def _find_retiming_obstacle(run: FinishedRun, changes: dict[str, Any]) -> str:
     if "path" in changes:
         return _find_fitting_obstacle(run, changes)
     try:
-        again = _replay_ledger(run, _build_clock(run, {}))
+        replayed = _replay_ledger(run, _build_clock(run, {}))
     except Exception as error:
         # A trace's file may be missing, or a class may not be installed here.
         return f"the clock cannot be built again: {format_error_line(error)}"
-    kept = np.array([row["sim_seconds"] for row in run.history], dtype=np.float64)
-    if again.shape != kept.shape or not np.allclose(again, kept, rtol=TOLERANCE, atol=0):
+    stored = np.array([row["sim_seconds"] for row in run.history], dtype=np.float64)
+    if replayed.shape != stored.shape or not np.allclose(replayed, stored, rtol=TOLERANCE, atol=0):
         return (
             "the ledger and the clock of the folder do not reproduce the seconds in its metrics.csv"
         )
@@ -160,14 +160,18 @@ def _clear_seconds(run: FinishedRun) -> FinishedRun:
 
 def _merge_overrides(run: FinishedRun, changes: dict[str, Any]) -> list[str]:
     """Return the run's overrides with the clock changes merged in, so that tables show them."""
-    kept = [
-        one
-        for one in run.summary.get("overrides", [])
-        if one.lstrip("+").split("=")[0] not in {GROUP + key for key in changes}
+    unchanged = [
+        override
+        for override in run.summary.get("overrides", [])
+        if override.lstrip("+").split("=")[0] not in {GROUP + key for key in changes}
     ]
     if "path" in changes:
-        kept = [one for one in kept if not one.lstrip("+").startswith((GROUP, "clock="))]
-    return kept + [f"{GROUP}{key}={value}" for key, value in flatten_to_text(changes).items()]
+        unchanged = [
+            override
+            for override in unchanged
+            if not override.lstrip("+").startswith((GROUP, "clock="))
+        ]
+    return unchanged + [f"{GROUP}{key}={value}" for key, value in flatten_to_text(changes).items()]
 
 
 def _replay_ledger(run: FinishedRun, clock: Clock) -> "np.ndarray[Any, np.dtype[np.float64]]":
@@ -190,11 +194,11 @@ def _build_clock(run: FinishedRun, changes: dict[str, Any]) -> Clock:
     if clock.get("_target_") == f"{clocks.__name__}.Clock":
         # `RegionClock` is equivalent, and also accepts the settings of the regions' links.
         clock["_target_"] = f"{clocks.__name__}.RegionClock"
-    others = [name for name in _find_targets(clock) if name not in CLOCKS]
-    if others:
+    custom_targets = [name for name in _find_targets(clock) if name not in CLOCKS]
+    if custom_targets:
         # The run folder may be untrusted.
         raise ValueError(
-            f"it needs {others[0]}, and a report never runs code that a run folder names"
+            f"it needs {custom_targets[0]}, and a report never runs code that a run folder names"
         )
     return instantiate_group("clock", DictConfig({"clock": clock}).clock)
 

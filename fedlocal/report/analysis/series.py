@@ -119,51 +119,54 @@ def series(group: Group, metric: str, axis: Axis) -> Series:
     points = [_read_curve_points(run, metric, axis) for run in group.runs]
     if not all(points):
         return Series([], [], [])
-    ends = [run.history[-1]["round"] for run in group.runs]
-    found = {r for one in points for r in one}
-    seeds = [*zip(points, ends, strict=True)]
-    rounds = [r for r in sorted(found) if all(r in one or r > end for one, end in seeds)]
-    final = [[*one.values()][-1] for one in points]
+    last_rounds = [run.history[-1]["round"] for run in group.runs]
+    all_rounds = {r for curve in points for r in curve}
+    seeds = [*zip(points, last_rounds, strict=True)]
+    rounds = [r for r in sorted(all_rounds) if all(r in curve or r > end for curve, end in seeds)]
+    last_points = [[*curve.values()][-1] for curve in points]
     values = np.array(
-        [[one.get(r, kept) for r in rounds] for one, kept in zip(points, final, strict=True)]
+        [
+            [curve.get(r, last_point) for r in rounds]
+            for curve, last_point in zip(points, last_points, strict=True)
+        ]
     ).reshape(len(points), -1, 2)
-    lasts = np.array([[r <= end for r in rounds] for end in ends])
+    is_active = np.array([[r <= end for r in rounds] for end in last_rounds])
     if has_budget(group):
         # The increments of the remaining seeds would extend the curve beyond the budget.
-        lasts[:] = True
+        is_active[:] = True
     # A seed that diverged has nan or inf from there on, and so has the mean.
     with np.errstate(invalid="ignore"):
         mean = values[:, :, 1].mean(axis=0)
         deviation = values[:, :, 1].std(axis=0, ddof=1).tolist() if group.size > 1 else []
-    return Series(_average_positions(values[:, :, 0], lasts), mean.tolist(), deviation)
+    return Series(_average_positions(values[:, :, 0], is_active), mean.tolist(), deviation)
 
 
-def scale_series(one: Series, factor: float) -> Series:
+def scale_series(curve: Series, factor: float) -> Series:
     """Return a curve whose means and deviations are multiplied by a factor."""
-    means = [factor * value for value in one.mean]
-    deviations = [factor * value for value in one.deviation]
-    return Series(one.x, means, deviations)
+    means = [factor * value for value in curve.mean]
+    deviations = [factor * value for value in curve.deviation]
+    return Series(curve.x, means, deviations)
 
 
-def _average_positions(x: FloatArray, lasts: NDArray[np.bool_]) -> list[float]:
+def _average_positions(x: FloatArray, is_active: NDArray[np.bool_]) -> list[float]:
     """Return the mean position in each round.
 
     Args:
         x: Position of each seed, [n, rounds].
-        lasts: Whether the seed has not ended before the round, [n, rounds].
+        is_active: Whether the seed has not ended before the round, [n, rounds].
     """
-    places = x.mean(axis=0).tolist()
-    for at in np.flatnonzero(~lasts.all(axis=0)):
-        some = x[lasts[:, at]]
-        moved = some[:, at] - some[:, at - 1] if at else some[:, at]
-        places[at] = (places[at - 1] if at else 0.0) + float(moved.mean())
-    return places
+    positions = x.mean(axis=0).tolist()
+    for index in np.flatnonzero(~is_active.all(axis=0)):
+        active = x[is_active[:, index]]
+        increments = active[:, index] - active[:, index - 1] if index else active[:, index]
+        positions[index] = (positions[index - 1] if index else 0.0) + float(increments.mean())
+    return positions
 
 
 def has_early_ending_seed(groups: Sequence[Group]) -> bool:
     """Return whether a seed ended before another one of its group, and did not diverge."""
-    lengths = ({len(run.history) for run in one.runs if not run.diverged} for one in groups)
-    return any(len(found) > 1 for found in lengths)
+    lengths = ({len(run.history) for run in group.runs if not run.diverged} for group in groups)
+    return any(len(group_lengths) > 1 for group_lengths in lengths)
 
 
 def last_value(run: FinishedRun, metric: str) -> float:
@@ -177,29 +180,31 @@ def last_value(run: FinishedRun, metric: str) -> float:
 
 def summarize_last_values(group: Group, metric: str) -> tuple[float, float]:
     """Return the mean and standard deviation of `last_value`; the latter is 0 for one run."""
-    ends = [last_value(run, metric) for run in group.runs]
+    last_values = [last_value(run, metric) for run in group.runs]
     with np.errstate(invalid="ignore"):
-        return mean(ends), float(np.std(ends, ddof=1)) if group.size > 1 else 0.0
+        return mean(last_values), float(np.std(last_values, ddof=1)) if group.size > 1 else 0.0
 
 
 def describe_repeats(groups: Sequence[Group]) -> str:
     """Describe the seeds and folds that are averaged, such as "3 seeds"; "" for single runs."""
     counts = {
-        name: sorted({len({run.repeat[place] for run in group.runs}) for group in groups})
-        for place, name in enumerate(("seeds", "folds"))
+        name: sorted({len({run.repeat[index] for run in group.runs}) for group in groups})
+        for index, name in enumerate(("seeds", "folds"))
     }
     return " and ".join(
-        f"{some[0]} to " * (len(some) > 1) + f"{some[-1]} {name}"
-        for name, some in counts.items()
-        if some[-1] > 1
+        f"{sizes[0]} to " * (len(sizes) > 1) + f"{sizes[-1]} {name}"
+        for name, sizes in counts.items()
+        if sizes[-1] > 1
     )
 
 
 def describe_bands(groups: Sequence[Group]) -> str:
     """Return a caption that explains the lines and bands; "" for single finished runs."""
     repeats = describe_repeats(groups)
-    kept = f"; {KEPT}" * has_early_ending_seed(groups)
-    bands = repeats and f"lines: means over {repeats}; bands: ± one standard deviation{kept}"
+    early_end_note = f"; {KEPT}" * has_early_ending_seed(groups)
+    bands = (
+        repeats and f"lines: means over {repeats}; bands: ± one standard deviation{early_end_note}"
+    )
     # If there are also finished runs, the labels mark the unfinished runs.
     if groups and all(is_unfinished(group.runs[0]) for group in groups):
         return "; ".join(filter(None, ["unfinished", bands]))
@@ -220,16 +225,18 @@ def mean(values: Sequence[float] | FloatArray) -> float:
 def collect_metric_names(groups: list[Group]) -> dict[str, str]:
     """Return {column: display name} for each metric that any run logged, standard ones first."""
     rows = [row for group in groups for run in group.runs for row in run.history]
-    found = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
-    known = [key for key in METRICS if key in found]
-    others = [key for key in found if key not in METRICS and key not in NO_METRIC]
-    return {key: METRICS.get(key, key.replace("_", " ")) for key in (*known, *others)}
+    logged = dict.fromkeys(key for row in rows for key, value in row.items() if value is not None)
+    standard = [key for key in METRICS if key in logged]
+    others = [key for key in logged if key not in METRICS and key not in NO_METRIC]
+    return {key: METRICS.get(key, key.replace("_", " ")) for key in (*standard, *others)}
 
 
 def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
     """Return {key: display name} for all final values: metrics, costs and best evaluations."""
-    ends = (item for group in groups for run in group.runs for item in run.summary.items())
-    best = [k for k, value in ends if (is_evaluation(k) or k == "tokens") and value is not None]
+    summary_items = (item for group in groups for run in group.runs for item in run.summary.items())
+    best = [
+        k for k, value in summary_items if (is_evaluation(k) or k == "tokens") and value is not None
+    ]
     return (
         {key: key.replace("_", " ") for key in best}
         | collect_metric_names(groups)
@@ -239,8 +246,8 @@ def collect_final_value_names(groups: list[Group]) -> dict[str, str]:
 
 def collect_cost_names(groups: list[Group]) -> dict[str, str]:
     """Return {column: display name} for the costs, including regional ones if any run has them."""
-    found = {key for group in groups for run in group.runs for key in run.summary}
-    return COSTS | {key: name for key, name in REGION_COSTS.items() if key in found}
+    summary_keys = {key for group in groups for run in group.runs for key in run.summary}
+    return COSTS | {key: name for key, name in REGION_COSTS.items() if key in summary_keys}
 
 
 def _read_curve_points(run: FinishedRun, metric: str, axis: Axis) -> dict[int, tuple[float, float]]:

@@ -44,12 +44,12 @@ _NOT_OF_TRAINING = (
 def note_missing_keys(runs: list[FinishedRun]) -> list[str]:
     """Return a note on overrides that some runs ignored, as their config option lacks the key."""
     per_strategy = get_resolved_value(runs[0], PER_STRATEGY).split(",")
-    given = list_override_keys(runs)
+    override_keys = list_override_keys(runs)
     parts = [
         f"{', '.join(options)} did not get {key}"
-        for key in dict.fromkeys([*given, *_list_dropped_keys(runs)])
+        for key in dict.fromkeys([*override_keys, *_list_dropped_keys(runs)])
         if "." in key and not key.endswith("_") and key not in per_strategy
-        if (options := _list_options_without(runs, key, given))
+        if (options := _list_options_without(runs, key, override_keys))
     ]
     return [f"Not every option has every key: {'; '.join(parts)}."] if parts else []
 
@@ -66,7 +66,9 @@ def _list_dropped_keys(runs: list[FinishedRun]) -> Iterator[str]:
         yield from record.get("hydra", {}).get("runtime", {}).get("dropped_keys", ())
 
 
-def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str]) -> list[str]:
+def _list_options_without(
+    runs: list[FinishedRun], key: str, override_keys: Sequence[str]
+) -> list[str]:
     """Return the config options that lack `key`, each as "group=option".
 
     They belong to the first overridden config group that decides whether a run has the key.
@@ -76,9 +78,9 @@ def _list_options_without(runs: list[FinishedRun], key: str, given: Sequence[str
     if not having or not lacking:
         return []
     root = key.partition(".")[0]
-    own = [one for one in given if one.partition("@")[0] == root]
+    root_groups = [one for one in override_keys if one.partition("@")[0] == root]
     # An option may select that of another group, as a strategy selects its uplink.
-    for group in own or given:
+    for group in root_groups or override_keys:
         chosen = (run for run in lacking if group in run.summary.get("choices", ()))
         options = [get_resolved_value(run, group) for run in chosen if group in overrides(run)]
         if options and {get_resolved_value(run, group) for run in having}.isdisjoint(options):
@@ -128,16 +130,18 @@ def _describe_ties(runs: list[FinishedRun], key: str, varied: Sequence[str]) -> 
     """Yield each set of a key's values that gave identical weights in otherwise equal runs."""
     rows = [{one: get_resolved_value(run, one) for one in varied} for run in runs]
     others = [one for one in varied if one != "name" and not is_determined(rows, one, key)]
-    alike: dict[tuple[str, ...], list[Settings]] = {}
+    rows_by_weights: dict[tuple[str, ...], list[Settings]] = {}
     for run, row in zip(runs, rows, strict=True):
-        alike.setdefault((_identify_weights(run), *get_row_values(row, others)), []).append(row)
+        rows_by_weights.setdefault(
+            (_identify_weights(run), *get_row_values(row, others)), []
+        ).append(row)
     ties: dict[tuple[str, ...], list[Settings]] = {}
-    for same in alike.values():
-        if len(values := tuple(dict.fromkeys(row[key] for row in same))) > 1:
-            ties.setdefault(values, []).extend(same)
+    for tied_rows in rows_by_weights.values():
+        if len(values := tuple(dict.fromkeys(row[key] for row in tied_rows))) > 1:
+            ties.setdefault(values, []).extend(tied_rows)
     for values, tied in ties.items():
-        place = _describe_tied_settings(tied, [row for row in rows if row[key] in values], others)
-        yield f"{key}={abridge_list([value or 'null' for value in values])}{place}"
+        scope = _describe_tied_settings(tied, [row for row in rows if row[key] in values], others)
+        yield f"{key}={abridge_list([value or 'null' for value in values])}{scope}"
 
 
 def _describe_tied_settings(tied: list[Settings], rows: list[Settings], keys: Sequence[str]) -> str:

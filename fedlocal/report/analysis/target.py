@@ -55,8 +55,8 @@ def choose_target_accuracy(groups: list[Group], share: float = 0.5) -> float | N
     It is rounded down to a whole percent, unless that is 0; None without an accuracy.
     """
     accuracy = choose_accuracy_metric(groups)
-    found = (_find_best_accuracy(group, accuracy) for group in groups)
-    reached = sorted((best for best in found if best is not None), reverse=True)
+    best_by_group = (_find_best_accuracy(group, accuracy) for group in groups)
+    reached = sorted((best for best in best_by_group if best is not None), reverse=True)
     if not reached:
         return None
     best = reached[ceil(len(reached) * share) - 1]
@@ -145,10 +145,13 @@ def find_first_row_at_target(run: FinishedRun, metric: str, target: float) -> Ro
     return next((row for row in evaluated if sign * row[metric] >= sign * target), None)
 
 
-def _find_best_accuracy(group: Group, accuracy: str) -> float | None:
+def _find_best_accuracy(group: Group, metric: str) -> float | None:
     """Return the accuracy that every seed reaches in some round; None if one diverged."""
     if any(run.diverged for run in group.runs):
         return None
-    values = [[row.get(accuracy) for row in run.history] for run in group.runs]
-    each = [[one for one in some if one is not None and not isnan(one)] for some in values]
-    return min(max(some) for some in each) if all(each) else None
+    values = [[row.get(metric) for row in run.history] for run in group.runs]
+    defined = [
+        [value for value in run_values if value is not None and not isnan(value)]
+        for run_values in values
+    ]
+    return min(max(run_values) for run_values in defined) if all(defined) else None

@@ -63,23 +63,23 @@ def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None 
         )
     by = _choose_metric(groups, by)
     others = [key for key in groups[0].settings if key not in keys]
-    rivals: dict[tuple[str, ...], list[Group]] = {}
+    candidate_sets: dict[tuple[str, ...], list[Group]] = {}
     for group in groups:
-        rivals.setdefault(get_row_values(group.settings, others), []).append(group)
-    rows = [dict(zip(others, values, strict=True)) for values in rivals]
+        candidate_sets.setdefault(get_row_values(group.settings, others), []).append(group)
+    rows = [dict(zip(others, values, strict=True)) for values in candidate_sets]
     tuned = Tuned([], [], by, notes)
     edges = list[str]()
-    for label, row, some in zip(labels(rows), rows, rivals.values(), strict=True):
-        folds = sorted({run.repeat.fold for group in some for run in group.runs})
-        best = {fold: _select_best_group(some, fold, by) for fold in folds}
+    for label, row, candidates in zip(labels(rows), rows, candidate_sets.values(), strict=True):
+        folds = sorted({run.repeat.fold for group in candidates for run in group.runs})
+        best = {fold: _select_best_group(candidates, fold, by) for fold in folds}
         runs = [run for fold, group in best.items() for run in _select_fold(group, fold)]
         tuned.groups.append(Group(label, row, (*sorted(runs, key=lambda run: run.repeat),)))
         values = {key: dict.fromkeys(one.settings[key] for one in best.values()) for key in keys}
-        tuned.chosen.append({key: " or ".join(each) for key, each in values.items()})
+        tuned.chosen.append({key: " or ".join(best_values) for key, best_values in values.items()})
         edges += [
             f"{label}: {key}={end}"
             for key in keys
-            if (end := _find_edge_value(some, key, [*values[key]]))
+            if (end := _find_edge_value(candidates, key, [*values[key]]))
         ]
     if edges:
         if len(edges) > 3:
@@ -133,26 +133,28 @@ def _choose_metric(groups: list[Group], by: str | None) -> str:
     return by
 
 
-def _select_best_group(groups: list[Group], fold: int, by: str) -> Group:
+def _select_best_group(groups: list[Group], fold: int, metric: str) -> Group:
     """Return the best group in one fold, judged on the seeds that all groups share, if any."""
-    rivals = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
-    common = set.intersection(*({run.seed for run in runs} for _, runs in rivals))
+    candidates = [(group, runs) for group in groups if (runs := _select_fold(group, fold))]
+    common_seeds = set.intersection(*({run.seed for run in runs} for _, runs in candidates))
 
     def rank_runs(runs: list[FinishedRun]) -> tuple[bool, bool, float]:
         """Return the sort key (none diverged, all ended near the budget, signed mean metric)."""
         if any(run.diverged for run in runs):
             return False, False, 0.0
-        values = [_value(run, by) for run in runs if run.seed in common or not common]
+        values = [
+            _value(run, metric) for run in runs if run.seed in common_seeds or not common_seeds
+        ]
         is_near_budget = not any(map(has_missed_budget, runs))
-        return True, is_near_budget, direction(by, groups) * float(np.mean(values))
+        return True, is_near_budget, direction(metric, groups) * float(np.mean(values))
 
-    return max(rivals, key=lambda rival: rank_runs(rival[1]))[0]
+    return max(candidates, key=lambda rival: rank_runs(rival[1]))[0]
 
 
-def _value(run: FinishedRun, by: str) -> float:
+def _value(run: FinishedRun, metric: str) -> float:
     """Return a run's final selection metric, even if the report hides that metric."""
-    hidden = run.summary.get(LEFT_OUT, {}).get(by)
-    return last_value(run, by) if hidden is None else hidden
+    hidden = run.summary.get(LEFT_OUT, {}).get(metric)
+    return last_value(run, metric) if hidden is None else hidden
 
 
 def _select_fold(group: Group, fold: int) -> list[FinishedRun]:

@@ -78,19 +78,24 @@ def compare_paired(a: Sample, b: Sample) -> Difference:
     Over folds, whose training examples overlap, its variance is s² (1 / n + `overlap`).
     A few equal differences have no interval: discrete scores, such as accuracies, tie by chance.
     """
-    each = compute_paired_differences(a, b)
-    count = len(each)
-    mean = float(each.mean()) if count else nan
-    if count < 2 or (count < FEWEST and _has_tied_differences(each, max(abs(a.mean), abs(b.mean)))):
+    differences = compute_paired_differences(a, b)
+    count = len(differences)
+    mean = float(differences.mean()) if count else nan
+    if count < 2 or (
+        count < FEWEST and _has_tied_differences(differences, max(abs(a.mean), abs(b.mean)))
+    ):
         return Difference(count, mean)
-    half = _compute_t_quantile(count - 1) * sqrt(each.var(ddof=1) * (1 / count + a.overlap))
-    return Difference(count, mean, mean - half, mean + half)
+    half_width = _compute_t_quantile(count - 1) * sqrt(
+        differences.var(ddof=1) * (1 / count + a.overlap)
+    )
+    return Difference(count, mean, mean - half_width, mean + half_width)
 
 
-def _has_tied_differences(each: FloatArray, scale: float) -> bool:
+def _has_tied_differences(differences: FloatArray, scale: float) -> bool:
     """Return whether differences of values near `scale` are nonzero, and equal up to rounding."""
     return bool(
-        np.isfinite(each).all() and np.ptp(each) < min(_ROUNDING * scale, 0.01 * abs(each[0]))
+        np.isfinite(differences).all()
+        and np.ptp(differences) < min(_ROUNDING * scale, 0.01 * abs(differences[0]))
     )
 
 
@@ -110,7 +115,7 @@ def is_indistinguishable(a: Sample, b: Sample) -> bool:
     return abs(a.mean - b.mean) <= half_width
 
 
-def compute_sign_flip_p_value(each: FloatArray) -> float:
+def compute_sign_flip_p_value(differences: FloatArray) -> float:
     """Return the two-sided p-value of a sign-flip permutation test; nan for too few pairs.
 
     >>> compute_sign_flip_p_value(np.arange(1.0, 7.0))
@@ -118,11 +123,11 @@ def compute_sign_flip_p_value(each: FloatArray) -> float:
     """
     from scipy.stats import permutation_test
 
-    if len(each) < FEWEST or not np.isfinite(each).all():
+    if len(differences) < FEWEST or not np.isfinite(differences).all():
         return nan
     # SciPy enumerates all sign flips if there are at most `n_resamples`.
     test = permutation_test(
-        (each,), np.mean, permutation_type="samples", n_resamples=DRAWN, batch=10_000, rng=0
+        (differences,), np.mean, permutation_type="samples", n_resamples=DRAWN, batch=10_000, rng=0
     )
     return float(test.pvalue)
 
@@ -148,8 +153,8 @@ def count_required_pairs(comparisons: int) -> int:
     return ceil(log2(2 * comparisons / LEVEL))
 
 
-def _compute_t_quantile(freedom: float) -> float:
+def _compute_t_quantile(degrees_of_freedom: float) -> float:
     """Return the critical value of Student's t for a two-sided 95 % interval."""
     from scipy.special import stdtrit
 
-    return float(stdtrit(freedom, 1 - LEVEL / 2))
+    return float(stdtrit(degrees_of_freedom, 1 - LEVEL / 2))

@@ -23,14 +23,16 @@ from fedlocal.utils.escaping import is_number
 _LISTED = 4
 
 
-def note_conditions(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
+def note_conditions(
+    groups: list[Group], comparison_keys: ComparisonKeys, names: Names
+) -> list[str]:
     """Return a note if methods ran under different conditions and so are not compared."""
     rows = [group.settings for group in groups]
-    methods = [names.title(row, contest.contenders[:1], "") for row in rows]
+    methods = [names.title(row, comparison_keys.contenders[:1], "") for row in rows]
     keys = [
         key
-        for key in filter(is_fixed_condition, contest.conditions)
-        if not is_crossed(rows, ComparisonKeys(contest.contenders[:1], []), [key])
+        for key in filter(is_fixed_condition, comparison_keys.conditions)
+        if not is_crossed(rows, ComparisonKeys(comparison_keys.contenders[:1], []), [key])
     ]
     parts = [
         f"{key}: {_list_values(methods, (row[key] or 'none' for row in rows))}"
@@ -39,38 +41,48 @@ def note_conditions(groups: list[Group], contest: ComparisonKeys, names: Names) 
     return [f"Rows are not compared where they differ in {'; '.join(parts)}."] if parts else []
 
 
-def note_protocols(groups: list[Group], contest: ComparisonKeys, names: Names) -> list[str]:
+def note_protocols(groups: list[Group], comparison_keys: ComparisonKeys, names: Names) -> list[str]:
     """Return notes on differences in the methods' training protocols that no column shows."""
     rows = [group.settings for group in groups]
-    blocks = [block for block in contest.blocks(rows) if len(block) > 1]
-    protocols = {at: _merge_protocols(groups[at]) for block in blocks for at in block}
-    methods = {at: names.title(rows[at], contest.contenders, "") for at in protocols}
+    blocks = [block for block in comparison_keys.blocks(rows) if len(block) > 1]
+    protocols = {index: _merge_protocols(groups[index]) for block in blocks for index in block}
+    methods = {
+        index: names.title(rows[index], comparison_keys.contenders, "") for index in protocols
+    }
     parts: dict[str, list[str]] = {"also differ": [], "may differ": []}
     for aspect in _list_aspects(protocols.values()):
         keys = list_columns(aspect)
-        values = {at: protocol.get(aspect, "") for at, protocol in protocols.items()}
-        if aspect == EXAMPLES and all(values[at] == protocols[at]["batch_size"] for at in values):
+        values = {index: protocol.get(aspect, "") for index, protocol in protocols.items()}
+        if aspect == EXAMPLES and all(
+            values[index] == protocols[index]["batch_size"] for index in values
+        ):
             continue
-        shown = [key for key in contest.contenders if {key, key.split(".")[0]} & {*keys}]
+        visible_keys = [
+            key for key in comparison_keys.contenders if {key, key.split(".")[0]} & {*keys}
+        ]
         # The first condition with each difference; "" stands for no difference.
-        found = dict[str, str]()
+        first_conditions = dict[str, str]()
         verb = "may differ"
         for block in blocks:
-            alike = ComparisonKeys([], shown).blocks([rows[at] for at in block])
-            sets = [{values[block[i]] for i in some} for some in alike]
+            subgroups = ComparisonKeys([], visible_keys).blocks([rows[index] for index in block])
+            value_sets = [{values[block[i]] for i in some} for some in subgroups]
             # The sum is named only where the steps of the busiest clients hide a difference.
             if aspect == TOTAL_STEPS:
-                local_steps = {protocols[at]["local steps"] for at in block}
+                local_steps = {protocols[index]["local steps"] for index in block}
                 if _has_differing_values(local_steps):
-                    sets.clear()
-            differs = any(map(_has_differing_values, sets))
-            if any(len(one - {"", UNKNOWN}) > 1 for one in sets):
+                    value_sets.clear()
+            differs = any(map(_has_differing_values, value_sets))
+            if any(len(one - {"", UNKNOWN}) > 1 for one in value_sets):
                 verb = "also differ"
-            text = _list_values([methods[at] for at in block], (values[at] for at in block))
-            found.setdefault(text * differs, names.title(rows[block[0]], contest.conditions))
-        if text := next(filter(None, found), ""):
-            place = f", for example at {found[text]}" * (len(found) > 1)
-            parts[verb].append(f"{aspect}{place}: {text}")
+            text = _list_values(
+                [methods[index] for index in block], (values[index] for index in block)
+            )
+            first_conditions.setdefault(
+                text * differs, names.title(rows[block[0]], comparison_keys.conditions)
+            )
+        if text := next(filter(None, first_conditions), ""):
+            example = f", for example at {first_conditions[text]}" * (len(first_conditions) > 1)
+            parts[verb].append(f"{aspect}{example}: {text}")
     return [f"The methods {verb} in {'; '.join(some)}." for verb, some in parts.items() if some]
 
 
@@ -116,14 +128,16 @@ def _list_values(methods: Sequence[str], values: Iterable[str]) -> str:
     >>> _list_values("ABCDE", "11211")
     '2 (C), otherwise 1'
     """
-    holders: dict[str, list[str]] = {}
+    by_value: dict[str, list[str]] = {}
     for method, value in dict.fromkeys(zip(methods, values, strict=True)):
-        holders.setdefault(value, []).append(method.replace(", ", " ") or "default")
-    texts = {value: f"{value} ({abridge_list(some)})" for value, some in holders.items() if value}
-    usual = max(holders, key=lambda value: len(holders[value]))
-    if len(holders[usual]) >= _LISTED and "" not in holders:
-        del texts[usual]
-        return f"{abridge_list([*texts.values()])}, otherwise {usual}"
+        by_value.setdefault(value, []).append(method.replace(", ", " ") or "default")
+    texts = {
+        value: f"{value} ({abridge_list(names)})" for value, names in by_value.items() if value
+    }
+    most_common = max(by_value, key=lambda value: len(by_value[value]))
+    if len(by_value[most_common]) >= _LISTED and "" not in by_value:
+        del texts[most_common]
+        return f"{abridge_list([*texts.values()])}, otherwise {most_common}"
     return abridge_list([*texts.values()])
 
 

@@ -14,17 +14,20 @@ ROOM = {"x": 0.55, "y": 0.3}
 SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 
-def limit_loss_axis(plot: Any, drawn: Sequence[Series]) -> None:
+def limit_loss_axis(plot: Any, curves: Sequence[Series]) -> None:
     """Limit the view of a plot to the lines that have not diverged, if there are any.
 
     A line has diverged if it ends above 100 times the smallest first loss, and above 100.
     """
-    edges = [zip(one.mean, *compute_band_edges(one), strict=True) for one in drawn]
+    edges = [zip(one.mean, *compute_band_edges(one), strict=True) for one in curves]
     lines = [points for one in edges if (points := [p for p in one if isfinite(p[0])])]
     highest = TOO_HIGH * max(1.0, min((points[0][0] for points in lines), default=1.0))
-    seen = [point for points in lines if points[-1][0] <= highest for point in points]
-    if seen and any(points[-1][0] > highest for points in lines):
-        plot.dataLim.intervaly = min(low for _, low, _ in seen), max(high for *_, high in seen)
+    in_view = [point for points in lines if points[-1][0] <= highest for point in points]
+    if in_view and any(points[-1][0] > highest for points in lines):
+        plot.dataLim.intervaly = (
+            min(low for _, low, _ in in_view),
+            max(high for *_, high in in_view),
+        )
 
 
 def is_out_of_view(line: Any) -> bool:
@@ -33,20 +36,20 @@ def is_out_of_view(line: Any) -> bool:
     return len(values) > 0 and not any(value <= line.axes.dataLim.y1 for value in values)
 
 
-def compute_band_edges(one: Series) -> tuple[list[float], list[float]]:
+def compute_band_edges(curve: Series) -> tuple[list[float], list[float]]:
     """Return (mean - deviation, mean + deviation) of a curve; the mean twice for a single seed."""
-    spread = one.deviation or [0.0] * len(one.mean)
-    pairs = list(zip(one.mean, spread, strict=True))
+    spread = curve.deviation or [0.0] * len(curve.mean)
+    pairs = list(zip(curve.mean, spread, strict=True))
     return [mean - width for mean, width in pairs], [mean + width for mean, width in pairs]
 
 
-def has_wide_range(values: list[float], wide: float) -> bool:
-    """Return whether all values are positive, and max / min is at least `wide`.
+def has_wide_range(values: list[float], min_ratio: float) -> bool:
+    """Return whether all values are positive, and max / min is at least `min_ratio`.
 
     Values that are not finite do not count.
     """
     finite = [value for value in values if isfinite(value)]
-    return bool(finite) and min(finite) > 0 and max(finite) >= wide * min(finite)
+    return bool(finite) and min(finite) > 0 and max(finite) >= min_ratio * min(finite)
 
 
 def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: float) -> None:
@@ -62,31 +65,31 @@ def set_scale(plot: Any, name: str, values: list[float], wide: float, inches: fl
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     axis = getattr(plot, f"{name}axis")
-    room = max(2, int(inches / ROOM[name]))
-    least, most = getattr(plot.dataLim, f"interval{name}")
-    if not has_wide_range([value for value in values if value <= most], wide):
+    max_ticks = max(2, int(inches / ROOM[name]))
+    low, high = getattr(plot.dataLim, f"interval{name}")
+    if not has_wide_range([value for value in values if value <= high], wide):
         plot.set(**{f"{name}scale": "linear"})
-        axis.set_major_locator(MaxNLocator(min(room, 8), steps=[1, 2, 2.5, 5, 10]))
+        axis.set_major_locator(MaxNLocator(min(max_ticks, 8), steps=[1, 2, 2.5, 5, 10]))
         return
     plot.set(**{f"{name}scale": "log"})
-    decades = log10(most / (least if least > 0 else getattr(plot.dataLim, f"minpos{name}")))
-    axis.set_major_locator(LogLocator(numticks=max(2, min(room, ceil(decades) + 2))))
+    decades = log10(high / (low if low > 0 else getattr(plot.dataLim, f"minpos{name}")))
+    axis.set_major_locator(LogLocator(numticks=max(2, min(max_ticks, ceil(decades) + 2))))
     axis.set_major_formatter(format_tick)
     # The labels 1, 2 and 5 are 0.3 decades apart, 1 and 3 nearly 0.5.
-    if decades <= min(2, 0.3 * room):
-        between = (2, 5)
-    elif decades <= 0.47 * room and decades < 3:
-        between = (3,)
+    if decades <= min(2, 0.3 * max_ticks):
+        minor_ticks = (2, 5)
+    elif decades <= 0.47 * max_ticks and decades < 3:
+        minor_ticks = (3,)
     else:
-        between = ()
-    axis.set_minor_locator(LogLocator(subs=between or "all"))
-    axis.set_minor_formatter(format_tick if between else NullFormatter())
+        minor_ticks = ()
+    axis.set_minor_locator(LogLocator(subs=minor_ticks or "all"))
+    axis.set_minor_formatter(format_tick if minor_ticks else NullFormatter())
 
 
 def set_value_ticks(plot: Any, values: Sequence[float], inches: float) -> None:
     """Put the x ticks at the sorted `values`, if their labels fit on an axis `inches` long."""
-    places = [log10(value) if plot.get_xscale() == "log" else value for value in values]
-    gaps = [after - before for before, after in pairwise(places)]
+    positions = [log10(value) if plot.get_xscale() == "log" else value for value in values]
+    gaps = [after - before for before, after in pairwise(positions)]
     if gaps and min(gaps) * inches >= ROOM["x"] * sum(gaps):
         plot.set_xticks(values, [format_tick(value) for value in values])
         plot.set_xticks([], minor=True)

@@ -37,20 +37,23 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     groups = names.merge_groups(groups)
     tables = [(group, _read_group_scores(group)) for group in groups]
     tables = [(group, table) for group, table in tables if len(table)]
-    drawn = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
-    column = next(drawn, DRAWN[0])
+    available = (name for name in DRAWN if any(len(_values(t, name)) for _, t in tables))
+    column = next(available, DRAWN[0])
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     plot: Any = figure.subplots()
     # A group's fine-tuned line has the same color and a different dash pattern.
-    second = COLOURS * ceil(len(tables) / COLOURS)
+    tuned_offset = COLOURS * ceil(len(tables) / COLOURS)
     lines: dict[str, Any] = {}
     for number, (group, table) in enumerate(tables):
-        kinds = {column: (group.label, 0), TUNED + column: (f"{group.label}, fine-tuned", second)}
-        for name, (label, more) in kinds.items():
+        kinds = {
+            column: (group.label, 0),
+            TUNED + column: (f"{group.label}, fine-tuned", tuned_offset),
+        }
+        for name, (label, style_offset) in kinds.items():
             values = names.factor(column) * _values(table, name)
             if len(values):
                 curve = compute_ecdf(values, column == "loss")
-                style = choose_line_style(number + more)
+                style = choose_line_style(number + style_offset)
                 (lines[label],) = plot.step(*curve, where="post", **style)
     plot.axhline(TENTH, color="grey", linestyle=":", linewidth=1)
     label = names.add_unit(column, f"{column} on a client's own test examples")
@@ -58,8 +61,8 @@ def draw_clients(groups: list[Group], path: Path, names: Names = PLAIN) -> None:
     if column == "loss":
         plot.invert_xaxis()
     plot.grid(alpha=0.3)
-    usual = describe_usual_values([group.settings for group in groups])
-    add_legend(figure, list(lines.values()), list(lines), usual)
+    majority_note = describe_usual_values([group.settings for group in groups])
+    add_legend(figure, list(lines.values()), list(lines), majority_note)
     save_picture(figure, path)
 
 
@@ -82,8 +85,8 @@ def _values(table: pd.DataFrame, column: str) -> FloatArray:
 def _read_group_scores(group: Group) -> pd.DataFrame:
     """Return the per-client metrics of all runs of a group, concatenated."""
     files = [run.folder / CLIENT_SCORES for run in group.runs]
-    found = [_read_scores(file) for file in files if file.exists()]
-    return pd.concat(found) if found else pd.DataFrame()
+    tables = [_read_scores(file) for file in files if file.exists()]
+    return pd.concat(tables) if tables else pd.DataFrame()
 
 
 def _read_scores(file: Path) -> pd.DataFrame:

@@ -44,21 +44,21 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     """
     from matplotlib.figure import Figure
 
-    known = collect_metric_names(groups)
+    metric_names = collect_metric_names(groups)
     preferred = ("train_loss", choose_accuracy_metric(groups))
-    drawn = [key for key in preferred if key in known] or ["local_loss"]
+    metrics = [key for key in preferred if key in metric_names] or ["local_loss"]
     # Keep a name for the local loss: a run whose nodes never answered has no metric.
-    known = {"local_loss": METRICS["local_loss"]} | known
+    metric_names = {"local_loss": METRICS["local_loss"]} | metric_names
     design = design._replace(panels=(), width=2.5 * WIDE)
     styles = assign_line_styles([group.settings for group in groups], design)
     if len(styles.panels) > 1:
-        plot = plot_of(groups, drawn[-1], "local_steps", design.names)
+        plot = plot_of(groups, metrics[-1], "local_steps", design.names)
         save_picture(figure_of(plot, design), path)
         return
-    figure = Figure(figsize=(WIDE * len(AXES), HIGH * len(drawn) + 0.6))
-    grid: Any = figure.subplots(len(drawn), len(AXES), squeeze=False, sharex="col", sharey="row")
-    for plots, key in zip(grid, drawn, strict=True):
-        plots[0].set_ylabel(design.names.add_unit(key, known[key]))
+    figure = Figure(figsize=(WIDE * len(AXES), HIGH * len(metrics) + 0.6))
+    grid: Any = figure.subplots(len(metrics), len(AXES), squeeze=False, sharex="col", sharey="row")
+    for plots, key in zip(grid, metrics, strict=True):
+        plots[0].set_ylabel(design.names.add_unit(key, metric_names[key]))
         factor = design.names.factor(key)
         for plot, axis in zip(plots, AXES, strict=True):
             curves = [scale_series(series(group, key, axis), factor) for group in groups]
@@ -68,10 +68,10 @@ def draw(groups: list[Group], path: Path, design: Design = USUAL) -> None:
     for plot, axis in zip(grid[-1], AXES, strict=True):
         plot.set_xlabel(names.label_time(axis.label))
     lines = zip(styles.each, grid[0][0].get_lines(), strict=True)
-    seen = {style: not is_out_of_view(line) for style, line in lines}
-    legend = add_style_legend(figure, styles, seen, describe_bands(groups))
+    is_visible = {style: not is_out_of_view(line) for style, line in lines}
+    legend_height = add_style_legend(figure, styles, is_visible, describe_bands(groups))
     figure.subplots_adjust(
-        **_compute_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend)
+        **_compute_margins(figure, left=0.95, right=0.15, top=0.1, bottom=0.55 + legend_height)
     )
     save_picture(figure, path)
 
@@ -92,17 +92,17 @@ def _compute_margins(figure: Any, **inches: float) -> dict[str, float]:
     }
 
 
-def _draw_series(plot: Any, drawn: list[Series], styles: Styles, key: str) -> None:
+def _draw_series(plot: Any, curves: list[Series], styles: Styles, metric: str) -> None:
     """Draw each curve of a metric with its deviation band, and choose the axis scales."""
-    for style, one in zip(styles.each, drawn, strict=True):
-        look = styles.drawn(style, len(one.x))
-        plot.plot(one.x, one.mean, **{"marker": "." if len(one.x) < 20 else ""} | look)
+    for style, curve in zip(styles.each, curves, strict=True):
+        line_kwargs = styles.drawn(style, len(curve.x))
+        plot.plot(curve.x, curve.mean, **{"marker": "." if len(curve.x) < 20 else ""} | line_kwargs)
         plot.fill_between(
-            one.x, *compute_band_edges(one), color=look["color"], alpha=0.2, linewidth=0
+            curve.x, *compute_band_edges(curve), color=line_kwargs["color"], alpha=0.2, linewidth=0
         )
     plot.grid(alpha=0.3)
     # Use a logarithmic scale if the shortest run would otherwise be squeezed against the edge.
-    set_scale(plot, "x", [one.x[-1] for one in drawn if one.x], 8, WIDE - 0.6)
-    if "loss" in key:
-        limit_loss_axis(plot, drawn)
-        set_scale(plot, "y", [value for one in drawn for value in one.mean], 3, HIGH - 0.3)
+    set_scale(plot, "x", [curve.x[-1] for curve in curves if curve.x], 8, WIDE - 0.6)
+    if "loss" in metric:
+        limit_loss_axis(plot, curves)
+        set_scale(plot, "y", [value for curve in curves for value in curve.mean], 3, HIGH - 0.3)

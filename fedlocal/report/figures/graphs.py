@@ -50,8 +50,8 @@ class Graphs(NamedTuple):
 
 def rebuild_graphs(groups: list[Group]) -> Graphs:
     """Rebuild the communication graphs of the decentralized groups from their configurations."""
-    users: dict[tuple[Graph, int, int], list[str]] = {}
-    lost: dict[str, str] = {}
+    labels_by_graph: dict[tuple[Graph, int, int], list[str]] = {}
+    errors: dict[str, str] = {}
     for group in groups:
         config = group.runs[0].summary.get("config", {})
         strategy = config.get("strategy")
@@ -65,10 +65,10 @@ def rebuild_graphs(groups: list[Group]) -> Graphs:
             _check_nodes(graph, nodes)
         except Exception as error:
             # A matrix's file may be missing.
-            lost[group.label] = format_error_line(error)
+            errors[group.label] = format_error_line(error)
             continue
-        users.setdefault((graph, nodes, auxiliary), []).append(group.label)
-    return Graphs([_lay_out_graph(*key, labels) for key, labels in users.items()], lost)
+        labels_by_graph.setdefault((graph, nodes, auxiliary), []).append(group.label)
+    return Graphs([_lay_out_graph(*key, labels) for key, labels in labels_by_graph.items()], errors)
 
 
 def _check_nodes(graph: Graph, nodes: int) -> None:
@@ -79,21 +79,23 @@ def _check_nodes(graph: Graph, nodes: int) -> None:
     graph.matrix(0, nodes)
 
 
-def _lay_out_graph(graph: Graph, count: int, auxiliary: int, groups: list[str]) -> GraphPicture:
+def _lay_out_graph(
+    graph: Graph, node_count: int, auxiliary: int, groups: list[str]
+) -> GraphPicture:
     """Place the nodes on a circle and collect the links of all rounds; see `GraphPicture`."""
-    turns = [graph.links(t, count) for t in range(graph.rounds(count))]
-    links = np.any(turns, axis=0)
+    round_links = [graph.links(t, node_count) for t in range(graph.rounds(node_count))]
+    links = np.any(round_links, axis=0)
     directed = bool((links != links.T).any())
     pairs = np.argwhere(links if directed else np.triu(links))
     # From the top, clockwise.
-    angles = np.pi / 2 - 2 * np.pi * np.arange(count) / count
-    places = np.stack([np.cos(angles), np.sin(angles)], axis=1)
+    angles = np.pi / 2 - 2 * np.pi * np.arange(node_count) / node_count
+    positions = np.stack([np.cos(angles), np.sin(angles)], axis=1)
     return GraphPicture(
-        describe(graph, count),
-        places,
+        describe(graph, node_count),
+        positions,
         pairs,
         directed,
         auxiliary,
-        f"The links of all {len(turns)} rounds together" if len(turns) > 1 else "",
+        f"The links of all {len(round_links)} rounds together" if len(round_links) > 1 else "",
         groups,
     )

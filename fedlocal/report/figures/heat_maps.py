@@ -60,32 +60,32 @@ class HeatMap(NamedTuple):
     cells: list[list[Cell | None]]
 
 
-def choose_heat_map_keys(groups: list[Group], given: str | None) -> tuple[str, str] | None:
+def choose_heat_map_keys(groups: list[Group], requested: str | None) -> tuple[str, str] | None:
     """Return the keys of rows and columns: those given, else K and H, else the two that vary most.
 
     Args:
         groups: All groups of a report.
-        given: "KEY,KEY" or None.
+        requested: "KEY,KEY" or None.
 
     Returns:
         Two keys; None where none are given and fewer than two vary. A key of which each method has
         its own value, such as a tuned learning rate, does not count.
 
     Raises:
-        ValueError: `given` does not name two keys that vary.
+        ValueError: `requested` does not name two keys that vary.
     """
     keys = list_varied_settings(groups)
-    if given is not None:
-        return _parse_keys(given, keys)
-    own = _find_per_cell_keys(groups, ())
-    keys = [key for key in keys if key not in own]
+    if requested is not None:
+        return _parse_keys(requested, keys)
+    per_method = _find_per_cell_keys(groups, ())
+    keys = [key for key in keys if key not in per_method]
     if len(keys) < 2:
         return None
     if all(key in keys for key in USUAL):
         return USUAL
     count = {key: len({group.settings[key] for group in groups}) for key in keys}
-    most = sorted(keys, key=lambda key: -count[key])[:2]
-    first, second = sorted(most, key=keys.index)
+    most_varied = sorted(keys, key=lambda key: -count[key])[:2]
+    first, second = sorted(most_varied, key=keys.index)
     return first, second
 
 
@@ -95,39 +95,49 @@ def heat_maps(
     """Build a heat map of `metric` over two `keys` for each combination of the other settings."""
     titles = names.labels(_select_other_settings(groups, keys))
     rows, columns = (_sort_values([group.settings[key] for group in groups]) for key in keys)
-    name = names.keys(keys)
+    key_names = names.keys(keys)
     row_labels = [names.value(keys[0], value) for value in rows]
     column_labels = [names.value(keys[1], value) for value in columns]
-    own = ", ".join(shorten_keys(_find_per_cell_keys(groups, keys)).values())
+    per_method = ", ".join(shorten_keys(_find_per_cell_keys(groups, keys)).values())
     maps: list[HeatMap] = []
     for title in dict.fromkeys(titles):
-        some = [group for group, other in zip(groups, titles, strict=True) if other == title]
-        found = {get_row_values(one.settings, keys): _cell(one, metric, names) for one in some}
-        cells = [[found.get((row, column)) for column in columns] for row in rows]
-        parts = [title] * (len(set(titles)) > 1) + [f"each with its own {own}"] * bool(own)
-        shown = "; ".join(parts)
-        maps.append(HeatMap(shown, name[keys[0]], name[keys[1]], row_labels, column_labels, cells))
+        map_groups = [group for group, other in zip(groups, titles, strict=True) if other == title]
+        cell_by_values = {
+            get_row_values(one.settings, keys): _cell(one, metric, names) for one in map_groups
+        }
+        cells = [[cell_by_values.get((row, column)) for column in columns] for row in rows]
+        parts = [title] * (len(set(titles)) > 1) + [f"each with its own {per_method}"] * bool(
+            per_method
+        )
+        full_title = "; ".join(parts)
+        maps.append(
+            HeatMap(
+                full_title, key_names[keys[0]], key_names[keys[1]], row_labels, column_labels, cells
+            )
+        )
     return maps
 
 
-def explain_skipped_heat_maps(groups: list[Group], keys: tuple[str, str], filled: bool) -> str:
+def explain_skipped_heat_maps(
+    groups: list[Group], keys: tuple[str, str], needs_half_filled: bool
+) -> str:
     """Return why maps over these keys are not drawn; "" if they are.
 
     Args:
         groups: All groups of a report.
         keys: Keys of the rows and columns.
-        filled: Whether half of the cells must have a run, as in a sweep.
+        needs_half_filled: Whether half of the cells must have a run, as in a sweep.
     """
     rows, columns = (len({group.settings[key] for group in groups}) for key in keys)
     others = {str(one) for one in _select_other_settings(groups, keys)}
     if max(rows, columns) <= MAX_SIDE and len(others) <= MAX_MAPS:
         cells = rows * columns * len(others)
-        if not filled or 2 * len(groups) >= cells:
+        if not needs_half_filled or 2 * len(groups) >= cells:
             return ""
-        over = ",".join(shorten_keys(list(keys)).values())
+        axes = ",".join(shorten_keys(list(keys)).values())
         return (
-            f"no heat map, as only {len(groups)} of {cells} cells over {over} would have a run;"
-            f" --heat {over} draws it"
+            f"no heat map, as only {len(groups)} of {cells} cells over {axes} would have a run;"
+            f" --heat {axes} draws it"
         )
     return (
         f"{len(others)} heat maps of {rows} x {columns} over {', '.join(keys)} are too many to"
@@ -159,14 +169,16 @@ def choose_default_metric(groups: list[Group]) -> str:
 
 def _parse_keys(text: str, keys: list[str]) -> tuple[str, str]:
     """Parse `--heat` into (row key, column key); raise ValueError unless both are in `keys`."""
-    full = {short: key for key, short in shorten_keys(keys).items()} | {key: key for key in keys}
-    given = [full.get(part.strip(), "") for part in text.split(",")]
-    if len(given) != 2 or not all(given) or given[0] == given[1]:
+    full_keys = {short: key for key, short in shorten_keys(keys).items()} | {
+        key: key for key in keys
+    }
+    requested = [full_keys.get(part.strip(), "") for part in text.split(",")]
+    if len(requested) != 2 or not all(requested) or requested[0] == requested[1]:
         raise ValueError(
             f"--heat must be two of the keys that differ between the runs, KEY,KEY, got {text!r};"
             f" the keys that differ are {', '.join(keys) or 'none'}"
         )
-    return given[0], given[1]
+    return requested[0], requested[1]
 
 
 def _cell(group: Group, metric: str, names: Names) -> Cell | None:
@@ -202,13 +214,23 @@ def draw_heat(maps: list[HeatMap], metric: str, path: Path, sign: int = 0) -> No
     columns = min(IN_A_ROW, len(maps))
     rows = ceil(len(maps) / columns)
     # All maps have the same rows and columns.
-    beside, row_lines = _estimate_text_size([wrap_label(name, ROW) for name in maps[0].rows])
-    longest, below = _estimate_text_size([wrap_label(name, COLUMN) for name in maps[0].columns])
-    wide = max(3.2, 1.2 + beside + max(0.7, longest + 0.15) * len(maps[0].columns))
-    titles = [wrap_label(one.title, int(wide / WIDE)) for one in maps]
-    above = _estimate_text_size(titles)[1]
-    height = max(2.4, 0.8 + above + below + max(0.5, row_lines + 0.1) * len(maps[0].rows))
-    figure = Figure(figsize=(wide * columns + 1, height * rows), layout="constrained")
+    row_label_width, row_label_height = _estimate_text_size(
+        [wrap_label(name, ROW) for name in maps[0].rows]
+    )
+    column_width, column_label_height = _estimate_text_size(
+        [wrap_label(name, COLUMN) for name in maps[0].columns]
+    )
+    width = max(3.2, 1.2 + row_label_width + max(0.7, column_width + 0.15) * len(maps[0].columns))
+    titles = [wrap_label(one.title, int(width / WIDE)) for one in maps]
+    title_height = _estimate_text_size(titles)[1]
+    height = max(
+        2.4,
+        0.8
+        + title_height
+        + column_label_height
+        + max(0.5, row_label_height + 0.1) * len(maps[0].rows),
+    )
+    figure = Figure(figsize=(width * columns + 1, height * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False)
     values = [c.value for one in maps for row in one.cells for c in row if c and isfinite(c.value)]
     low, high = (min(values), max(values)) if values else (0.0, 1.0)
@@ -229,21 +251,23 @@ def _estimate_text_size(texts: list[str]) -> tuple[float, float]:
     return WIDE * max(len(one) for some in lines for one in some), HIGH * max(map(len, lines))
 
 
-def _draw_map(plot: Any, one: HeatMap, low: float, high: float, sign: int) -> Any:
+def _draw_map(plot: Any, heat_map: HeatMap, low: float, high: float, sign: int) -> Any:
     """Draw one annotated heat map with colors from `low` to `high`, and return its image.
 
     `sign` is -1 if smaller values are better.
     """
-    values = [[cell.value if cell else float("nan") for cell in row] for row in one.cells]
+    values = [[cell.value if cell else float("nan") for cell in row] for row in heat_map.cells]
     image = plot.imshow(values, cmap=choose_color_map(sign), vmin=low, vmax=high, aspect="auto")
-    plot.set_xticks(range(len(one.columns)), [wrap_label(name, COLUMN) for name in one.columns])
-    plot.set_yticks(range(len(one.rows)), [wrap_label(name, ROW) for name in one.rows])
-    plot.set(xlabel=wrap_label(one.column_key), ylabel=wrap_label(one.row_key))
-    for i, row in enumerate(one.cells):
+    plot.set_xticks(
+        range(len(heat_map.columns)), [wrap_label(name, COLUMN) for name in heat_map.columns]
+    )
+    plot.set_yticks(range(len(heat_map.rows)), [wrap_label(name, ROW) for name in heat_map.rows])
+    plot.set(xlabel=wrap_label(heat_map.column_key), ylabel=wrap_label(heat_map.row_key))
+    for i, row in enumerate(heat_map.cells):
         for j, cell in enumerate(row):
             if cell:
-                bright = (cell.value > (low + high) / 2) != (sign < 0)
-                dark = bright or not isfinite(cell.value)
-                colour = "black" if dark else "white"
-                plot.text(j, i, cell.text, ha="center", va="center", color=colour, fontsize="small")
+                is_bright = (cell.value > (low + high) / 2) != (sign < 0)
+                needs_dark_text = is_bright or not isfinite(cell.value)
+                color = "black" if needs_dark_text else "white"
+                plot.text(j, i, cell.text, ha="center", va="center", color=color, fontsize="small")
     return image

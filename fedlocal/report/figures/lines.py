@@ -131,16 +131,16 @@ class Styles(NamedTuple):
         return ({"marker": "."} if points == 1 else {}) | arguments | {"markersize": 4}
 
 
-def choose_line_style(number: int) -> dict[str, Any]:
+def choose_line_style(index: int) -> dict[str, Any]:
     """Return matplotlib's color and linestyle of the nth line: ten colors per dash pattern."""
     return {
-        "color": PALETTE[number % COLOURS],
-        "linestyle": DASHES[number // COLOURS % len(DASHES)],
+        "color": PALETTE[index % COLOURS],
+        "linestyle": DASHES[index // COLOURS % len(DASHES)],
     }
 
 
 def assign_line_styles(
-    rows: Sequence[Settings], design: Design = USUAL, most: int = PANELS
+    rows: Sequence[Settings], design: Design = USUAL, max_panels: int = PANELS
 ) -> Styles:
     """Return the style of each line: colors for the method, dashes and panels for the rest.
 
@@ -149,7 +149,7 @@ def assign_line_styles(
     Args:
         rows: Settings of each line.
         design: Choices of the user.
-        most: Maximum number of panels when panels are added to those of the design.
+        max_panels: Maximum number of panels when panels are added to those of the design.
 
     Raises:
         ValueError: A setting of the panels does not vary.
@@ -157,45 +157,47 @@ def assign_line_styles(
     >>> assign_line_styles([{"strategy": s, "H": h} for s in ("fedavg", "mine") for h in "15"])[1:3]
     (['FedAvg', 'mine'], ['H = 1', 'H = 5'])
     """
-    contenders, conditions = split_comparison_keys(
+    method_keys, conditions = split_comparison_keys(
         rows, [k for k in design.compared if k in rows[0]]
     )
-    if unknown := [key for key in design.panels if key not in contenders + conditions]:
-        varied = ", ".join(contenders + conditions)
+    if unknown := [key for key in design.panels if key not in method_keys + conditions]:
+        varied = ", ".join(method_keys + conditions)
         raise ValueError(f"--panel must be settings that vary ({varied}); got {unknown[0]}")
     panels = [*design.panels]
     names = design.names
-    first = [key for key in contenders if key not in panels]
-    rest = [key for key in conditions if key not in panels]
-    if not first:
-        first = rest[:1]
-        rest = rest[1:]
-    for key in sorted(reversed(rest), key=lambda key: not is_data_key(key)):
-        line_count = _count_combinations(rows, first + rest)
-        crowded = line_count > LINES or _count_combinations(rows, rest) > len(DASHES)
+    color_keys = [key for key in method_keys if key not in panels]
+    dash_keys = [key for key in conditions if key not in panels]
+    if not color_keys:
+        color_keys = dash_keys[:1]
+        dash_keys = dash_keys[1:]
+    for key in sorted(reversed(dash_keys), key=lambda key: not is_data_key(key)):
+        line_count = _count_combinations(rows, color_keys + dash_keys)
+        is_crowded = line_count > LINES or _count_combinations(rows, dash_keys) > len(DASHES)
         # Runs that do not form a grid would get one panel each.
-        if crowded and _count_combinations(rows, [*panels, key]) <= min(most, len(rows) // 2):
+        if is_crowded and _count_combinations(rows, [*panels, key]) <= min(
+            max_panels, len(rows) // 2
+        ):
             panels = [*panels, key]
-            rest = [other for other in rest if other != key]
-    color_count = _count_combinations(rows, first)
-    dash_count = _count_combinations(rows, rest)
-    is_grid = 2 * _count_combinations(rows, first + rest) > color_count * dash_count
+            dash_keys = [other for other in dash_keys if other != key]
+    color_count = _count_combinations(rows, color_keys)
+    dash_count = _count_combinations(rows, dash_keys)
+    is_grid = 2 * _count_combinations(rows, color_keys + dash_keys) > color_count * dash_count
     if color_count > COLOURS or dash_count > len(DASHES) or not is_grid:
-        first = first + rest
-        rest = []
-    colours, of_colours = _index_combinations(rows, first)
-    dashes, of_dashes = _index_combinations(rows, rest)
-    each = [
-        Style(colour, kind, names.title(row, panels))
-        for colour, kind, row in zip(colours, dashes, rows, strict=True)
+        color_keys = color_keys + dash_keys
+        dash_keys = []
+    colors, color_settings = _index_combinations(rows, color_keys)
+    dashes, dash_settings = _index_combinations(rows, dash_keys)
+    line_styles = [
+        Style(color, dash, names.title(row, panels))
+        for color, dash, row in zip(colors, dashes, rows, strict=True)
     ]
     return Styles(
-        each,
-        names.labels(of_colours) if first else [""],
-        [names.title(row, rest) for row in of_dashes],
-        [each[block[0]].panel for block in ComparisonKeys([], panels).blocks(rows)],
+        line_styles,
+        names.labels(color_settings) if color_keys else [""],
+        [names.title(row, dash_keys) for row in dash_settings],
+        [line_styles[block[0]].panel for block in ComparisonKeys([], panels).blocks(rows)],
         _count_combinations(rows, panels[-1:]) if len(panels) > 1 else 0,
-        describe_usual_values(of_colours),
+        describe_usual_values(color_settings),
     )
 
 
@@ -213,15 +215,19 @@ def _index_combinations(
         The index of each row's combination, and the settings of each combination.
     """
     numbers: dict[tuple[str, ...], int] = {}
-    each = [numbers.setdefault(get_row_values(row, keys), len(numbers)) for row in rows]
-    return each, [dict(zip(keys, values, strict=True)) for values in numbers]
+    indices = [numbers.setdefault(get_row_values(row, keys), len(numbers)) for row in rows]
+    return indices, [dict(zip(keys, values, strict=True)) for values in numbers]
 
 
-def list_notes(styles: Styles, seen: Mapping[Style, bool], note: str = "") -> list[str]:
+def list_notes(styles: Styles, visibility: Mapping[Style, bool], note: str = "") -> list[str]:
     """Return the sentences of a figure's caption; see `add_style_legend` for the arguments."""
-    marked = _find_diverged_colors(styles, seen)
-    lost = [style for style, is_seen in seen.items() if not is_seen and style.colour not in marked]
-    names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in lost]
+    marked = _find_diverged_colors(styles, visibility)
+    hidden = [
+        style
+        for style, is_visible in visibility.items()
+        if not is_visible and style.colour not in marked
+    ]
+    names = [", ".join(filter(None, [styles.name(style), style.panel])) for style in hidden]
     return [*filter(None, [note, styles.usual, f"diverged: {'; '.join(names)}" * any(names)])]
 
 
@@ -243,21 +249,25 @@ def describe_hidden_lines(styles: Styles, curves: Sequence[Series]) -> str:
     return f"lines that coincide: {text}" if len(text) <= 2 * LONGEST else "many lines coincide"
 
 
-def _find_diverged_colors(styles: Styles, seen: Mapping[Style, bool]) -> set[int]:
+def _find_diverged_colors(styles: Styles, visibility: Mapping[Style, bool]) -> set[int]:
     """Return the colors of the legend that have no line in view."""
-    in_view = {style.colour for style, is_seen in seen.items() if is_seen}
-    return {style.colour for style in seen if len(styles.colours) > 1} - in_view
+    in_view = {style.colour for style, is_visible in visibility.items() if is_visible}
+    return {style.colour for style in visibility if len(styles.colours) > 1} - in_view
 
 
 def add_style_legend(
-    figure: Any, styles: Styles, seen: Mapping[Style, bool], note: str = "", for_paper: bool = False
+    figure: Any,
+    styles: Styles,
+    visibility: Mapping[Style, bool],
+    note: str = "",
+    for_paper: bool = False,
 ) -> float:
     """Add the legend of the colors and dashes, if there is more than one line or a note.
 
     Args:
         figure: Figure whose height is that of its plots.
         styles: Styles of all lines.
-        seen: For each drawn line, whether any part of it is in view.
+        visibility: For each drawn line, whether any part of it is in view.
         note: Caption that explains the lines and bands.
         for_paper: Whether the sentences of `list_notes` are left to the paper's caption.
 
@@ -267,24 +277,24 @@ def add_style_legend(
     from matplotlib.lines import Line2D
 
     entries = list[tuple[dict[str, Any], str]]()
-    gone = _find_diverged_colors(styles, seen)
+    diverged = _find_diverged_colors(styles, visibility)
     if len(styles.colours) > 1:
-        for colour in sorted({style.colour for style in seen}):
-            look = styles.drawn(Style(colour), for_paper=for_paper) | {"markevery": None}
-            entries.append((look, styles.colours[colour] + DIVERGED * (colour in gone)))
+        for color in sorted({style.colour for style in visibility}):
+            line_kwargs = styles.drawn(Style(color), for_paper=for_paper) | {"markevery": None}
+            entries.append((line_kwargs, styles.colours[color] + DIVERGED * (color in diverged)))
     if len(styles.dashes) > 1:
-        for dashes in sorted({style.dashes for style in seen}):
+        for dashes in sorted({style.dashes for style in visibility}):
             entries.append(({"color": "black", "linestyle": DASHES[dashes]}, styles.dashes[dashes]))
-    title = "" if for_paper else "\n".join(list_notes(styles, seen, note))
+    title = "" if for_paper else "\n".join(list_notes(styles, visibility, note))
     if not entries and not title:
         return 0.0
-    lines = [Line2D([], [], **look) for look, _ in entries]
+    lines = [Line2D([], [], **line_kwargs) for line_kwargs, _ in entries]
     return add_legend(figure, lines, [name for _, name in entries], title)
 
 
-def choose_line_width(place: int, number: int) -> float:
+def choose_line_width(index: int, line_count: int) -> float:
     """Return the width of a line; earlier lines are wider, to show behind equal later lines."""
-    return 1.2 + min(0.6, 1.2 / number) * (number - 1 - place)
+    return 1.2 + min(0.6, 1.2 / line_count) * (line_count - 1 - index)
 
 
 def save_picture(figure: Any, path: Path) -> None:
@@ -294,9 +304,9 @@ def save_picture(figure: Any, path: Path) -> None:
     figure.savefig(path, dpi=dpi)
 
 
-def wrap_label(label: str, longest: int = LONGEST) -> str:
+def wrap_label(label: str, max_length: int = LONGEST) -> str:
     """Return a label for matplotlib, wrapped to a maximum line length."""
-    lines = wrap(escaping.visible(label), longest, break_on_hyphens=False)
+    lines = wrap(escaping.visible(label), max_length, break_on_hyphens=False)
     return "\n".join(map(escaping.figure, lines))
 
 
@@ -317,15 +327,15 @@ def add_legend(figure: Any, lines: Sequence[Any], labels: Sequence[str], title: 
     # Constrained layout keeps this place free.
     place = "outside lower center" if figure.get_layout_engine() else "lower center"
     width, height = figure.get_size_inches()
-    room = int(width * PER_INCH / rcParams["font.size"])
-    texts = [wrap_label(label, min(LONGEST, room)) for label in labels]
+    max_chars = int(width * PER_INCH / rcParams["font.size"])
+    texts = [wrap_label(label, min(LONGEST, max_chars)) for label in labels]
     longest = max(len(line) for text in texts or [" "] for line in text.splitlines() or [""])
-    title = "\n".join(wrap_label(line, room) for line in title.splitlines())
-    rows = ceil(len(texts) / max(1, room // (longest + BESIDE)))
-    found = figure.legend(
+    title = "\n".join(wrap_label(line, max_chars) for line in title.splitlines())
+    rows = ceil(len(texts) / max(1, max_chars // (longest + BESIDE)))
+    legend = figure.legend(
         lines, texts, loc=place, ncols=ceil(len(texts) / rows) if rows else 1, title=title or None,
         fontsize="small", title_fontsize="small", frameon=False, handlelength=2.6,
     )  # fmt: skip
-    added = found.get_window_extent().height / figure.dpi + 2 * PAD
-    figure.set_size_inches(width, height + added)
-    return added
+    legend_height = legend.get_window_extent().height / figure.dpi + 2 * PAD
+    figure.set_size_inches(width, height + legend_height)
+    return legend_height

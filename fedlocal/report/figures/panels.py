@@ -118,8 +118,8 @@ def draw_groups(
         needed = f"{metric} and {axis}" if axis in {one.key for one in OTHER_AXES} else metric
     caption = "; ".join(draw_panels(plot, path, design, for_paper=True))
     names = labels([curve.settings for curve in plot.curves])
-    drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
-    missing = "; ".join(name for name, seen in zip(names, drawn, strict=True) if not seen)
+    is_drawn = [any(map(isfinite, curve.series.mean)) for curve in plot.curves]
+    missing = "; ".join(name for name, shown in zip(names, is_drawn, strict=True) if not shown)
     note = f"{path.name} leaves out the lines without a finite {needed}: {missing}"
     return [f"for the caption of {path.name}: {caption}"] * bool(caption) + [note] * bool(missing)
 
@@ -148,40 +148,42 @@ def plot_of(groups: list[Group], metric: str, x: str, names: Names = PLAIN) -> P
     y_label = names.add_unit(metric, names.metric(metric))
     factor = names.factor(metric)
     note = describe_bands(groups)
-    losses = "loss" in metric
+    is_loss = "loss" in metric
     if x in axes:
         curves = [
             Curve(group.settings, scale_series(series(group, metric, axes[x]), factor))
             for group in groups
         ]
         x_label = names.chosen.get(x, names.label_time(axes[x].label))
-        return Plot(curves, x_label, y_label, False, note, losses=losses)
+        return Plot(curves, x_label, y_label, False, note, losses=is_loss)
     varied = list_varied_keys([group.settings for group in groups])
-    numbers = [key for key in varied if all(_is_number(group.settings[key]) for group in groups)]
-    if x not in numbers:
-        why = ""
+    numeric_keys = [
+        key for key in varied if all(_is_number(group.settings[key]) for group in groups)
+    ]
+    if x not in numeric_keys:
+        hint = ""
         if x in varied:
-            why = (
+            hint = (
                 ", some of whose values are not numbers; select the numeric values with --only"
                 f" {x}=VALUE"
             )
-        raise ValueError(f"--x must be one of {', '.join([*axes, *numbers])}, got {x}{why}")
+        raise ValueError(f"--x must be one of {', '.join([*axes, *numeric_keys])}, got {x}{hint}")
     tuned = _find_tuned_keys([group.settings for group in groups], x)
     lines = [{k: v for k, v in group.settings.items() if k not in tuned} for group in groups]
     rows = []
-    missed = ""
+    missed_note = ""
     is_cost = metric in collect_cost_names(groups)
     for settings, group in zip(lines, groups, strict=True):
         moments = summarize_last_values(group, metric)
         # The cost of such a run says only when it was cut off.
         if is_cost and _is_cut_off(group):
             moments = (nan, nan)
-            missed = "no point where a run missed its target or diverged"
+            missed_note = "no point where a run missed its target or diverged"
         rows.append((settings, float(settings[x]), *moments))
-    own = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
-    note = "; ".join(filter(None, [note, own, missed]))
+    tuned_note = f"each point with its own {', '.join(names.keys(tuned).values())}" * bool(tuned)
+    note = "; ".join(filter(None, [note, tuned_note, missed_note]))
     curves = [Curve(row, scale_series(points, factor)) for row, points in join_points(rows, x)]
-    return Plot(curves, names.keys([x])[x], y_label, True, note, losses=losses)
+    return Plot(curves, names.keys([x])[x], y_label, True, note, losses=is_loss)
 
 
 def _is_cut_off(group: Group) -> bool:
@@ -194,9 +196,9 @@ def _is_cut_off(group: Group) -> bool:
 
 def _find_tuned_keys(rows: list[dict[str, str]], x: str) -> list[str]:
     """Return the per-method settings that change along x, such as a tuned learning rate."""
-    own = [key for key in find_per_method_keys(rows) if key != x]
-    of_line = [key for key in list_varied_keys(rows) if key not in (x, *own)]
-    return [key for key in own if not is_determined_by_keys(rows, key, of_line)]
+    per_method = [key for key in find_per_method_keys(rows) if key != x]
+    line_keys = [key for key in list_varied_keys(rows) if key not in (x, *per_method)]
+    return [key for key in per_method if not is_determined_by_keys(rows, key, line_keys)]
 
 
 def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
@@ -207,10 +209,14 @@ def build_classifier_plot(groups: list[Group], kind: str) -> Plot:
     """
     if "auc" not in list_prediction_metrics(groups):
         raise ValueError(f"--y {kind} needs runs on two classes with a predictions.npz")
-    parts = split_by_client(groups, alone=False)
+    parts = split_by_client(groups, include_local_models=False)
     if len(groups) > LINES:
         # The last part of each group has all of its clients.
-        parts = [part for group in groups for part in split_by_client([group], alone=False)[-1:]]
+        parts = [
+            part
+            for group in groups
+            for part in split_by_client([group], include_local_models=False)[-1:]
+        ]
     curves = [Curve(part.settings, compute_classifier_curve(part, kind)) for part in parts]
     seeds = [group._replace(runs=(*{r.seed: r for r in group.runs}.values(),)) for group in groups]
     note = "the test examples of the folds together" * ("folds" in describe_repeats(groups))
@@ -236,8 +242,8 @@ def join_points(rows: list[tuple[dict[str, str], float, float, float]], key: str
         rest = tuple((name, value) for name, value in settings.items() if name != key)
         points.setdefault(rest, []).append((point[0], point[1], point[2]))
     return [
-        Curve(dict(rest), Series(*map(list, zip(*sorted(found), strict=True))))
-        for rest, found in points.items()
+        Curve(dict(rest), Series(*map(list, zip(*sorted(curve_points), strict=True))))
+        for rest, curve_points in points.items()
     ]
 
 
@@ -266,8 +272,8 @@ def draw_panels(
     figure, notes = _build_figure(plot, design, for_paper)
     # Make the file reproducible, and avoid Type 3 fonts, which publishers reject.
     with rc_context({"svg.hashsalt": "fedlocal", "svg.fonttype": "none", "pdf.fonttype": 42}):
-        dated = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
-        figure.savefig(path, dpi=200, metadata=dated)
+        metadata = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}.get(path.suffix[1:])
+        figure.savefig(path, dpi=200, metadata=metadata)
     return notes
 
 
@@ -296,50 +302,52 @@ def _lay_out_figure(plot: Plot, design: Design, for_paper: bool) -> tuple["Figur
     max_columns = int((design.width - MARGIN) / NARROWEST)
     columns = choose_column_count(len(titles), styles.columns, max_columns)
     rows = ceil(len(titles) / columns)
-    wide = (design.width - MARGIN) / columns
-    high = min(3.0, wide if plot.shares else max(1.25, 0.72 * wide))
-    figure = Figure(figsize=(design.width, 0.45 + (high + 0.15) * rows), layout="constrained")
+    width = (design.width - MARGIN) / columns
+    height = min(3.0, width if plot.shares else max(1.25, 0.72 * width))
+    figure = Figure(figsize=(design.width, 0.45 + (height + 0.15) * rows), layout="constrained")
     grid: Any = figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True).ravel()
     panels = dict(zip(titles, grid, strict=False))
     lines = {}
     for (_, points), style in zip(plot.curves, styles.each, strict=True):
         if count := sum(map(isfinite, points.mean)):
-            look = styles.drawn(style, count, for_paper)
+            kwargs = styles.drawn(style, count, for_paper)
             if plot.markers:
-                look |= {"marker": look.get("marker", "."), "markevery": None}
-            (lines[style],) = panels[style.panel].plot(points.x, points.mean, **look)
+                kwargs |= {"marker": kwargs.get("marker", "."), "markevery": None}
+            (lines[style],) = panels[style.panel].plot(points.x, points.mean, **kwargs)
             edges = compute_band_edges(points)
-            panels[style.panel].fill_between(points.x, *edges, color=look["color"], alpha=0.2, lw=0)
+            panels[style.panel].fill_between(
+                points.x, *edges, color=kwargs["color"], alpha=0.2, lw=0
+            )
     for unused in grid[len(titles) :]:
         unused.remove()
-    _set_axes([*panels.values()], plot, wide - 0.2, high)
-    for place, (title, panel) in enumerate(panels.items()):
+    _set_axes([*panels.values()], plot, width - 0.2, height)
+    for index, (title, panel) in enumerate(panels.items()):
         panel.grid(alpha=0.3)
-        panel.set_title(wrap_label(title, int(15 * wide)), fontsize="small", pad=3)
+        panel.set_title(wrap_label(title, int(15 * width)), fontsize="small", pad=3)
         panel.tick_params(labelsize="small", which="both")
-        if place >= len(titles) - columns:
+        if index >= len(titles) - columns:
             panel.tick_params(labelbottom=True, which="both")
-            panel.set_xlabel(wrap_label(plot.x_label, int(14 * wide)))
-        if place % columns == 0:
-            panel.set_ylabel(wrap_label(plot.y_label, int(14 * high)))
-    seen = {style: not is_out_of_view(line) for style, line in lines.items()}
+            panel.set_xlabel(wrap_label(plot.x_label, int(14 * width)))
+        if index % columns == 0:
+            panel.set_ylabel(wrap_label(plot.y_label, int(14 * height)))
+    visibility = {style: not is_out_of_view(line) for style, line in lines.items()}
     hidden = describe_hidden_lines(styles, [curve.series for curve in plot.curves])
     note = "; ".join(filter(None, [plot.note, hidden]))
-    add_style_legend(figure, styles, seen, note, for_paper)
-    return figure, list_notes(styles, seen, note)
+    add_style_legend(figure, styles, visibility, note, for_paper)
+    return figure, list_notes(styles, visibility, note)
 
 
-def choose_column_count(panels: int, of_grid: int, most: int) -> int:
-    """Return the panels per row: `of_grid` if it is positive and fits, else balance the rows.
+def choose_column_count(panels: int, preferred: int, limit: int) -> int:
+    """Return the panels per row: `preferred` if it is positive and fits, else balance the rows.
 
     >>> choose_column_count(12, 3, 4), choose_column_count(5, 0, 4), choose_column_count(12, 3, 2)
     (3, 3, 2)
     """
-    return of_grid if 0 < of_grid <= most else ceil(panels / ceil(panels / max(1, most)))
+    return preferred if 0 < preferred <= limit else ceil(panels / ceil(panels / max(1, limit)))
 
 
-def _set_axes(panels: Sequence[Any], plot: Plot, wide: float, high: float) -> None:
-    """Set the limits and scales that all panels share; a panel is `wide` by `high` inches."""
+def _set_axes(panels: Sequence[Any], plot: Plot, width: float, height: float) -> None:
+    """Set the limits and scales that all panels share; a panel is `width` by `height` inches."""
     from matplotlib.transforms import Bbox
 
     runs = [curve.series for curve in plot.curves]
@@ -358,7 +366,9 @@ def _set_axes(panels: Sequence[Any], plot: Plot, wide: float, high: float) -> No
     values = [value for one in runs for value in one.mean]
     # Accuracies are read on a linear scale.
     linear = plot.shares or "accuracy" in plot.y_label.lower()
-    set_scale(panels[0], "y", values, inf if linear else 8, high)
-    set_scale(panels[0], "x", [one.x[-1] for one in runs if one.x], inf if plot.shares else 8, wide)
+    set_scale(panels[0], "y", values, inf if linear else 8, height)
+    set_scale(
+        panels[0], "x", [one.x[-1] for one in runs if one.x], inf if plot.shares else 8, width
+    )
     if plot.markers and not plot.shares:
-        set_value_ticks(panels[0], sorted({one.x[0] for one in runs}), wide)
+        set_value_ticks(panels[0], sorted({one.x[0] for one in runs}), width)

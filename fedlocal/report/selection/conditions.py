@@ -38,12 +38,12 @@ def expose_conditions(
         The runs, and the compared keys. A compared name, experiment or variable stands for the
         conditions that it selects, so these are compared too; a strategy does not.
     """
-    typed = list_override_keys(runs)
+    override_keys = list_override_keys(runs)
     # All settings of a run from Python are overrides.
     configured = [run for run in runs if "choices" in run.summary and "config" in run.summary]
-    added = _find_hidden_keys(configured, typed)
+    added = _find_hidden_keys(configured, override_keys)
     sources = [key for key in compared if key != "strategy"]
-    named = [key for key in typed if is_fixed_condition(key) and not is_data_key(key)]
+    named = [key for key in override_keys if is_fixed_condition(key) and not is_data_key(key)]
     candidates = added + named * (NAME in sources)
     rows = [{key: get_resolved_value(run, key) for key in (*sources, *candidates)} for run in runs]
     selected = [
@@ -54,12 +54,12 @@ def expose_conditions(
     return [_add_overrides(run, added) for run in runs], [*dict.fromkeys([*compared, *selected])]
 
 
-def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str]:
+def _find_hidden_keys(runs: list[FinishedRun], override_keys: Sequence[str]) -> list[str]:
     """Return the condition keys that differ between runs although no override explains it."""
     conditions = [*map(_read_conditions, runs)]
     digests = {run.summary.get("data_sha256") for run in runs}
     has_same_data = len(digests) == 1 and None not in digests
-    shown = [key for key in typed if is_fixed_condition(key)]
+    shown = [key for key in override_keys if is_fixed_condition(key)]
     for key in sorted({key for row in conditions for key in row}, key=lambda k: ("." in k, k)):
         if key in shown or (has_same_data and key in ("dataset.path", "dataset.reading")):
             continue
@@ -71,7 +71,7 @@ def _find_hidden_keys(runs: list[FinishedRun], typed: Sequence[str]) -> list[str
         rows = [{one: row.get(one, "") for one in (key, *related)} for _, row in having]
         if not is_determined_by_keys(rows, key, related):
             shown.append(key)
-    return [key for key in shown if key not in typed]
+    return [key for key in shown if key not in override_keys]
 
 
 def _read_conditions(run: FinishedRun) -> Settings:

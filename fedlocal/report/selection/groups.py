@@ -27,42 +27,42 @@ FOLD = "dataset.fold"
 OF_DATA = ("dataset", "dataset._target_", "dataset.path")
 
 
-def select(runs: list[FinishedRun], wanted: list[str]) -> list[FinishedRun]:
+def select(runs: list[FinishedRun], filters: list[str]) -> list[FinishedRun]:
     """Return the runs that match the settings of `--only`.
 
     Args:
         runs: Finished runs.
-        wanted: Each "KEY=VALUE", as on the command line of a run; repeated keys mean "or".
+        filters: Each "KEY=VALUE", as on the command line of a run; repeated keys mean "or".
 
     Raises:
         ValueError: An entry is not KEY=VALUE, or matches no run; then lists the available values.
     """
     values: dict[str, list[str]] = {}
-    for setting in wanted:
-        key, given, value = setting.partition("=")
-        if not given:
+    for setting in filters:
+        key, separator, value = setting.partition("=")
+        if not separator:
             raise ValueError(f"--only must be KEY=VALUE, got {setting!r}")
         if (rounded := round_override(setting)) != setting:
             value = rounded.partition("=")[2].removesuffix(".0")
         values.setdefault(key, []).append("" if value == "null" else value)
-    for key, some in values.items():
+    for key, accepted in values.items():
         counts = Counter(get_resolved_value(run, key) for run in runs)
-        for value in (value for value in some if value not in counts):
-            held = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
+        for value in (value for value in accepted if value not in counts):
+            available = ", ".join(f"{one or 'nothing'} ({count})" for one, count in counts.items())
             raise ValueError(
-                f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {held}"
+                f"no run has {key}={value}{did_you_mean(value, counts)}; {key} is {available}"
             )
-        runs = [run for run in runs if get_resolved_value(run, key) in some]
+        runs = [run for run in runs if get_resolved_value(run, key) in accepted]
     return runs
 
 
 def note_mixed_datasets(runs: list[FinishedRun]) -> list[str]:
     """Return a note if the runs use several datasets, with advice on selecting one."""
     for key in OF_DATA:
-        found = Counter(get_resolved_value(run, key) for run in runs)
-        if len(found) > 1:
-            sets = ", ".join(f"{value or 'none'} ({count})" for value, count in found.items())
-            first = next(filter(None, found))
+        counts = Counter(get_resolved_value(run, key) for run in runs)
+        if len(counts) > 1:
+            sets = ", ".join(f"{value or 'none'} ({count})" for value, count in counts.items())
+            first = next(filter(None, counts))
             return [
                 f"runs on different data cannot be compared: {sets}; select one dataset with"
                 f" --only {key}={first}"
@@ -75,17 +75,17 @@ def note_unequal_training_sets(runs: list[FinishedRun]) -> list[str]:
 
     By default, personalized methods hold out a part of each client's examples for testing.
     """
-    first: dict[str, tuple[int, FinishedRun]] = {}
+    first_by_split: dict[str, tuple[int, FinishedRun]] = {}
     for run in runs:
         split = run.summary.get("partition_sha256")
         weights = run.summary.get("client_weights")
         if split is None or weights is None:
             continue
         count = round(sum(weights))
-        other, before = first.setdefault(split, (count, run))
-        if count != other:
+        total, other = first_by_split.setdefault(split, (count, run))
+        if count != total:
             return [
-                f"run {before.label} trains on {other} examples and run {run.label} on {count} of"
+                f"run {other.label} trains on {total} examples and run {run.label} on {count} of"
                 " the same clients, since clients do not train on their test examples; to compare"
                 " the runs, give all runs evaluate.clients=true, or all false"
             ]
@@ -114,8 +114,8 @@ def _add_privacy_cost_so_far(run: FinishedRun, runs: list[FinishedRun]) -> Finis
     kind, delta = (get_resolved_value(run, f"privacy.{key}") for key in ("_target_", "delta"))
     if not is_unfinished(run) or not delta:
         return run
-    alike = (one.summary for one in runs if get_resolved_value(one, "privacy._target_") == kind)
-    report = next((one["privacy"] for one in alike if "privacy" in one), {"neighbours": kind})
+    summaries = (one.summary for one in runs if get_resolved_value(one, "privacy._target_") == kind)
+    report = next((one["privacy"] for one in summaries if "privacy" in one), {"neighbours": kind})
     cost = {"epsilon": run.summary.get("epsilon"), "delta": float(delta)}
     return run._replace(summary=run.summary | {"privacy": report | cost})
 
@@ -141,31 +141,34 @@ def mark_data_versions(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list
 
     That setting numbers the versions of the data in the order of the runs.
     """
-    seen: dict[str, list[str]] = {}
-    numbers = list[int]()
+    digests_by_config: dict[str, list[str]] = {}
+    versions = list[int]()
     for run in runs:
         digest = run.summary.get("data_sha256")
         data = run.summary.get("config", {}).get("dataset")
-        known = seen.setdefault(repr(data), [])
-        if digest is not None and digest not in known:
-            known.append(digest)
-        numbers.append(known.index(digest) + 1 if digest else 1)
-    if max(numbers) == 1:
+        digests = digests_by_config.setdefault(repr(data), [])
+        if digest is not None and digest not in digests:
+            digests.append(digest)
+        versions.append(digests.index(digest) + 1 if digest else 1)
+    if max(versions) == 1:
         return runs, []
 
-    def add_data_version(run: FinishedRun, number: int) -> FinishedRun:
+    def add_data_version(run: FinishedRun, version: int) -> FinishedRun:
         config = run.summary.get("config", {})
-        given = run.summary.get("overrides", [])
+        run_overrides = run.summary.get("overrides", [])
         data = config.get("dataset")
-        more = {"dataset": (data if isinstance(data, dict) else {}) | {"contents": number}}
-        added = {"config": config | more, "overrides": [*given, f"dataset.contents={number}"]}
+        more = {"dataset": (data if isinstance(data, dict) else {}) | {"contents": version}}
+        added = {
+            "config": config | more,
+            "overrides": [*run_overrides, f"dataset.contents={version}"],
+        }
         return run._replace(summary=run.summary | added)
 
     note = (
-        f"the data have changed between runs, first for run {runs[numbers.index(2)].label}; the"
+        f"the data have changed between runs, first for run {runs[versions.index(2)].label}; the"
         " setting dataset.contents separates runs on different data"
     )
-    return [*map(add_data_version, runs, numbers)], [note]
+    return [*map(add_data_version, runs, versions)], [note]
 
 
 def note_unequal_repeats(groups: list[Group]) -> list[str]:
@@ -176,9 +179,9 @@ def note_unequal_repeats(groups: list[Group]) -> list[str]:
         folds = {run.repeat.fold for run in group.runs}
         if min(folds) < 0:
             continue
-        every = int(get_resolved_value(group.runs[0], "dataset.folds") or 0)
-        if len(folds) < every:
-            notes = [f"some results cover only {len(folds)} of the {every} folds"]
+        fold_count = int(get_resolved_value(group.runs[0], "dataset.folds") or 0)
+        if len(folds) < fold_count:
+            notes = [f"some results cover only {len(folds)} of the {fold_count} folds"]
     if len({frozenset(run.seed for run in group.runs) for group in groups}) > 1:
         notes.append("the means are over different seeds; --compare uses only the common seeds")
     return notes
@@ -216,20 +219,20 @@ def list_varied_settings(groups: list[Group]) -> list[str]:
 
 def _drop_duplicate_runs(runs: list[FinishedRun]) -> list[FinishedRun]:
     """Return the runs without duplicates that differ only in settings that they do not read."""
-    first: dict[tuple[str, ...], dict[str, str]] = {}
-    kept = list[FinishedRun]()
+    first_unread: dict[tuple[str, ...], dict[str, str]] = {}
+    distinct = list[FinishedRun]()
     for run in runs:
         unread = {
             key: text for key, text in overrides(run).items() if key in run.summary.get("used", ())
         }
-        same = (
+        identity = (
             str(run.repeat),
             str(run.summary.get("params_sha256")),
             str(_select_relevant_settings(run)),
         )
-        if first.setdefault(same, unread) == unread:
-            kept.append(run)
-    return kept
+        if first_unread.setdefault(identity, unread) == unread:
+            distinct.append(run)
+    return distinct
 
 
 def _merge_gpus(runs: list[FinishedRun]) -> list[FinishedRun]:
@@ -256,36 +259,40 @@ def _assign_group_numbers(runs: list[FinishedRun]) -> pd.Series:
     """Return each run's group index; the runs of a group differ only in seed and fold."""
     seeds = pd.Series([run.seed for run in runs])
     configs = pd.DataFrame([_select_relevant_settings(run) for run in runs], index=seeds.index)
-    of_parts = [key for key in configs if key.split(".")[-1] == "seed"]
-    shared = configs.drop(columns=of_parts)
+    seed_keys = [key for key in configs if key.split(".")[-1] == "seed"]
+    shared = configs.drop(columns=seed_keys)
     # A data or component seed that equals the run's seed does not distinguish groups.
-    own = (
-        configs[of_parts]
+    is_independent = (
+        configs[seed_keys]
         .ne(seeds.astype(str), axis=0)
         .groupby(_number_rows(shared))
         .transform("any")
     )
-    kind = _number_rows(shared.join(configs[of_parts].where(own, "")))
-    repeat = seeds.groupby([kind, seeds, pd.Series([run.repeat.fold for run in runs])]).cumcount()
-    return _number_rows(pd.DataFrame({"kind": kind, "repeat": repeat}))
+    config_index = _number_rows(shared.join(configs[seed_keys].where(is_independent, "")))
+    repeat = seeds.groupby(
+        [config_index, seeds, pd.Series([run.repeat.fold for run in runs])]
+    ).cumcount()
+    return _number_rows(pd.DataFrame({"kind": config_index, "repeat": repeat}))
 
 
-def _list_group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[dict[str, str]]:
+def _list_group_settings(runs: list[FinishedRun], group_ids: pd.Series) -> list[dict[str, str]]:
     """Return each group's overridden settings, plus any needed to tell the groups apart."""
     keys = [key for key in list_override_keys(runs) if all(_is_relevant(key, run) for run in runs)]
-    given = [{key: get_resolved_value(run, key) for key in keys} for run in runs]
-    values = pd.DataFrame(given, index=numbers.index)
+    run_settings = [{key: get_resolved_value(run, key) for key in keys} for run in runs]
+    values = pd.DataFrame(run_settings, index=group_ids.index)
     for key in (key for key in keys if key.endswith(".seed")):
         # Some groups may fix a seed that follows the run's seed in the others.
-        follows = values[key].eq([str(run.seed) for run in runs]).groupby(numbers).transform("all")
-        if not all(follows) and any(values[key].groupby(numbers).nunique() > 1):
+        follows = (
+            values[key].eq([str(run.seed) for run in runs]).groupby(group_ids).transform("all")
+        )
+        if not all(follows) and any(values[key].groupby(group_ids).nunique() > 1):
             values.loc[follows, key] = "seed"
-    settings = _select_common_columns(values, numbers)
+    settings = _select_common_columns(values, group_ids)
     if _count_distinct_rows(settings) < len(settings):
         configs = pd.DataFrame(
-            [_select_relevant_settings(run) for run in runs], index=numbers.index
+            [_select_relevant_settings(run) for run in runs], index=group_ids.index
         ).fillna("")
-        settings = _add_distinguishing_columns(settings, _select_common_columns(configs, numbers))
+        settings = _add_distinguishing_columns(settings, _select_common_columns(configs, group_ids))
     if _count_distinct_rows(settings) < len(settings):
         same = _number_rows(settings)
         settings = settings.assign(repeat=(same.groupby(same).cumcount() + 1).astype(str))
@@ -293,10 +300,10 @@ def _list_group_settings(runs: list[FinishedRun], numbers: pd.Series) -> list[di
     return [row.to_dict() for _, row in settings.iterrows()]
 
 
-def _select_common_columns(values: pd.DataFrame, numbers: pd.Series) -> pd.DataFrame:
+def _select_common_columns(values: pd.DataFrame, group_ids: pd.Series) -> pd.DataFrame:
     """Return the columns in which the runs of every group agree, with a row for each group."""
-    first = values[~numbers.duplicated()].reset_index(drop=True)
-    agree = (values == first.loc[numbers].set_index(values.index)).all()
+    first = values[~group_ids.duplicated()].reset_index(drop=True)
+    agree = (values == first.loc[group_ids].set_index(values.index)).all()
     return first.loc[:, [key for key in first if agree[key]]]
 
 

@@ -33,11 +33,11 @@ def _read_option_defaults(group: str, option: str) -> dict[str, Any]:
     file = files("fedlocal.conf") / group / f"{option}.yaml"
     if not (group.isidentifier() and option.isidentifier() and file.is_file()):
         return {}
-    written: Any = OmegaConf.to_container(OmegaConf.create(file.read_text(encoding="utf-8")))
+    contents: Any = OmegaConf.to_container(OmegaConf.create(file.read_text(encoding="utf-8")))
     # An option that also sets top-level keys has its own keys under the name of its group.
-    own = written if "_target_" in written else written.get(group, {})
+    group_config = contents if "_target_" in contents else contents.get(group, {})
     return {
         key: value
-        for key, value in (own if "_target_" in own else {}).items()
+        for key, value in (group_config if "_target_" in group_config else {}).items()
         if key not in (*BROUGHT, "defaults") and value != "???" and "${" not in str(value)
     }

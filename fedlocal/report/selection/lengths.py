@@ -54,11 +54,11 @@ def separate_by_schedule_length(
         setting replaces a kept one; and notes.
     """
     schedules = [_find_kept_schedule(run) for run in runs]
-    kept = {key for one in schedules for key in one.settings}
+    kept_keys = {key for one in schedules for key in one.settings}
     # Comparing strategies does not imply comparing the schedules inside them.
-    groups = tuple(f"{key}." for key in compared if key != "strategy")
+    prefixes = tuple(f"{key}." for key in compared if key != "strategy")
     lengths = [
-        one.length if any(not key.startswith(groups) for key in one.settings) else ""
+        one.length if any(not key.startswith(prefixes) for key in one.settings) else ""
         for one in schedules
     ]
     if len({*lengths}) == 1:
@@ -72,7 +72,11 @@ def separate_by_schedule_length(
         f" {SCHEDULED_FOR} to --compare"
     )
     marked = [add_setting(run, SCHEDULED_FOR, one) for run, one in zip(runs, lengths, strict=True)]
-    return marked, [*dict.fromkeys(SCHEDULED_FOR if k in kept else k for k in compared)], [note]
+    return (
+        marked,
+        [*dict.fromkeys(SCHEDULED_FOR if k in kept_keys else k for k in compared)],
+        [note],
+    )
 
 
 def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun], list[str]]:
@@ -87,12 +91,16 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     stopped = [run for run in runs if _has_stopped_at_goal(run)]
     if not stopped or len({_get_length_overrides(run) for run in runs}) == 1:
         return runs, []
-    caps = {_get_length_overrides(run): run for run in runs if not _has_stopped_at_goal(run)}
-    within = all(_has_ended_within_limit(run, other) for run in stopped for other in caps.values())
+    runs_by_limit = {
+        _get_length_overrides(run): run for run in runs if not _has_stopped_at_goal(run)
+    }
+    is_within_limits = all(
+        _has_ended_within_limit(run, other) for run in stopped for other in runs_by_limit.values()
+    )
     uncapped = [_remove_round_limit(run) for run in runs]
     if (
-        len(caps) > 1
-        or not within
+        len(runs_by_limit) > 1
+        or not is_within_limits
         or _count_distinct_configs(uncapped) < _count_distinct_configs(runs)
     ):
         return runs, []
@@ -104,19 +112,21 @@ def drop_unused_round_limits(runs: list[FinishedRun]) -> tuple[list[FinishedRun]
     note = (
         "runs that stopped at their goal are compared, although the limits on their length differ"
     )
-    every = dict.fromkeys(get_resolved_value(run, EVERY) for run in runs)
-    if len(every) > 1:
-        note += f"; they checked the goal every {' or '.join(every)} rounds ({EVERY})"
+    intervals = dict.fromkeys(get_resolved_value(run, EVERY) for run in runs)
+    if len(intervals) > 1:
+        note += f"; they checked the goal every {' or '.join(intervals)} rounds ({EVERY})"
     return uncapped, [note]
 
 
 def _find_kept_schedule(run: FinishedRun) -> Schedule:
     """Return the settings derived from a run's original length, if its length has changed."""
-    first = read_hydra_record(run.folder, "overrides")
-    if first is not None:
-        began = _get_length_overrides(run._replace(summary={"overrides": first}))
+    original_overrides = read_hydra_record(run.folder, "overrides")
+    if original_overrides is not None:
+        original_length = _get_length_overrides(
+            run._replace(summary={"overrides": original_overrides})
+        )
         # An override that refers to another setting is stored with its value.
-        if began == _get_length_overrides(run) or "${" in str(began):
+        if original_length == _get_length_overrides(run) or "${" in str(original_length):
             return Schedule({})
     rounds = get_resolved_value(run, "rounds")
     settings = {
@@ -138,10 +148,10 @@ def _find_length_formulas(run: FinishedRun) -> dict[str, str]:
     """Return {key: interpolation} for the training settings derived from `rounds` or `steps`."""
     formulas = _read_length_formulas(run.folder)
     if formulas is None:
-        usual = (
+        default_keys = (
             key for key in _USUAL if get_resolved_value(run, key) and key not in overrides(run)
         )
-        formulas = dict.fromkeys(usual, _OF_ROUNDS)
+        formulas = dict.fromkeys(default_keys, _OF_ROUNDS)
     return {
         key: formula for key, formula in formulas.items() if not is_unused_privacy_rounds(run, key)
     }
@@ -190,8 +200,8 @@ def _remove_round_limit(run: FinishedRun) -> FinishedRun:
     config = {key: value for key, value in config.items() if key not in LENGTHS}
     if EVERY not in overrides(run) and isinstance(config.get("evaluate"), dict):
         config["evaluate"] = config["evaluate"] | {"every": None}
-    given = [f"{key}={value}" for key, value in overrides(run).items() if key not in LENGTHS]
-    changes = {"overrides": given} | ({"config": config} if "config" in run.summary else {})
+    remaining = [f"{key}={value}" for key, value in overrides(run).items() if key not in LENGTHS]
+    changes = {"overrides": remaining} | ({"config": config} if "config" in run.summary else {})
     return run._replace(summary=run.summary | changes)
 
 

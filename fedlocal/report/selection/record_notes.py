@@ -56,30 +56,32 @@ def _find_pooled_mismatches(
 
 def _list_differences(first: FinishedRun, other: FinishedRun, records: _Records) -> tuple[str, ...]:
     """Name the recorded code, layers and settings in which two runs differ, apart from seeds."""
-    before = records[first.folder]
-    now = records[other.folder]
-    entries = compare_code(before, now)
-    entries += ["the code of fedlocal"] * (before.version != now.version)
-    layers = compare_layers(before, now)
+    first_record = records[first.folder]
+    other_record = records[other.folder]
+    entries = compare_code(first_record, other_record)
+    entries += ["the code of fedlocal"] * (first_record.version != other_record.version)
+    layers = compare_layers(first_record, other_record)
     if (first.folder / ORIGIN).exists():
         # Under one configuration, sizes and other values follow the seed or the fold.
-        entries += [path for path in layers if path in before.layers or path in now.layers]
+        entries += [
+            path for path in layers if path in first_record.layers or path in other_record.layers
+        ]
         return tuple(name for name in entries if not name.startswith(VARIABLE))
-    changes = layers | compare_settings(before, now)
+    changes = layers | compare_settings(first_record, other_record)
     entries += [key for key, change in changes.items() if not change.startswith(ARRAY)]
     return tuple(name for name in entries if not name.lower().rstrip("']").endswith(_SEEDED))
 
 
 def _note_compared_files(
-    runs: list[FinishedRun], records: _Records, named: set[str]
+    runs: list[FinishedRun], records: _Records, reported: set[str]
 ) -> Iterator[str]:
-    """Yield a note for each source file that differs between runs and is not in `named`."""
-    users = dict[str, dict[str, list[FinishedRun]]]()
+    """Yield a note for each source file that differs between runs and is not in `reported`."""
+    versions_by_file = dict[str, dict[str, list[FinishedRun]]]()
     for run in runs:
         for name, digest in records[run.folder].code.items():
-            if name.endswith(".py") and name not in named:
-                users.setdefault(name, {}).setdefault(digest, []).append(run)
-    for name, versions in users.items():
+            if name.endswith(".py") and name not in reported:
+                versions_by_file.setdefault(name, {}).setdefault(digest, []).append(run)
+    for name, versions in versions_by_file.items():
         firsts, *later = versions.values()
         if others := [run for some in later for run in some]:
             entry = _name_entries([name], [*firsts, *others], records)

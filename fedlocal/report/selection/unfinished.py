@@ -30,24 +30,24 @@ def read_all_runs(folders: list[Path]) -> tuple[list[FinishedRun], list[str]]:
     Raises:
         ValueError: No run has a round, or a finished one is damaged.
     """
-    found = find_folders(folders, SUMMARY, ORIGIN)
+    run_folders = find_folders(folders, SUMMARY, ORIGIN)
     unfinished = dict[Path, FinishedRun]()
     without_rounds = list[Path]()
     notes = list[str]()
-    for folder in (one for one in found if not (one / SUMMARY).exists()):
+    for folder in (one for one in run_folders if not (one / SUMMARY).exists()):
         try:
             if (run := _read_unfinished_run(folder)) is None:
                 without_rounds.append(folder)
             else:
                 unfinished[folder] = run
         except ValueError as error:
-            if len(found) == 1:
+            if len(run_folders) == 1:
                 raise
             notes.append(f"not finished, and left out: {error}")
     notes += unfinished_notes(without_rounds)
     if not unfinished:
         return read_runs(folders), notes
-    shown = [one for one in found if one in unfinished or (one / SUMMARY).exists()]
+    shown = [one for one in run_folders if one in unfinished or (one / SUMMARY).exists()]
     runs = [
         unfinished[one]._replace(label=label) if one in unfinished else read_run(one, label)
         for one, label in zip(shown, labels_of(shown), strict=True)
@@ -82,19 +82,21 @@ def _rebuild_summary_settings(folder: Path) -> dict[str, Any]:
     origin = read_json(folder / ORIGIN)
     check_format(folder / ORIGIN, origin.get("format", 0))
     config = origin["config"]
-    given = [*map(str, origin["overrides"])]
+    overrides = [*map(str, origin["overrides"])]
     folds, fold, site = (config["dataset"].get(key) for key in ("folds", "fold", "held_out"))
     return {
         "seed": int(config["seed"]),
-        "overrides": given,
-        "choices": _read_group_choices(folder, given, config),
+        "overrides": overrides,
+        "choices": _read_group_choices(folder, overrides, config),
         "config": config,
         **({"cross_validation": {"fold": int(fold or 0)}} if folds else {}),
         **({} if site is None else {"held_out": str(site)}),
     }
 
 
-def _read_group_choices(folder: Path, given: list[str], config: dict[str, Any]) -> dict[str, str]:
+def _read_group_choices(
+    folder: Path, overrides: list[str], config: dict[str, Any]
+) -> dict[str, str]:
     """Return the option of each config group, from the overrides or else Hydra's record."""
     prefix = "hydra.runtime.choices."
     recorded = {
@@ -102,5 +104,5 @@ def _read_group_choices(folder: Path, given: list[str], config: dict[str, Any]) 
         for key, value in flatten(read_hydra_record(folder, "hydra") or {}).items()
         if key.startswith(prefix) and value
     }
-    pairs = (one.lstrip("+").partition("=")[::2] for one in given)
+    pairs = (one.lstrip("+").partition("=")[::2] for one in overrides)
     return recorded | {key: value for key, value in pairs if isinstance(config.get(key), dict)}

@@ -21,24 +21,24 @@ NOTES = (
 )
 
 
-def write_client_table(parts: list[Group], names: Names, into: Path, notes: list[str]) -> None:
+def write_client_table(groups: list[Group], names: Names, into: Path, notes: list[str]) -> None:
     """Write by_client.csv, .md and .tex from the per-client groups of `split_by_client`."""
-    rows = [part.settings for part in parts]
-    contest = split_comparison_keys(rows)
-    blocks = contest.blocks(rows)
-    keys = [*contest.conditions, *contest.contenders]
+    rows = [group.settings for group in groups]
+    comparison_keys = split_comparison_keys(rows)
+    blocks = comparison_keys.blocks(rows)
+    keys = [*comparison_keys.conditions, *comparison_keys.contenders]
     order = [at for block in blocks for at in block]
     rows = [rows[at] for at in order]
-    scores = [compute_group_scores(parts[at]) for at in order]
+    scores = [compute_group_scores(groups[at]) for at in order]
     frame = pd.DataFrame([row | one for row, one in zip(rows, scores, strict=True)], dtype=object)
     write_csv(frame.where(frame.notna(), None), into / "by_client.csv")
-    plain = [False] * len(rows)
+    no_bold = [False] * len(rows)
     columns = build_setting_columns(rows, keys, names)
-    columns.append(Column("n", [str(one["examples"]) for one in scores], plain))
+    columns.append(Column("n", [str(one["examples"]) for one in scores], no_bold))
     for metric in SCORES:
         if not all(isnan(one[metric]) for one in scores):
             texts = [_text(one, metric, names.factor(metric)) for one in scores]
-            columns.append(Column(names.add_unit(metric, names.metric(metric)), texts, plain))
+            columns.append(Column(names.add_unit(metric, names.metric(metric)), texts, no_bold))
     breaks = [order.index(block[0]) for block in blocks[1:] if len(blocks) < len(rows)]
     table = assemble_table(columns, breaks)._replace(notes=[*NOTES, *notes])
     for kind in ("md", "tex"):

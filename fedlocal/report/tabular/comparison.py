@@ -70,23 +70,23 @@ class Comparison(NamedTuple):
 
 
 def compare(
-    finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, against: str | None = None
+    finals: Finals, metrics: Sequence[str], keys: ComparisonKeys, against: str | None = None
 ) -> list[Comparison]:
     """Compare the methods with a baseline or the best method, for each metric and condition.
 
     Args:
         finals: Results of all groups.
         metrics: Columns that are compared.
-        contest: Keys of the methods and of the conditions.
+        keys: Keys of the methods and of the conditions.
         against: The baseline, as the column `b` names it; None compares with the best method.
 
     Raises:
         ValueError: No two methods share a condition, or a condition has no single baseline.
     """
     rows = [group.settings for group in finals.groups]
-    blocks = [block for block in contest.blocks(rows) if len(block) > 1]
+    blocks = [block for block in keys.blocks(rows) if len(block) > 1]
     if not blocks:
-        raise ValueError(_explain_no_pairs(rows, contest))
+        raise ValueError(_explain_no_pairs(rows, keys))
     comparisons: list[Comparison] = []
     for metric in metrics:
         results = finals.of(metric)
@@ -96,41 +96,43 @@ def compare(
                 best = block[find_best_index([results[at] for at in block], sign) or 0]
                 pairs = [(best, at) for at in block if at != best]
             else:
-                baseline = _find_baseline_row(against, block, rows, contest)
+                baseline = _find_baseline_row(against, block, rows, keys)
                 pairs = [(at, baseline) for at in block if at != baseline]
             comparisons += _compare_pairs(metric, pairs, rows, results)
     return comparisons
 
 
-def _explain_no_pairs(rows: list[Settings], contest: ComparisonKeys) -> str:
+def _explain_no_pairs(rows: list[Settings], keys: ComparisonKeys) -> str:
     """Return the message for a comparison in which no two methods share a condition."""
-    contenders = ", ".join(contest.contenders)
-    conditions = [key for key in contest.conditions if len({row[key] for row in rows}) > 1]
-    if len({get_row_values(row, contest.contenders) for row in rows}) < 2 or not conditions:
-        return f"--compare: no two finished runs differ in {contenders}; resume the unfinished runs"
+    method_keys = ", ".join(keys.contenders)
+    conditions = [key for key in keys.conditions if len({row[key] for row in rows}) > 1]
+    if len({get_row_values(row, keys.contenders) for row in rows}) < 2 or not conditions:
+        return (
+            f"--compare: no two finished runs differ in {method_keys}; resume the unfinished runs"
+        )
     return (
-        f"--compare: no two runs differ in {contenders} and agree in {', '.join(conditions)}; also"
+        f"--compare: no two runs differ in {method_keys} and agree in {', '.join(conditions)}; also"
         " name the keys that belong to the compared methods, as --compare"
-        f" {contest.contenders[0]},{conditions[0]}"
+        f" {keys.contenders[0]},{conditions[0]}"
     )
 
 
 def _find_baseline_row(
-    against: str, block: list[int], rows: list[Settings], contest: ComparisonKeys
+    against: str, block: list[int], rows: list[Settings], keys: ComparisonKeys
 ) -> int:
     """Return the baseline's row index in a condition, matched by full name or else first value."""
-    names = {at: _name(rows[at], contest) for at in block}
-    found = [at for at in block if names[at] == against]
-    found = found or [at for at in block if rows[at][contest.contenders[0]] == against]
-    if len(found) != 1:
-        condition = " ".join(f"{key}={rows[block[0]][key]}" for key in contest.conditions)
+    names = {at: _name(rows[at], keys) for at in block}
+    matches = [at for at in block if names[at] == against]
+    matches = matches or [at for at in block if rows[at][keys.contenders[0]] == against]
+    if len(matches) != 1:
+        condition = " ".join(f"{key}={rows[block[0]][key]}" for key in keys.conditions)
         where = f" at {condition}" if condition else ""
         advice = "; --only selects a subset of the runs" if condition else ""
         raise ValueError(
             f"--against must name one compared method{where}: {', '.join(names.values())}; got"
             f" {against}{advice}"
         )
-    return found[0]
+    return matches[0]
 
 
 def _compare_pairs(
@@ -144,78 +146,82 @@ def _compare_pairs(
         return one if one.contends else one._replace(values=dict.fromkeys(one.values, nan))
 
     samples = [(get_comparable_result(a), get_comparable_result(b)) for a, b in pairs]
-    folds = bool(results[pairs[0][0]].overlap)
-    alone = [
-        nan if folds else compute_sign_flip_p_value(compute_paired_differences(*two))
-        for two in samples
+    has_folds = bool(results[pairs[0][0]].overlap)
+    p_values = [
+        nan if has_folds else compute_sign_flip_p_value(compute_paired_differences(*pair))
+        for pair in samples
     ]
-    needed = 0 if folds else count_required_pairs(len(pairs))
-    corrected = apply_holm_correction(alone)
+    required_pairs = 0 if has_folds else count_required_pairs(len(pairs))
+    corrected = apply_holm_correction(p_values)
     return [
-        Comparison(metric, rows[a], rows[b], compare_paired(*two), one, p, needed)
-        for (a, b), two, one, p in zip(pairs, samples, alone, corrected, strict=True)
+        Comparison(metric, rows[a], rows[b], compare_paired(*pair), one, p, required_pairs)
+        for (a, b), pair, one, p in zip(pairs, samples, p_values, corrected, strict=True)
     ]
 
 
 def build_comparison_table(
-    comparisons: Sequence[Comparison], finals: Finals, contest: ComparisonKeys, names: Names = PLAIN
+    comparisons: Sequence[Comparison], finals: Finals, keys: ComparisonKeys, names: Names = PLAIN
 ) -> PaperTable:
     """Return the table of comparisons; a difference is bold if its interval excludes 0."""
-    plain = [False] * len(comparisons)
+    no_bold = [False] * len(comparisons)
     cells = dict[int, tuple[str, str, str]]()
     metrics = [*dict.fromkeys(one.metric for one in comparisons)]
     for metric in metrics:
-        heading, size = choose_unit(finals, metric, metrics, names)
-        places = [at for at, one in enumerate(comparisons) if one.metric == metric]
-        numbers = [[value / size for value in comparisons[at].interval[1:]] for at in places]
+        heading, divisor = choose_unit(finals, metric, metrics, names)
+        indices = [at for at, one in enumerate(comparisons) if one.metric == metric]
+        numbers = [[value / divisor for value in comparisons[at].interval[1:]] for at in indices]
         texts = zip(*format_interval_columns(numbers), strict=True)
-        cells |= {at: (heading, *text) for at, text in zip(places, texts, strict=True)}
+        cells |= {at: (heading, *text) for at, text in zip(indices, texts, strict=True)}
     headings, means, intervals = zip(*(cells[at] for at in sorted(cells)), strict=True)
-    clear = [one.interval.low > 0 or one.interval.high < 0 for one in comparisons]
-    columns = [Column("metric", [*headings], plain)] * (len(metrics) > 1)
-    columns += build_setting_columns([one.a for one in comparisons], contest.conditions, names)
+    is_significant = [one.interval.low > 0 or one.interval.high < 0 for one in comparisons]
+    columns = [Column("metric", [*headings], no_bold)] * (len(metrics) > 1)
+    columns += build_setting_columns([one.a for one in comparisons], keys.conditions, names)
     columns += [
-        Column("a", [names.title(one.a, contest.contenders, "") for one in comparisons], plain),
-        Column("b", [names.title(one.b, contest.contenders, "") for one in comparisons], plain),
-        Column("pairs", [str(one.interval.pairs) for one in comparisons], plain),
-        Column("a - b", [*means], clear),
-        Column("95% interval", [*intervals], plain),
+        Column("a", [names.title(one.a, keys.contenders, "") for one in comparisons], no_bold),
+        Column("b", [names.title(one.b, keys.contenders, "") for one in comparisons], no_bold),
+        Column("pairs", [str(one.interval.pairs) for one in comparisons], no_bold),
+        Column("a - b", [*means], is_significant),
+        Column("95% interval", [*intervals], no_bold),
     ]
     notes = [f"Shown: {headings[0]}."] * (len(metrics) == 1)
     notes += [OF_SEEDS if comparisons[0].needed else OF_FOLDS]
-    notes += ["Bold: the interval does not include 0."] * any(clear)
+    notes += ["Bold: the interval does not include 0."] * any(is_significant)
     if not all(isnan(one.p) for one in comparisons):
-        columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], plain))
+        columns.append(Column("p", [_format_p_value(one.p) for one in comparisons], no_bold))
         notes.append(OF_P)
     notes += _describe_limitations(comparisons) + describe_shared_groups(finals.groups, names)
     return assemble_table(columns)._replace(notes=notes)
 
 
 def write_comparison(
-    comparisons: Sequence[Comparison], contest: ComparisonKeys, table: PaperTable, into: Path
+    comparisons: Sequence[Comparison], keys: ComparisonKeys, table: PaperTable, into: Path
 ) -> None:
     """Write the numbers as .csv, and the table for print as .md and .tex."""
-    rows = [_build_csv_row(one, contest) for one in comparisons]
+    rows = [_build_csv_row(one, keys) for one in comparisons]
     write_csv(pd.DataFrame(rows, dtype=object), into / "comparison.csv")
     for kind in ("md", "tex"):
         table.write(into / f"comparison.{kind}")
 
 
-def _name(row: Settings, contest: ComparisonKeys) -> str:
+def _name(row: Settings, keys: ComparisonKeys) -> str:
     """Name a compared method by the value of its first key, followed by its other settings."""
-    first, *others = contest.contenders
+    first, *others = keys.contenders
     return " ".join([row[first], *(f"{key}={row[key]}" for key in others if row[key])]).strip()
 
 
-def _build_csv_row(one: Comparison, contest: ComparisonKeys) -> dict[str, Any]:
-    a = _name(one.a, contest)
-    b = _name(one.b, contest)
-    numbers = one.interval._asdict() | {"p": one.p, "p_uncorrected": one.alone}
-    fixed = {"metric": one.metric, "a": a, "b": b}
-    fixed |= {key: None if isnan(value) else value for key, value in numbers.items()}
-    fixed["seeds_needed"] = one.needed if one.interval.pairs < one.needed else None
-    settings = {f"given {key}" if key in fixed else key: one.a[key] for key in contest.conditions}
-    return settings | fixed
+def _build_csv_row(comparison: Comparison, keys: ComparisonKeys) -> dict[str, Any]:
+    a = _name(comparison.a, keys)
+    b = _name(comparison.b, keys)
+    numbers = comparison.interval._asdict() | {"p": comparison.p, "p_uncorrected": comparison.alone}
+    results = {"metric": comparison.metric, "a": a, "b": b}
+    results |= {key: None if isnan(value) else value for key, value in numbers.items()}
+    results["seeds_needed"] = (
+        comparison.needed if comparison.interval.pairs < comparison.needed else None
+    )
+    settings = {
+        f"given {key}" if key in results else key: comparison.a[key] for key in keys.conditions
+    }
+    return settings | results
 
 
 def _format_p_value(value: float) -> str:
@@ -227,8 +233,8 @@ def _format_p_value(value: float) -> str:
 def _describe_limitations(comparisons: Sequence[Comparison]) -> list[str]:
     """Return notes on too few seeds, and on undefined differences or intervals."""
     notes = list[str]()
-    if few := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
-        notes.append(f"A p below {LEVEL} needs {max(few)} seeds or more.")
+    if required := [one.needed for one in comparisons if one.interval.pairs < one.needed]:
+        notes.append(f"A p below {LEVEL} needs {max(required)} seeds or more.")
     if not all(isfinite(one.interval.difference) for one in comparisons):
         notes.append(
             "A difference is undefined if the methods have no common seed, or if a run has no"

@@ -76,20 +76,22 @@ def build_paper_tables(
         scores = ["auc" if "auc" in list_prediction_metrics(groups) else "accuracy"]
     finals = Finals(groups, report.target)
     rows = [group.settings for group in groups]
-    contest = split_comparison_keys(rows, design.compared)
-    of_regions = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
-    metrics = columns or (scores[:1] if across else [*scores, *COSTS, *of_regions])
+    comparison_keys = split_comparison_keys(rows, design.compared)
+    region_costs = [key for key in REGION_COSTS if key in collect_cost_names(groups)]
+    metrics = columns or (scores[:1] if across else [*scores, *COSTS, *region_costs])
     table_finals = finals
-    table_keys = contest
+    table_keys = comparison_keys
     if tuned is not None and not across:
         chosen = {id(one.runs): row for one, row in zip(tuned.groups, tuned.chosen, strict=True)}
-        valued = [one._replace(settings=one.settings | chosen[id(one.runs)]) for one in groups]
-        keys = [*contest.contenders, *tuned.chosen[0]]
-        table_finals = finals._replace(groups=valued)
-        table_keys = contest._replace(contenders=keys)
+        tuned_groups = [
+            one._replace(settings=one.settings | chosen[id(one.runs)]) for one in groups
+        ]
+        keys = [*comparison_keys.contenders, *tuned.chosen[0]]
+        table_finals = finals._replace(groups=tuned_groups)
+        table_keys = comparison_keys._replace(contenders=keys)
     results = build_sweep_table(table_finals, metrics, table_keys, across, design.names)
     notes = list[str]()
-    if SCHEDULED_FOR in contest.conditions:
+    if SCHEDULED_FOR in comparison_keys.conditions:
         notes.append(f"{SCHEDULED_FOR}: the run keeps the schedule of the length it began with.")
     if len(select_finished(groups)) < len(groups):
         notes.append("Unfinished runs are shown at their last evaluation, and are not compared.")
@@ -100,12 +102,12 @@ def build_paper_tables(
         notes += [biased] * is_test_metric(tuned.by)
     # The privacy cost of a choice counts the runs that `--best` has left out, too.
     notes += report.below
-    paper = Paper(results._replace(notes=[*results.notes, *notes]), contest)
+    paper = Paper(results._replace(notes=[*results.notes, *notes]), comparison_keys)
     if not design.compared:
         return paper
     finals = finals._replace(groups=select_finished(groups))
-    differences = compare(finals, columns or scores[:1], contest, against)
-    table = build_comparison_table(differences, finals, contest, design.names)
+    differences = compare(finals, columns or scores[:1], comparison_keys, against)
+    table = build_comparison_table(differences, finals, comparison_keys, design.names)
     table = table._replace(notes=[*table.notes, *notes])
     return paper._replace(differences=differences, comparison=table)
 

@@ -125,7 +125,7 @@ def paper_table(
 def build_sweep_table(
     finals: Finals,
     metrics: Sequence[str],
-    contest: ComparisonKeys,
+    keys: ComparisonKeys,
     across: Sequence[str] = (),
     names: Names = PLAIN,
 ) -> PaperTable:
@@ -134,7 +134,7 @@ def build_sweep_table(
     Args:
         finals: Final results of all groups.
         metrics: Metrics to show.
-        contest: Keys of the methods, and of the conditions within which they are ranked.
+        keys: Keys of the methods, and of the conditions within which they are ranked.
         across: Settings with a column for each of their values.
         names: Display names.
 
@@ -142,48 +142,54 @@ def build_sweep_table(
         ValueError: A metric or a setting that the runs do not have.
     """
     rows = [group.settings for group in finals.groups]
-    varied = [*contest.conditions, *contest.contenders]
+    varied = [*keys.conditions, *keys.contenders]
     if unknown := [key for key in across if key not in varied]:
         raise ValueError(
             f"--across must be settings that vary ({', '.join(varied)}); got {unknown[0]}"
         )
-    blocks = contest.blocks(rows)
-    down = [key for key in varied if key not in across]
+    blocks = keys.blocks(rows)
+    row_keys = [key for key in varied if key not in across]
     order = [place for block in blocks for place in block]
-    places = {
-        (get_row_values(rows[at], down), get_row_values(rows[at], across)): at for at in order
+    index_by_cell = {
+        (get_row_values(rows[at], row_keys), get_row_values(rows[at], across)): at for at in order
     }
-    lines = [*dict.fromkeys(line for line, _ in places)]
-    tops = [
+    lines = [*dict.fromkeys(line for line, _ in index_by_cell)]
+    column_values = [
         get_row_values(rows[block[0]], across)
         for block in ComparisonKeys([], [*across]).blocks(rows)
     ]
-    shared = len([key for key in contest.conditions if key in down])
-    first = [*dict.fromkeys(line[:shared] for line in lines)]
-    lines.sort(key=lambda line: first.index(line[:shared]))
+    prefix_length = len([key for key in keys.conditions if key in row_keys])
+    conditions = [*dict.fromkeys(line[:prefix_length] for line in lines)]
+    lines.sort(key=lambda line: conditions.index(line[:prefix_length]))
     columns = build_setting_columns(
-        [dict(zip(down, line, strict=True)) for line in lines], down, names
+        [dict(zip(row_keys, line, strict=True)) for line in lines], row_keys, names
     )
     notes = []
     for metric in metrics:
         sign = direction(metric, finals.groups)
         unit = choose_unit(finals, metric, metrics, names)
         is_cost = metric in UNITS or finals.is_cost(metric)
-        whole = _build_result_column(unit, sign, finals.of(metric), blocks, is_cost)
-        for top in tops:
-            title = names.title(dict(zip(across, top, strict=True)), across)
-            alone = title and len(metrics) == 1
-            heading = title if alone else ", ".join(filter(None, [whole.heading, title]))
-            cells = [places.get((line, top)) for line in lines]
-            texts = ["-" if at is None else whole.texts[at] for at in cells]
-            columns.append(
-                Column(heading, texts, [at is not None and whole.best[at] for at in cells])
+        full_column = _build_result_column(unit, sign, finals.of(metric), blocks, is_cost)
+        for values in column_values:
+            title = names.title(dict(zip(across, values, strict=True)), across)
+            is_title_enough = title and len(metrics) == 1
+            heading = (
+                title if is_title_enough else ", ".join(filter(None, [full_column.heading, title]))
             )
-            notes = [f"Shown: {whole.heading}."] if alone else []
-    starts = [at for at in range(1, len(lines)) if lines[at][:shared] != lines[at - 1][:shared]]
-    table = assemble_table(columns, starts if len(first) < len(lines) else [])
-    notes += _list_table_notes(finals, metrics, contest, names, table)
-    return table._replace(notes=notes, results=len(metrics) * len(tops))
+            cells = [index_by_cell.get((line, values)) for line in lines]
+            texts = ["-" if at is None else full_column.texts[at] for at in cells]
+            columns.append(
+                Column(heading, texts, [at is not None and full_column.best[at] for at in cells])
+            )
+            notes = [f"Shown: {full_column.heading}."] if is_title_enough else []
+    starts = [
+        at
+        for at in range(1, len(lines))
+        if lines[at][:prefix_length] != lines[at - 1][:prefix_length]
+    ]
+    table = assemble_table(columns, starts if len(conditions) < len(lines) else [])
+    notes += _list_table_notes(finals, metrics, keys, names, table)
+    return table._replace(notes=notes, results=len(metrics) * len(column_values))
 
 
 def build_setting_columns(
@@ -214,13 +220,13 @@ def choose_unit(
 
     Uplink and downlink bytes share a unit.
     """
-    alike = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
-    samples = [sample for key in alike for sample in finals.of(key)]
+    same_unit = next((pair & {*metrics} for pair in PAIRED if metric in pair), {metric})
+    samples = [sample for key in same_unit for sample in finals.of(key)]
     if (target := finals.target) is None or not finals.is_cost(metric):
         return choose_heading_and_unit(metric, samples, names)
-    of_other = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
+    metric_prefix = f"{names.metric(target.metric)} " if isinstance(target, MetricTarget) else ""
     level = names.format_level(get_target_metric(target, finals.groups), target)
-    return choose_heading_and_unit(metric, samples, names, of_other + level)
+    return choose_heading_and_unit(metric, samples, names, metric_prefix + level)
 
 
 def choose_heading_and_unit(
@@ -231,20 +237,22 @@ def choose_heading_and_unit(
     If the column is the cost of reaching a target, `target` is that target as text.
     """
     heading = names.add_unit(metric, names.metric(metric))
-    size = 1 / names.factor(metric)
-    form, units = (OF_TARGET if target else UNITS).get(metric, ("", ()))
+    divisor = 1 / names.factor(metric)
+    template, units = (OF_TARGET if target else UNITS).get(metric, ("", ()))
     largest = max((one.mean for one in samples if isfinite(one.mean)), default=0.0)
     if units:
-        unit, size, _ = next(one for one in units if largest >= one[1] * one[2])
-        chosen = names.chosen.get(metric)
-        heading = f"{chosen} ({unit})" if chosen else names.label_time(form.format(unit))
-    return heading + (f" to {target}" if target else ""), size
+        unit, divisor, _ = next(one for one in units if largest >= one[1] * one[2])
+        custom_label = names.chosen.get(metric)
+        heading = (
+            f"{custom_label} ({unit})" if custom_label else names.label_time(template.format(unit))
+        )
+    return heading + (f" to {target}" if target else ""), divisor
 
 
 def find_best_index(samples: Sequence[Sample], sign: int) -> int | None:
     """Return the index of the best mean; None if no sample is eligible, or `sign` is 0."""
-    able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
-    return max(able, key=lambda at: sign * samples[at].mean) if able and sign else None
+    eligible = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
+    return max(eligible, key=lambda at: sign * samples[at].mean) if eligible and sign else None
 
 
 def _build_result_column(
@@ -285,23 +293,23 @@ def _find_bold_rows(samples: Sequence[Sample], printed: Sequence[str], sign: int
     `printed` holds the formatted means, and `sign` is -1 if smaller values are better. The list is
     empty if all means print the same and no run has failed.
     """
-    if (top := find_best_index(samples, sign)) is None:
+    if (best := find_best_index(samples, sign)) is None:
         return []
-    able = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
-    if len({printed[at] for at in able}) == 1 and not any(one.text for one in samples):
+    eligible = [at for at, one in enumerate(samples) if one.contends and isfinite(one.mean)]
+    if len({printed[at] for at in eligible}) == 1 and not any(one.text for one in samples):
         return []
-    alike = [
+    tied = [
         at
-        for at in able
-        if printed[at] == printed[top] or is_indistinguishable(samples[top], samples[at])
+        for at in eligible
+        if printed[at] == printed[best] or is_indistinguishable(samples[best], samples[at])
     ]
-    worst = min(alike, key=lambda at: sign * samples[at].mean)
-    reached = (at for at in able if sign * samples[at].mean >= sign * samples[worst].mean)
-    return sorted({*reached, *(at for at in able if printed[at] == printed[worst])})
+    worst = min(tied, key=lambda at: sign * samples[at].mean)
+    reached = (at for at in eligible if sign * samples[at].mean >= sign * samples[worst].mean)
+    return sorted({*reached, *(at for at in eligible if printed[at] == printed[worst])})
 
 
 def _list_table_notes(
-    finals: Finals, metrics: Sequence[str], contest: ComparisonKeys, names: Names, table: PaperTable
+    finals: Finals, metrics: Sequence[str], keys: ComparisonKeys, names: Names, table: PaperTable
 ) -> list[str]:
     """Return footnotes that explain ±, bold type, missed targets and repeated rows."""
     groups = finals.groups
@@ -309,7 +317,7 @@ def _list_table_notes(
     if repeats := describe_repeats(groups):
         notes.append(f"± is the standard deviation over {repeats}.")
     if table.best.any(axis=None):
-        conditions = " and ".join(names.keys(contest.conditions).values())
+        conditions = " and ".join(names.keys(keys.conditions).values())
         within = f" for each {conditions}" if conditions else ""
         notes.append(BOLD.format(within) if repeats else f"Bold: the best value{within}.")
     costs = [one for key in metrics if finals.is_cost(key) for one in finals.of(key)]

@@ -61,7 +61,7 @@ def compare_with_published(groups: Sequence[Group]) -> list[Comparison]:
     Raises:
         ValueError: The record in a run's summary is damaged.
     """
-    found = list[Comparison]()
+    comparisons = list[Comparison]()
     for group in groups:
         if (run := next((run for run in group.runs if PUBLISHED in run.summary), None)) is None:
             continue
@@ -74,8 +74,8 @@ def compare_with_published(groups: Sequence[Group]) -> list[Comparison]:
         for result in results:
             sign = direction(result.metric, [group]) or 1
             values = [statistic(run, result, sign) for run in group.runs]
-            found.append(Comparison(group, result, values, record))
-    return found
+            comparisons.append(Comparison(group, result, values, record))
+    return comparisons
 
 
 def find_published_metrics(groups: list[Group]) -> list[str]:
@@ -161,8 +161,8 @@ def _find_legacy_deviations(run: FinishedRun) -> list[str]:
     The versions with these recipes did not record such reasons.
     """
     version = run.summary.get("versions", {}).get("fedlocal")
-    is_former = version is not None and parse_release(version) < CHANGED_IN
-    if is_former and run.summary[PUBLISHED].get("recipe") in INCOMPARABLE_RECIPES:
+    is_legacy = version is not None and parse_release(version) < CHANGED_IN
+    if is_legacy and run.summary[PUBLISHED].get("recipe") in INCOMPARABLE_RECIPES:
         return [f"In fedlocal {version}, this recipe had deviations of unknown size."]
     return []
 
@@ -196,36 +196,36 @@ def _count_decimals(results: Sequence[PublishedResult]) -> list[int]:
 
     A single number may have fewer, since YAML drops trailing zeros. A percentage has at least one.
     """
-    kinds = [(one.source, one.metric, one.statistic) for one in results]
-    most = dict.fromkeys(kinds, 0)
-    for kind, one in zip(kinds, results, strict=True):
-        decimals = len(format_setting_value(one.value).partition(".")[2])
-        most[kind] = max(most[kind], decimals, int(_is_percent(one)))
-    return [most[kind] for kind in kinds]
+    kinds = [(result.source, result.metric, result.statistic) for result in results]
+    max_decimals = dict.fromkeys(kinds, 0)
+    for kind, result in zip(kinds, results, strict=True):
+        decimals = len(format_setting_value(result.value).partition(".")[2])
+        max_decimals[kind] = max(max_decimals[kind], decimals, int(_is_percent(result)))
+    return [max_decimals[kind] for kind in kinds]
 
 
 def _format_mean(mean: float, std: float | None, digits: int) -> str:
     return f"{mean:.{digits}f}" + ("" if std is None or isnan(std) else f" ± {std:.{digits}f}")
 
 
-def _format_our_result(one: Comparison, digits: int) -> str:
+def _format_our_result(comparison: Comparison, digits: int) -> str:
     """Format the runs' mean and deviation, or the reason why they have no value."""
-    if not isnan(one.mean):
-        return _format_mean(one.mean, one.std, digits)
-    if any(run.diverged for run in one.group.runs):
+    if not isnan(comparison.mean):
+        return _format_mean(comparison.mean, comparison.std, digits)
+    if any(run.diverged for run in comparison.group.runs):
         return "diverged"
-    if one.result.statistic == "rounds_to_target":
-        return f"reached by {sum(not isnan(value) for value in one.values)} of {one.group.size}"
+    if comparison.result.statistic == "rounds_to_target":
+        return f"reached by {sum(not isnan(value) for value in comparison.values)} of {comparison.group.size}"
     return "-"
 
 
-def _format_difference(one: Comparison, digits: int) -> str:
+def _format_difference(comparison: Comparison, digits: int) -> str:
     """Format the runs' mean minus the published value, or why the two are not comparable."""
-    if one.record["changed"]:
-        return f"changed: {', '.join(one.record['changed'])}"
-    if one.record["incomparable"]:
+    if comparison.record["changed"]:
+        return f"changed: {', '.join(comparison.record['changed'])}"
+    if comparison.record["incomparable"]:
         return "not comparable"
-    return "-" if isnan(one.difference) else f"{one.difference:+z.{digits}f}"
+    return "-" if isnan(comparison.difference) else f"{comparison.difference:+z.{digits}f}"
 
 
 def _list_table_notes(comparisons: Sequence[Comparison]) -> list[str]:

@@ -73,14 +73,14 @@ def list_result_columns(runs: list[FinishedRun]) -> tuple[str, ...]:
     Per-client metrics appear as mean, standard deviation and deciles. The clients' local training
     loss is shown if no model was evaluated.
     """
-    found = dict.fromkeys(key for run in runs for row in run.history[-1:] for key in row)
-    found |= dict.fromkeys(key for run in runs for key in run.summary)
-    own = [key for key in found if key not in RESULTS and is_evaluation(key)]
-    objective = ("train_objective",) * ("train_objective" in found)
-    columns = (*RESULTS[:3], *objective, *RESULTS[3:5], *own, *RESULTS[5:])
+    available = dict.fromkeys(key for run in runs for row in run.history[-1:] for key in row)
+    available |= dict.fromkeys(key for run in runs for key in run.summary)
+    further = [key for key in available if key not in RESULTS and is_evaluation(key)]
+    objective = ("train_objective",) * ("train_objective" in available)
+    columns = (*RESULTS[:3], *objective, *RESULTS[3:5], *further, *RESULTS[5:])
     evaluated = any(result(run, key) is not None for run in runs for key in columns[2:-4])
-    columns = (*columns[:-2], *(key for key in REGION_COSTS if key in found), *columns[-2:])
-    first = ("tokens",) * ("tokens" in found) + ("local_loss",) * (not evaluated)
+    columns = (*columns[:-2], *(key for key in REGION_COSTS if key in available), *columns[-2:])
+    first = ("tokens",) * ("tokens" in available) + ("local_loss",) * (not evaluated)
     return (*columns[:2], *first, *columns[2:])
 
 
@@ -182,17 +182,19 @@ def write_csv(table: pd.DataFrame, path: Path) -> None:
 
 
 def write_table(
-    table: pd.DataFrame, read: pd.DataFrame, stem: Path, notes: Sequence[str] = ()
+    table: pd.DataFrame, formatted: pd.DataFrame, stem: Path, notes: Sequence[str] = ()
 ) -> None:
-    """Write `table` with full precision as .csv, and `read` as .md and .tex.
+    """Write `table` with full precision as .csv, and `formatted` as .md and .tex.
 
     With several rows, the .tex file omits constant columns and lists them in a comment.
     """
     write_csv(table, stem.with_suffix(".csv"))
-    stem.with_suffix(".md").write_text(to_markdown(read, notes=notes), encoding="utf-8")
-    alike = [str(key) for key, texts in read.items() if len(read) > 1 and texts.nunique() == 1]
-    left_out = [f"The same in all rows, and left out: {', '.join(alike)}"] * bool(alike)
-    text = to_latex_comments([*left_out, *notes]) + to_latex(read.drop(columns=alike))
+    stem.with_suffix(".md").write_text(to_markdown(formatted, notes=notes), encoding="utf-8")
+    constant = [
+        str(key) for key, texts in formatted.items() if len(formatted) > 1 and texts.nunique() == 1
+    ]
+    left_out = [f"The same in all rows, and left out: {', '.join(constant)}"] * bool(constant)
+    text = to_latex_comments([*left_out, *notes]) + to_latex(formatted.drop(columns=constant))
     stem.with_suffix(".tex").write_text(text, encoding="utf-8")
 
 
@@ -214,10 +216,14 @@ def to_markdown(
     plain = table.map(markdown)
     if bold is not None:
         plain = plain.where(~bold, "**" + plain + "**")
-    places = ["right" if is_numeric(texts) else "left" for _, texts in table.items()]
+    alignments = ["right" if is_numeric(texts) else "left" for _, texts in table.items()]
     plain = plain.rename(columns=markdown)
-    below = "".join(f"\n{markdown(note)}\n" for note in notes)
-    return plain.to_markdown(index=False, disable_numparse=True, colalign=places) + "\n" + below
+    footnotes = "".join(f"\n{markdown(note)}\n" for note in notes)
+    return (
+        plain.to_markdown(index=False, disable_numparse=True, colalign=alignments)
+        + "\n"
+        + footnotes
+    )
 
 
 def to_latex(
@@ -234,32 +240,32 @@ def to_latex(
         breaks: Rows with a space above them.
         for_print: Whether wide headings take several lines, and numbers have minus signs.
     """
-    places = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
+    alignments = "".join("r" if is_numeric(texts) else "l" for _, texts in table.items())
     cells = table.map(latex)
-    for name, place in zip(table, places, strict=True):
-        if for_print and place == "r":
+    for name, alignment in zip(table, alignments, strict=True):
+        if for_print and alignment == "r":
             cells[name] = cells[name].str.replace(r"(?<![\w.])-(?=\d)", "$-$", regex=True)
     heads = [
-        _wrap_heading(str(name), max(NARROWEST, *map(len, texts)), place)
+        _wrap_heading(str(name), max(NARROWEST, *map(len, texts)), alignment)
         if for_print
         else latex(str(name))
-        for (name, texts), place in zip(table.items(), places, strict=True)
+        for (name, texts), alignment in zip(table.items(), alignments, strict=True)
     ]
     if bold is not None:
         cells = cells.where(~bold, "\\textbf{" + cells + "}")
     head, *rows = (" & ".join(row) + " \\\\" for row in [heads, *cells.to_numpy()])
     body = ["\\addlinespace\n" * (at in breaks) + row for at, row in enumerate(rows)]
     return "\n".join([
-        "% \\usepackage{booktabs} goes into the preamble.", f"\\begin{{tabular}}{{{places}}}",
+        "% \\usepackage{booktabs} goes into the preamble.", f"\\begin{{tabular}}{{{alignments}}}",
         "\\toprule", head, "\\midrule", *body, "\\bottomrule", "\\end{tabular}", "",
     ])  # fmt: skip
 
 
-def _wrap_heading(heading: str, width: int, place: str) -> str:
+def _wrap_heading(heading: str, width: int, alignment: str) -> str:
     """Return a LaTeX heading, split at commas and wrapped if it exceeds `width` characters."""
     parts = heading.strip().split(", ") if len(heading) > width else [heading]
-    whole = {"break_long_words": False, "break_on_hyphens": False}
-    lines = [latex(line) for part in parts for line in wrap(part, width, **whole)]  # type: ignore[arg-type]
+    options = {"break_long_words": False, "break_on_hyphens": False}
+    lines = [latex(line) for part in parts for line in wrap(part, width, **options)]  # type: ignore[arg-type]
     if len(lines) <= 1:
         return latex(heading)
-    return f"\\shortstack[{place}]{{" + " \\\\ ".join(lines) + "}"
+    return f"\\shortstack[{alignment}]{{" + " \\\\ ".join(lines) + "}"

@@ -42,7 +42,7 @@ def write_page(report: Report, path: Path) -> None:
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
     from plotly.offline import get_plotlyjs
 
-    parts = Environment(
+    templates = Environment(
         loader=FileSystemLoader(PARTS),
         autoescape=True,
         finalize=lambda value: html(value) if type(value) is str else value,
@@ -50,22 +50,24 @@ def write_page(report: Report, path: Path) -> None:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    parts.filters["json"] = as_json
+    templates.filters["json"] = as_json
     names = report.design.names
-    named = names.merge_groups(report.groups)
-    graphs = rebuild_graphs(named)
-    lost = [f"the graph of {label} is not drawn: {why}" for label, why in graphs.lost.items()]
-    settings = named[0].settings
-    alike = [key for key in settings if len({one.settings[key] for one in named}) == 1]
-    shared = {key: names.value(key, settings[key]) for key in alike if key != PER_STRATEGY}
+    groups = names.merge_groups(report.groups)
+    graphs = rebuild_graphs(groups)
+    graph_notes = [
+        f"the graph of {label} is not drawn: {why}" for label, why in graphs.lost.items()
+    ]
+    settings = groups[0].settings
+    shared_keys = [key for key in settings if len({one.settings[key] for one in groups}) == 1]
+    shared = {key: names.value(key, settings[key]) for key in shared_keys if key != PER_STRATEGY}
     curves = build_curve_charts(report.shown, report.design)
     published = build_published_table(report.published, names) if report.published else None
-    page = parts.get_template("page.html").render(
+    page = templates.get_template("page.html").render(
         plotly=get_plotlyjs,
         runs=len(report.runs),
         groups=report.groups,
         alike=[f"{key}={value}" for key, value in shared.items() if value],
-        notes=report.notes + lost,
+        notes=report.notes + graph_notes,
         warnings=report.warnings,
         below=report.below,
         published=published and render_text_table(published.texts, "published"),
@@ -78,7 +80,7 @@ def write_page(report: Report, path: Path) -> None:
         heat=render_heat_tables(report),
         partitions=build_partition_charts(report.runs),
         graphs=build_graph_charts(graphs.pictures),
-        results=result_table(report.group_table, alike, "groups", names),
-        single=result_table(report.run_table, alike, "runs", names),
+        results=result_table(report.group_table, shared_keys, "groups", names),
+        single=result_table(report.run_table, shared_keys, "runs", names),
     )
     path.write_text(page, encoding="utf-8")

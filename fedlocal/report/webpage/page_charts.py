@@ -78,13 +78,13 @@ def pack_numbers(values: ArrayLike) -> dict[str, str]:
 
 def build_partition_charts(runs: list[FinishedRun]) -> list[Chart]:
     """Return charts of the clients' example counts and overlap for each distinct partition."""
-    found = summarize_partitions(runs)
-    left = len(found) - MAX_PICTURES
-    more = f" {left} further partitions are left out of this page." if left > 0 else ""
+    summaries = summarize_partitions(runs)
+    omitted = len(summaries) - MAX_PICTURES
+    note = f" {omitted} further partitions are left out of this page." if omitted > 0 else ""
     return [
         chart
-        for folder, one in [*found.items()][:MAX_PICTURES]
-        for chart in _chart_partition(one, read_class_names(folder), more)
+        for folder, one in [*summaries.items()][:MAX_PICTURES]
+        for chart in _chart_partition(one, read_class_names(folder), note)
     ]
 
 
@@ -93,58 +93,60 @@ def build_graph_charts(pictures: list[GraphPicture]) -> list[Chart]:
     return [_chart_graph(one) for one in pictures]
 
 
-def _chart_partition(one: PartitionSummary, classes: Sequence[str], more: str) -> list[Chart]:
+def _chart_partition(
+    partition: PartitionSummary, classes: Sequence[str], caption_suffix: str
+) -> list[Chart]:
     """Return a chart of one partition's example counts and, if clients overlap, of the overlap."""
-    several = (
+    overlap_note = (
         "No two clients hold the same example."
-        if one.shared is None
-        else f"{one.copies} examples are duplicates, not counting the first copy of each."
+        if partition.shared is None
+        else f"{partition.copies} examples are duplicates, not counting the first copy of each."
     )
-    note = f" {one.note}." if one.note else ""
-    caption = f"{one.total} clients. {several}{note}{more}"
-    clients = _build_integer_axis("client", one.total)
-    down = clients | {"autorange": "reversed"}
-    before = f"{one.label}: " if one.label else ""
-    if one.counts.shape[1] == 1:
-        bars = {"type": "bar", "x": one.clients, "y": one.counts[:, 0]}
+    note = f" {partition.note}." if partition.note else ""
+    caption = f"{partition.total} clients. {overlap_note}{note}{caption_suffix}"
+    clients = _build_integer_axis("client", partition.total)
+    y_axis = clients | {"autorange": "reversed"}
+    prefix = f"{partition.label}: " if partition.label else ""
+    if partition.counts.shape[1] == 1:
+        bars = {"type": "bar", "x": partition.clients, "y": partition.counts[:, 0]}
         layout = {"xaxis": clients, "yaxis": GRID | {"title": {"text": "examples"}}}
-        charts = [Chart(f"{before}examples of each client", [bars], layout, caption)]
+        charts = [Chart(f"{prefix}examples of each client", [bars], layout, caption)]
     else:
-        counts = _cells(one.counts, "Blues", "examples", 200) | {
-            "y": one.clients,
+        counts = _cells(partition.counts, "Blues", "examples", 200) | {
+            "y": partition.clients,
             "reversescale": True,
             "hovertemplate": "client %{y}, class %{x}: %{z} examples<extra></extra>",
         }
-        across = _build_integer_axis("class", count := one.counts.shape[1])
+        x_axis = _build_integer_axis("class", count := partition.counts.shape[1])
         # The last classes may have no training example, and so no column.
         if len({*classes[:count]}) == count:
             counts["x"] = [str(html(name)) for name in classes[:count]]
-            across = {"title": across["title"], "type": "category", "automargin": True}
-        layout = {"xaxis": across, "yaxis": down}
-        charts = [Chart(f"{before}examples of each class", [counts], layout, caption)]
-    if one.shared is not None:
-        shares = _cells(one.shared.round(3), "Viridis", "share", 144) | {
-            "x": one.clients,
-            "y": one.clients,
+            x_axis = {"title": x_axis["title"], "type": "category", "automargin": True}
+        layout = {"xaxis": x_axis, "yaxis": y_axis}
+        charts = [Chart(f"{prefix}examples of each class", [counts], layout, caption)]
+    if partition.shared is not None:
+        shares = _cells(partition.shared.round(3), "Viridis", "share", 144) | {
+            "x": partition.clients,
+            "y": partition.clients,
             "zmax": 1,
             "hovertemplate": "%{z} of the examples of client %{y}<br>are also at client %{x}"
             "<extra></extra>",
         }
-        layout = {"xaxis": clients, "yaxis": down}
-        name = f"{before}fraction of the row client's examples that the column client also holds"
+        layout = {"xaxis": clients, "yaxis": y_axis}
+        name = f"{prefix}fraction of the row client's examples that the column client also holds"
         charts.append(Chart(name, [shares], layout, caption))
     return charts
 
 
-def _cells(values: np.ndarray, colours: str, unit: str, most: int) -> dict[str, Any]:
-    """Return a plotly heat map trace; with at most `most` cells, each shows its value."""
+def _cells(values: np.ndarray, color_scale: str, unit: str, max_labeled: int) -> dict[str, Any]:
+    """Return a plotly heat map trace; with at most `max_labeled` cells, each shows its value."""
     return {
         "type": "heatmap",
         "z": values,
         "zmin": 0,
-        "colorscale": colours,
+        "colorscale": color_scale,
         "colorbar": {"title": {"text": unit}, "thickness": 12},
-        "texttemplate": "%{z}" if values.size <= most else "",
+        "texttemplate": "%{z}" if values.size <= max_labeled else "",
     }
 
 
@@ -155,51 +157,52 @@ def _build_integer_axis(name: str, count: int) -> dict[str, Any]:
     return {"title": {"text": name}, "tickformat": "d", **hidden, **steps}
 
 
-def _chart_graph(one: GraphPicture) -> Chart:
+def _chart_graph(graph: GraphPicture) -> Chart:
     """Return the chart of one communication graph, with arrowheads if it is directed."""
-    ends = one.nodes[one.links]
-    first = ends[:, 0]
-    second = ends[:, 1]
+    ends = graph.nodes[graph.links]
+    senders = ends[:, 0]
+    receivers = ends[:, 1]
     # A nan point separates the line segments of one trace.
-    lines = np.stack([first, second, np.full_like(first, np.nan)], axis=1).reshape(-1, 2)
-    many = len(ends) > MAX_HEADS
+    lines = np.stack([senders, receivers, np.full_like(senders, np.nan)], axis=1).reshape(-1, 2)
+    has_many_links = len(ends) > MAX_HEADS
     links = _build_scatter_trace(
-        lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if many else 1.3}
+        lines, mode="lines", line={"color": "#8b949e", "width": 0.5 if has_many_links else 1.3}
     )
     data = [links | {"hoverinfo": "skip"}]
-    if one.directed and not many:
-        across, up = (second - first).T
+    if graph.directed and not has_many_links:
+        dx, dy = (receivers - senders).T
         # Plotly counts a marker's angle from the top, clockwise.
-        angle = np.degrees(np.arctan2(across, up)).round(2)
+        angle = np.degrees(np.arctan2(dx, dy)).round(2)
         heads = {"symbol": "arrow", "size": 9, "angle": angle, "color": "#59636e"}
-        near = first + 0.8 * (second - first)
+        head_positions = senders + 0.8 * (receivers - senders)
         data.append(
-            _build_scatter_trace(near, mode="markers", marker=heads) | {"hoverinfo": "skip"}
+            _build_scatter_trace(head_positions, mode="markers", marker=heads)
+            | {"hoverinfo": "skip"}
         )
-    count = len(one.nodes)
-    clients = count - one.auxiliary
-    few = count <= MAX_NAMES
-    colours = ["#1f77b4"] * clients + ["#d62728"] * one.auxiliary
+    count = len(graph.nodes)
+    clients = count - graph.auxiliary
+    has_labels = count <= MAX_NAMES
+    colors = ["#1f77b4"] * clients + ["#d62728"] * graph.auxiliary
     data.append(
-        _build_scatter_trace(one.nodes, mode="markers+text" if few else "markers")
+        _build_scatter_trace(graph.nodes, mode="markers+text" if has_labels else "markers")
         | {
             "text": [str(n) if n < clients else f"z{n - clients + 1}" for n in range(count)],
             "textfont": {"color": "#fff", "size": 11},
-            "marker": {"size": 22 if few else 5, "color": colours},
+            "marker": {"size": 22 if has_labels else 5, "color": colors},
             "hovertemplate": "%{text}<extra></extra>",
         }
     )
     hidden = {"visible": False, "range": [-1.15, 1.15]}
     layout = {"xaxis": hidden, "yaxis": hidden | {"scaleanchor": "x"}, "height": 460}
-    users = "Used by " + "; ".join(one.groups) if len(one.groups) > 1 else ""
-    caption = ". ".join(filter(None, (one.title, one.note, users, GAP)))
-    return Chart(one.title, data, layout, caption)
+    users = "Used by " + "; ".join(graph.groups) if len(graph.groups) > 1 else ""
+    caption = ". ".join(filter(None, (graph.title, graph.note, users, GAP)))
+    return Chart(graph.title, data, layout, caption)
 
 
-def _build_scatter_trace(points: np.ndarray, **more: Any) -> dict[str, Any]:
+def _build_scatter_trace(points: np.ndarray, **attributes: Any) -> dict[str, Any]:
     return {
         "type": "scatter",
         "x": pack_numbers(points[:, 0]),
         "y": pack_numbers(points[:, 1]),
-        **more,
+        **attributes,
     }

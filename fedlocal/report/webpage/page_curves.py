@@ -98,13 +98,15 @@ def choose_initial_charts(groups: list[Group], charts: list[Chart]) -> list[int]
 
     Their x axis is local steps, because rounds with different H are different amounts of work.
     """
-    known = collect_metric_names(groups)
+    metric_names = collect_metric_names(groups)
     wanted = [
-        key for key in (choose_accuracy_metric(groups), "train_loss", "local_loss") if key in known
+        key
+        for key in (choose_accuracy_metric(groups), "train_loss", "local_loss")
+        if key in metric_names
     ]
-    names = [_name(known[key], AXES[1]) for key in wanted[:2]]
-    places = {chart.name: place for place, chart in enumerate(charts)}
-    return [places[name] for name in names if name in places] or [0]
+    names = [_name(metric_names[key], AXES[1]) for key in wanted[:2]]
+    indices = {chart.name: index for index, chart in enumerate(charts)}
+    return [indices[name] for name in names if name in indices] or [0]
 
 
 def _name(metric: str, axis: Axis) -> str:
@@ -116,26 +118,30 @@ def _build_chart(
 ) -> Chart:
     """Build the chart of `metric`, displayed as `label`, against `axis`, with a line per group."""
     axis = axis._replace(label=names.label_time(axis.label))
-    found = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
-    values = [value for one in found for value in one.mean]
-    log_x = has_wide_range([one.x[-1] for one in found if one.x], 8)
+    curves = [scale_series(series(group, metric, axis), names.factor(metric)) for group in groups]
+    values = [value for curve in curves for value in curve.mean]
+    log_x = has_wide_range([curve.x[-1] for curve in curves if curve.x], 8)
     log_y = "loss" in metric and has_wide_range(values, 3)
     # A logarithmic axis cannot show a band's edge below 0.
     floor = min(filter(isfinite, values)) / 10 if log_y else -inf
     data: list[dict[str, Any]] = []
     panels = [title for _, title in sorted({line.panel for line in lines})]
     entries = {line: str(number) for number, line in enumerate(list_legend_entries(lines))}
-    for one, line in zip(found, lines, strict=True):
+    for curve, line in zip(curves, lines, strict=True):
         axes = {f"{name}axis": name + _format_axis_suffix(line.panel[0]) for name in "xy"}
-        more = {"legendgroup": entries[Line(*line[:-1])]} | axes
-        if one.x:
-            data += [trace | more for trace in _build_traces(one, line, floor)]
+        placement = {"legendgroup": entries[Line(*line[:-1])]} | axes
+        if curve.x:
+            data += [trace | placement for trace in _build_traces(curve, line, floor)]
     x, y = (
         GRID | {"title": {"text": html(text)}, "type": "log" if log else "linear"}
         for text, log in ((axis.label, log_x), (names.add_unit(metric, label), log_y))
     )
-    long = any(len(one.x) > MAX_POINTS for one in found)
-    caption = f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points." if long else ""
+    is_subsampled = any(len(curve.x) > MAX_POINTS for curve in curves)
+    caption = (
+        f"Longer lines are subsampled to {MAX_POINTS} evenly spaced points."
+        if is_subsampled
+        else ""
+    )
     layout = _lay_out_panels(panels, x, y) if len(panels) > 1 else {"xaxis": x, "yaxis": y}
     return Chart(_name(label, axis), data, layout, caption)
 
@@ -145,13 +151,15 @@ def _lay_out_panels(titles: list[str], x: dict[str, Any], y: dict[str, Any]) -> 
     rows = ceil(len(titles) / COLUMNS)
     grid = {"rows": rows, "columns": COLUMNS, "pattern": "independent", "xgap": 0.12, "ygap": 0.35}
     layout: dict[str, Any] = {"grid": grid, "height": 80 + HIGH * rows, "annotations": []}
-    for place, title in enumerate(titles):
-        n = _format_axis_suffix(place)
-        left = place % COLUMNS == 0
-        below = place >= len(titles) - COLUMNS
-        layout[f"xaxis{n}"] = x | {"matches": "x", "nticks": 3} | ({} if below else {"title": {}})
-        layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if left else {"title": {}})
-        layout[f"yaxis{n}"]["showticklabels"] = left
+    for index, title in enumerate(titles):
+        n = _format_axis_suffix(index)
+        is_left = index % COLUMNS == 0
+        is_bottom = index >= len(titles) - COLUMNS
+        layout[f"xaxis{n}"] = (
+            x | {"matches": "x", "nticks": 3} | ({} if is_bottom else {"title": {}})
+        )
+        layout[f"yaxis{n}"] = y | {"matches": "y"} | ({} if is_left else {"title": {}})
+        layout[f"yaxis{n}"]["showticklabels"] = is_left
         above = {"xref": f"x{n} domain", "yref": f"y{n} domain", "x": 0.5, "y": 1}
         text = {"text": html(visible(title)), "font": {"size": 11}, "showarrow": False}
         layout["annotations"].append(above | text | {"yanchor": "bottom"})
@@ -163,12 +171,12 @@ def _format_axis_suffix(panel: int) -> str:
     return str(panel + 1) if panel else ""
 
 
-def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]:
+def _build_traces(curve: Series, line: Line, floor: float) -> list[dict[str, Any]]:
     """Return the plotly traces of a curve: any deviation band, clipped at `floor`, and the mean."""
-    places = np.linspace(0, len(one.x) - 1, min(len(one.x), MAX_POINTS)).round().astype(int)
-    x = np.array(one.x)[places]
-    mean = np.array(one.mean)[places]
-    drawn = {
+    indices = np.linspace(0, len(curve.x) - 1, min(len(curve.x), MAX_POINTS)).round().astype(int)
+    x = np.array(curve.x)[indices]
+    mean = np.array(curve.mean)[indices]
+    mean_trace = {
         "type": "scatter",
         "x": pack_numbers(x),
         "y": pack_numbers(mean),
@@ -179,15 +187,15 @@ def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]
         "marker": {"size": 5},
         "hovertemplate": "%{y:.4g}<extra>%{fullData.name}</extra>",
     }
-    if not one.deviation:
-        return [drawn]
-    deviation = np.array(one.deviation)[places]
-    drawn["customdata"] = pack_numbers(deviation)
-    drawn["hovertemplate"] = "%{y:.4g} ± %{customdata:.2g}<extra>%{fullData.name}</extra>"
-    known = np.isfinite(mean) & np.isfinite(deviation)
-    x = x[known]
-    mean = mean[known]
-    deviation = deviation[known]
+    if not curve.deviation:
+        return [mean_trace]
+    deviation = np.array(curve.deviation)[indices]
+    mean_trace["customdata"] = pack_numbers(deviation)
+    mean_trace["hovertemplate"] = "%{y:.4g} ± %{customdata:.2g}<extra>%{fullData.name}</extra>"
+    is_finite = np.isfinite(mean) & np.isfinite(deviation)
+    x = x[is_finite]
+    mean = mean[is_finite]
+    deviation = deviation[is_finite]
     low = np.maximum(mean - deviation, floor)
     band = {
         "type": "scatter",
@@ -199,4 +207,4 @@ def _build_traces(one: Series, line: Line, floor: float) -> list[dict[str, Any]]
         "fillcolor": f"{line.colour}33",
         "hoverinfo": "skip",
     }
-    return [band, drawn]
+    return [band, mean_trace]

@@ -58,12 +58,14 @@ class Target(NamedTuple):
     costs: dict[str, str]
 
 
-def result_table(table: pd.DataFrame, left_out: list[str], name: str, names: Names = PLAIN) -> str:
+def result_table(
+    table: pd.DataFrame, omitted_columns: list[str], name: str, names: Names = PLAIN
+) -> str:
     """Render the settings and final results of runs or groups as HTML, with bytes in MB.
 
     Args:
         table: Row per run or group.
-        left_out: Columns that the page shows elsewhere.
+        omitted_columns: Columns that the page shows elsewhere.
         name: Identifier of the table, unique within the page.
         names: Display names and units.
     """
@@ -73,13 +75,13 @@ def result_table(table: pd.DataFrame, left_out: list[str], name: str, names: Nam
         for key in (*MEGABYTES, *(f"{key}{DEVIATION}" for key in MEGABYTES))
         if key in table
     }
-    read = format_table(table.assign(**scaled)).drop(columns=left_out, errors="ignore")
-    heads = names.keys(list(read)) | {key: names.metric(key) for key in WORDS} | MEGABYTES
+    formatted = format_table(table.assign(**scaled)).drop(columns=omitted_columns, errors="ignore")
+    headings = names.keys(list(formatted)) | {key: names.metric(key) for key in WORDS} | MEGABYTES
     # The number of rounds may be a setting, too.
-    if "rounds" in read:
-        heads["round"] = "last round"
-    texts = [names.add_unit(key, heads[key].replace("_", " ")) for key in map(str, read)]
-    return _style_table(read, texts, name).to_html()
+    if "rounds" in formatted:
+        headings["round"] = "last round"
+    texts = [names.add_unit(key, headings[key].replace("_", " ")) for key in map(str, formatted)]
+    return _style_table(formatted, texts, name).to_html()
 
 
 def render_text_table(texts: pd.DataFrame, name: str) -> str:
@@ -98,12 +100,12 @@ def render_target_tables(report: Report) -> Target | None:
     shares = () if isinstance(report.target, MetricTarget) else SHARES
     automatic = (choose_target_accuracy(report.groups, share) for share in shares)
     levels = sorted({report.target, *filter(None, automatic)})
-    found = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
-    lower = [one for one in reversed(levels) if one <= report.target]
+    rows_by_level = {one: tabulate_target(report.groups, one).to_dict("records") for one in levels}
+    lower_levels = [one for one in reversed(levels) if one <= report.target]
 
     def rank_by_bytes(row: int) -> list[tuple[bool, float]]:
         """Return the sort key: bytes to the target, then to lower accuracies; misses sort last."""
-        reached = [found[level][row] for level in lower]
+        reached = [rows_by_level[level][row] for level in lower_levels]
         return [
             (one["reached"] != one["n"], inf if one["bytes"] is None else one["bytes"])
             for one in reached
@@ -125,7 +127,7 @@ def render_target_tables(report: Report) -> Target | None:
     ]
     columns = {
         names.format_level(metric, level): [rows[row] for row in order]
-        for level, rows in found.items()
+        for level, rows in rows_by_level.items()
     }
     return Target(
         name_of(metric),
@@ -157,9 +159,9 @@ def render_heat_tables(report: Report) -> dict[str, list[tuple[str, str]]]:
     }
 
 
-def _style_table(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
+def _style_table(texts: pd.DataFrame, headings: list[str], table_id: str) -> "Styler":
     """Return a pandas Styler that escapes the texts and right-aligns numeric columns."""
-    texts = texts.set_axis(range(len(heads)), axis="columns")
+    texts = texts.set_axis(range(len(headings)), axis="columns")
     # Numbers do not wrap, except under the page's print style.
     right = [
         {"selector": "", "props": "text-align: right"},
@@ -167,9 +169,11 @@ def _style_table(texts: pd.DataFrame, heads: list[str], name: str) -> "Styler":
     ]
     numbers: Any = {place: right for place, cells in texts.items() if is_numeric(cells)}
     style = (
-        texts.style.set_uuid(name.replace(" ", "_")).hide(axis="index").set_table_styles(numbers)
+        texts.style.set_uuid(table_id.replace(" ", "_"))
+        .hide(axis="index")
+        .set_table_styles(numbers)
     )
-    style.format(html).format_index(lambda place: html(heads[place]), axis="columns")
+    style.format(html).format_index(lambda place: html(headings[place]), axis="columns")
     return style
 
 
@@ -190,16 +194,16 @@ def _render_cost_table(
     texts = pd.DataFrame(
         {"setting": labels} | {level: _format_costs(rows, key) for level, rows in columns.items()}
     )
-    whole = pd.DataFrame(
+    costs = pd.DataFrame(
         {
             place: [row[key] or nan for row in rows]
             for place, rows in enumerate(columns.values(), 1)
         },
         dtype=float,
     )
-    within: Any = whole.groupby(pd.Series(blocks))
-    least = (whole == within.transform("min")) & (within.transform("nunique") > 1)
-    bold = least.map({True: "font-weight: bold", False: ""}.get)
+    by_condition: Any = costs.groupby(pd.Series(blocks))
+    is_lowest = (costs == by_condition.transform("min")) & (by_condition.transform("nunique") > 1)
+    bold = is_lowest.map({True: "font-weight: bold", False: ""}.get)
     style = _style_table(texts, list(texts), f"cost_{key}")
     return style.apply(lambda _: bold, axis=None, subset=list(bold)).to_html()
 
@@ -234,16 +238,18 @@ def _render_heat_maps(maps: list[HeatMap], metric: str, sign: int) -> list[tuple
     low = min(one.min().min() for one in values)
     high = max(one.max().max() for one in values)
     tables: list[tuple[str, str]] = []
-    for place, (one, shown) in enumerate(zip(maps, values, strict=True)):
+    for place, (one, numbers) in enumerate(zip(maps, values, strict=True)):
         texts = pd.DataFrame([[cell.text if cell else "" for cell in row] for row in one.cells])
         texts.insert(0, "rows", one.rows)
         heads = [f"{one.row_key} ↓  {one.column_key} →", *one.columns]
-        shown.columns += 1
-        colours = {"gmap": shown, "vmin": low, "vmax": high}
+        numbers.columns += 1
+        gradient = {"gmap": numbers, "vmin": low, "vmax": high}
         # Without this, cells without a number are black.
-        none = shown.isna().map({True: "background: none; color: inherit", False: ""}.get)
+        empty_css = numbers.isna().map({True: "background: none; color: inherit", False: ""}.get)
         style = _style_table(texts, heads, f"heat_{metric}_{place}")
-        style.background_gradient(choose_color_map(sign), axis=None, subset=list(shown), **colours)
-        style.apply(lambda _, css=none: css, axis=None, subset=list(shown))
+        style.background_gradient(
+            choose_color_map(sign), axis=None, subset=list(numbers), **gradient
+        )
+        style.apply(lambda _, css=empty_css: css, axis=None, subset=list(numbers))
         tables.append((one.title, style.to_html()))
     return tables

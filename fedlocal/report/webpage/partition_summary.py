@@ -62,15 +62,15 @@ def summarize_partitions(runs: list[FinishedRun]) -> dict[Path, PartitionSummary
 
     Runs without a partition file are skipped.
     """
-    first: dict[str, FinishedRun] = {}
+    run_by_digest: dict[str, FinishedRun] = {}
     for run in runs:
         if (run.folder / PARTITION).exists():
-            first.setdefault(run.summary.get("partition_sha256", str(run.folder)), run)
-    found = list(first.values())
-    settings = [get_resolved_settings(run, runs) for run in found]
+            run_by_digest.setdefault(run.summary.get("partition_sha256", str(run.folder)), run)
+    first_runs = list(run_by_digest.values())
+    settings = [get_resolved_settings(run, runs) for run in first_runs]
     rows = [{k: v for k, v in row.items() if _is_relevant(k)} for row in settings]
     names = labels(rows) if len(rows) > 1 else [""] * len(rows)
-    parts = {run.folder: _summary(run, name) for run, name in zip(found, names, strict=True)}
+    parts = {run.folder: _summary(run, name) for run, name in zip(first_runs, names, strict=True)}
     return {folder: part for folder, part in parts.items() if part is not None}
 
 
@@ -89,14 +89,14 @@ def _summary(run: FinishedRun, label: str) -> PartitionSummary | None:
     # The file omits this matrix if there are many clients and they share no examples.
     overlap = arrays.get("overlap_matrix", np.zeros((0, 0), dtype=np.int64))
     shapes = sizes.shape, counts.shape[:1], counts.ndim, overlap.shape
-    whole = all(array.dtype.kind in "iu" for array in (sizes, counts, overlap))
-    if not whole or shapes not in _shapes(sizes.size):
+    is_integer = all(array.dtype.kind in "iu" for array in (sizes, counts, overlap))
+    if not is_integer or shapes not in _shapes(sizes.size):
         raise ValueError(f"{path}: sizes, label_histogram and overlap_matrix do not fit together")
     total = len(sizes)
     clients = subsample_indices(total, MAX_CLIENTS)
-    between = overlap.sum() - np.trace(overlap)
-    held = np.where(sizes > 0, sizes, np.nan)[clients, None]
-    shared = overlap[np.ix_(clients, clients)] / held if between else None
+    total_overlap = overlap.sum() - np.trace(overlap)
+    denominators = np.where(sizes > 0, sizes, np.nan)[clients, None]
+    shared = overlap[np.ix_(clients, clients)] / denominators if total_overlap else None
     copies = int(run.summary.get("redundant_examples", 0))
     return PartitionSummary(label, clients, counts[clients], shared, total, copies)
 
@@ -110,10 +110,10 @@ def _shapes(count: int) -> tuple[Any, ...]:
     return tuple(((count,), (count,), 2, overlap) for overlap in ((count, count), (0, 0)))
 
 
-def subsample_indices(count: int, most: int) -> NDArray[np.int64]:
-    """Return at most `most` of the numbers below `count`, in equal steps from 0.
+def subsample_indices(count: int, limit: int) -> NDArray[np.int64]:
+    """Return at most `limit` of the numbers below `count`, in equal steps from 0.
 
     >>> subsample_indices(10, 4).tolist()
     [0, 3, 6, 9]
     """
-    return np.arange(0, count, max(1, ceil(count / most)), dtype=np.int64)
+    return np.arange(0, count, max(1, ceil(count / limit)), dtype=np.int64)
