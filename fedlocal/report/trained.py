@@ -176,7 +176,8 @@ def _choose_model(
 
 def _build_missing_client_error(folder: Path, client_count: int) -> ValueError:
     return ValueError(
-        f"{folder}: each client has a personalized model; give client=0 to {client_count - 1}, got None"
+        f"{folder}: each client has a personalized model;"
+        f" give client=0 to {client_count - 1}, got None"
     )
 
 

@@ -45,10 +45,10 @@ class Tuned(NamedTuple):
 def select_best_values(groups: list[Group], keys: Sequence[str], by: str | None = None) -> Tuned:
     """Select the best values of the hyperparameters `keys` by the mean of `by` over seeds.
 
-    Each combination of the other settings selects separately. So does each fold, since its test
-    examples are validation examples of other folds. A value with a diverged run is chosen only if
-    every value has one, and so is a value with a run far from its budget. Unfinished runs are left
-    out.
+    The selection is separate for each combination of the other settings. It is also separate for
+    each fold, whose test examples are validation examples of other folds. A value with a diverged
+    run is chosen only if every value has one, and so is a value with a run far from its budget.
+    Unfinished runs are left out.
 
     Raises:
         ValueError: A key does not vary, a run lacks the metric, or none is finished.

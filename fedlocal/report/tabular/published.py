@@ -215,7 +215,8 @@ def _format_our_result(comparison: Comparison, digits: int) -> str:
     if any(run.diverged for run in comparison.group.runs):
         return "diverged"
     if comparison.result.statistic == "rounds_to_target":
-        return f"reached by {sum(not isnan(value) for value in comparison.values)} of {comparison.group.size}"
+        reached = sum(not isnan(value) for value in comparison.values)
+        return f"reached by {reached} of {comparison.group.size}"
     return "-"
 
 
