@@ -73,7 +73,7 @@ def _warn_of_difference(numberings: Iterable[Numbering], advice: str) -> None:
 
 
 def _find_numberings(name: str, dataset: Any, cache: dict[int, Numbering]) -> list[Numbering]:
-    """Return the class numberings of the datasets that `dataset` wraps, or else of `dataset` itself.
+    """Return the class numberings of the datasets that `dataset` wraps, or else its numbering.
 
     The result is empty if a `target_transform` may renumber the labels. `name` is the dataset's
     name in messages, and `cache` caches numberings by `id`.

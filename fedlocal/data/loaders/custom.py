@@ -289,7 +289,7 @@ def _open_sets(
 def _collate_sets(
     sets_by_name: Mapping[str, Any], opened: JoinedSets, opener: _Opener
 ) -> JoinedSets:
-    """Reopen the datasets `sets_by_name` with collated inputs, unless `opened` is already collated."""
+    """Reopen the datasets with collated inputs, unless `opened` is already collated."""
     if isinstance(opened.x, CollatedInputs):
         return opened
     wrapped = {key: _wrap_arrays(one) for key, one in sets_by_name.items()}

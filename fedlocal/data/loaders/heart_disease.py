@@ -279,7 +279,7 @@ def _describe_features(statistics: _Fit, missing: list[int]) -> list[Term]:
 def _encode_hospitals(
     tables: list[FloatArray], statistics: list[_Fit], indicators: bool
 ) -> torch.Tensor:
-    """Encode each hospital's table with its entry of `statistics`, and concatenate them as float32."""
+    """Encode each hospital's table with its statistics, and concatenate the tables as float32."""
     encoded = [_encode_table(t, fit, indicators) for t, fit in zip(tables, statistics, strict=True)]
     return torch.from_numpy(np.concatenate(encoded).astype(np.float32))
 

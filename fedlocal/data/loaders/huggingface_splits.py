@@ -100,7 +100,7 @@ def _format_paths(names: Sequence[Path]) -> str:
 
 
 def _find_split_word(name: str, names_by_role: Mapping[str, Sequence[str]]) -> str | None:
-    """Return the first word of `name` that is a split name in `names_by_role`, such as "dev"; or None."""
+    """Return the first word of `name` that is a known split name, such as "dev"; or None."""
     words = re.split(r"[^a-z]+", name.lower())
     return next(
         (word for word in words if any(word in each for each in names_by_role.values())), None
@@ -130,8 +130,8 @@ def _read_declared_splits(
     candidates = defaults[:1] or present
     if len(candidates) > 1:
         raise ValueError(
-            f"{card} has the configurations {', '.join(map(str, candidates))}; give one of the folders,"
-            " or dataset.subset with dataset.repo"
+            f"{card} has the configurations {', '.join(map(str, candidates))}; give one of the"
+            " folders, or dataset.subset with dataset.repo"
         )
     if candidates and not (defaults or subset) and len(splits_by_config) > 1:
         log.warning(
@@ -191,7 +191,8 @@ def _group_by_split_word(path: Path, names: Sequence[Path]) -> dict[str, list[Pa
     for name, roles in roles_by_file.items():
         if len(roles) > 1:
             raise ValueError(
-                f"{path}: {name} has a name that matches the splits {' and '.join(roles)}; rename it"
+                f"{path}: {name} has a name that matches the splits {' and '.join(roles)}; rename"
+                " it"
             )
     splits = _group_by_split({name: roles[0] for name, roles in roles_by_file.items() if roles})
     return splits or {"train": [*names]}

@@ -264,7 +264,7 @@ def _encode_inputs(
         path: The dataset's folder.
         parts: The training inputs, then any test inputs.
         preparation: A public text that defines the vocabulary, if any.
-        splits_scripts: Whether scripts without spaces, such as Chinese, may be split into characters.
+        splits_scripts: Whether scripts without spaces, like Chinese, may be split into characters.
 
     Returns:
         A tensor for each part, and the vocabulary's words ([] unless the inputs are tweets).

@@ -202,7 +202,7 @@ def _allocate_matrix(path: Path, rows: int, columns: int) -> np.ndarray:
 
 
 def _parse_line(fields: list[str], is_regression: bool) -> tuple[float, list[int], list[float]]:
-    """Return a line's label, feature indices and values; `is_regression` allows non-integer labels."""
+    """Return a line's label, feature indices and values; class labels must be integers."""
     try:
         label = float(fields[0])
     except ValueError:

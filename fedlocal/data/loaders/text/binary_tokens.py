@@ -186,7 +186,7 @@ def _map_raw(
         if error.errno != ENOMEM:
             raise
         raise FileRefused(
-            f"{path}: mapping {min(count, max_tokens or count):,} tokens needs more address space than"
-            " this process has; raise `ulimit -v`, or read only the start of the file with"
+            f"{path}: mapping {min(count, max_tokens or count):,} tokens needs more address space"
+            " than this process has; raise `ulimit -v`, or read only the start of the file with"
             " dataset.max_tokens"
         ) from error

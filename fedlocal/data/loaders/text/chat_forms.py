@@ -173,8 +173,8 @@ class FormReader:
         for part in value:
             if part.get("type", "text") != "text" or "text" not in part:
                 raise FileRefused(
-                    f"{location}: only parts with the type text and the key text are read, and {key}"
-                    f" has {part!r:.60}; remove it"
+                    f"{location}: only parts with the type text and the key text are read, and"
+                    f" {key} has {part!r:.60}; remove it"
                 )
             self.unread_in_messages |= {k for k in part if part[k] is not None} - {"type", "text"}
         return "".join(as_text(location, "text", part["text"]) for part in value)

@@ -93,7 +93,8 @@ def _read_name(
     name = as_text(location, key, record.get(key)).strip()
     if required and not name:
         raise FileRefused(
-            f"{location}: dataset.{setting}={key} has no value here; the example {described(record)}"
+            f"{location}: dataset.{setting}={key} has no value here; the example"
+            f" {described(record)}"
         )
     # A table writes 7.0 for 7 once its column has had an empty cell.
     return re.sub(r"^(\d+)\.0$", r"\1", name)

@@ -259,8 +259,8 @@ def _class(
     """Validate a row against the table's first row, and return its class; "" if it is missing."""
     if len(row) != len(first_row) or len(first_row) < 2:
         raise ValueError(
-            f"{where}: {len(row)} columns, and {len(first_row)} in the first row; a class and at least"
-            " one text are needed, quoted where it holds commas"
+            f"{where}: {len(row)} columns, and {len(first_row)} in the first row; a class and at"
+            " least one text are needed, quoted where it holds commas"
         )
     cell = row[layout.target]
     if layout.name:

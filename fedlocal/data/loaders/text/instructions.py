@@ -234,8 +234,9 @@ def _warn_of_truncation(
     )
     log.warning(
         f"{path}: of {len(lengths):,} examples dataset.context={context} truncates"
-        f" {(is_too_long & has_target).sum():,}, and leaves out {(is_too_long & ~has_target).sum():,} that lose"
-        f" their answer; the longest needs {lengths.max():,}{empty_note}"
+        f" {(is_too_long & has_target).sum():,}, and leaves out"
+        f" {(is_too_long & ~has_target).sum():,} that lose their answer; the longest needs"
+        f" {lengths.max():,}{empty_note}"
     )
 
 
@@ -249,6 +250,6 @@ def _check_examples_remain(
     for client in np.setdiff1d(np.arange(len(names)), client_ids):
         client_note = f" of client {names[client]}" if len(client_ids) else ""
         raise ValueError(
-            f"{path}: no answer{client_note} is left within dataset.context={context}; give a larger"
-            " context, and answers that are not empty"
+            f"{path}: no answer{client_note} is left within dataset.context={context}; give a"
+            " larger context, and answers that are not empty"
         )

@@ -83,6 +83,7 @@ def read_vocabulary(path: str | Path, required_field: str = "") -> Vocabulary:
                 raise ValueError(f"{key} is not text")
     if required_field and not getattr(vocabulary, required_field):
         raise ValueError(
-            f"{path} has no {required_field}; give the vocabulary file of a run whose tokens are {required_field}"
+            f"{path} has no {required_field}; give the vocabulary file of a run whose tokens are"
+            f" {required_field}"
         )
     return vocabulary

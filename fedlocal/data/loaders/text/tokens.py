@@ -318,8 +318,8 @@ def _parts(num_windows: int, num_clients: int | None, path: str | Path) -> IntAr
     check_integer("K", parts, 1)
     if parts > num_windows:
         raise ValueError(
-            f"{path} has {num_windows} windows to train on, too few for K={parts} clients; give a smaller"
-            " K or dataset.context"
+            f"{path} has {num_windows} windows to train on, too few for K={parts} clients; give a"
+            " smaller K or dataset.context"
         )
     # Window i belongs to part i * parts // count.
     starts = -(-np.arange(parts + 1) * num_windows // parts)

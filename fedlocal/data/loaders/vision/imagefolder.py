@@ -91,8 +91,8 @@ def imagefolder(
             names = [getattr(part, kind) for part in (train, test)]
             if names[0] != names[1]:
                 raise ValueError(
-                    f"dataset imagefolder: {kind} {names[0]} in {split_folders[0]} but {names[1]} in"
-                    f" {split_folders[1]}"
+                    f"dataset imagefolder: {kind} {names[0]} in {split_folders[0]} but {names[1]}"
+                    f" in {split_folders[1]}"
                 )
     else:
         listing = _list_images(path, clients, reading)
@@ -166,7 +166,8 @@ def find_splits(path: Path, reading: int = 2) -> tuple[Path, Path] | None:
         return train, test
     if folder := train or test:
         raise ValueError(
-            f"dataset imagefolder: {path} has only one of train/ and test/, the folder {folder.name}"
+            f"dataset imagefolder: {path} has only one of train/ and test/, the folder"
+            f" {folder.name}"
         )
     return None
 
@@ -333,8 +334,8 @@ def check_case_collisions(names: list[str], where: str) -> None:
     collisions = [name for name in names if lowered[name.lower()] > 1]
     if collisions:
         raise ValueError(
-            f"{where}: the classes {collisions[0]} and {collisions[1]} differ in upper and lower case only;"
-            " use one spelling for each class"
+            f"{where}: the classes {collisions[0]} and {collisions[1]} differ in upper and lower"
+            " case only; use one spelling for each class"
         )
 
 
