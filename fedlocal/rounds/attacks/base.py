@@ -218,8 +218,8 @@ class UpdateAttack(Attack):
         Updates must be relative to the received model. Rounds must be synchronous if the attack
         reads the honest clients' updates.
         """
-        together = {Guarantee.BARRIER} if self.reads_others else set()
-        return frozenset({Guarantee.FRESH_PUBLIC_COPY} | together)
+        barrier = {Guarantee.BARRIER} if self.reads_others else set()
+        return frozenset({Guarantee.FRESH_PUBLIC_COPY} | barrier)
 
     def init(self, x: Tensor) -> Tree:
         """Return the state before the first round of the attack; x [P] gives shape and dtype."""
@@ -232,8 +232,8 @@ class UpdateAttack(Attack):
 
 def find_client_index(ids: IntArray, client: int) -> int | None:
     """Return the position of a client among sorted ids; None if it is not there."""
-    found = np.flatnonzero(ids == client)
-    return int(found[0]) if len(found) else None
+    matches = np.flatnonzero(ids == client)
+    return int(matches[0]) if len(matches) else None
 
 
 @dataclass(frozen=True)

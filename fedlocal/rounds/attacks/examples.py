@@ -47,14 +47,16 @@ class LabelFlip(DataAttack):
                 check_integer(f"attack.{key}", getattr(self, key), 0)
 
     def poison(self, x: Tensor, y: Tensor, rows: Tensor) -> tuple[Tensor, Tensor]:
-        last = find_largest_label(y, self)
-        own = y[rows]
+        largest_label = find_largest_label(y, self)
+        labels = y[rows]
         if self.source is None or self.target is None:
             # Negative targets are ignored by losses.
-            return x[rows], torch.where(own >= 0, (last - own.long()).to(y.dtype), own)
-        check_class("source", self.source, last)
-        check_class("target", self.target, last)
-        return x[rows], torch.where(own == self.source, self.target, own).to(y.dtype)
+            return x[rows], torch.where(
+                labels >= 0, (largest_label - labels.long()).to(y.dtype), labels
+            )
+        check_class("source", self.source, largest_label)
+        check_class("target", self.target, largest_label)
+        return x[rows], torch.where(labels == self.source, self.target, labels).to(y.dtype)
 
 
 def find_largest_label(y: Tensor, attack: DataAttack) -> int:
@@ -71,10 +73,10 @@ def find_largest_label(y: Tensor, attack: DataAttack) -> int:
     return int(y.max())
 
 
-def check_class(key: str, given: int, last: int) -> None:
+def check_class(key: str, label: int, largest_label: int) -> None:
     """Raise ValueError if the class in the setting `attack.<key>` exceeds the largest label."""
-    if given > last:
-        raise ValueError(f"attack.{key} must be a class from 0 to {last}, got {given}")
+    if label > largest_label:
+        raise ValueError(f"attack.{key} must be a class from 0 to {largest_label}, got {label}")
 
 
 @dataclass(frozen=True)
@@ -147,20 +149,22 @@ class Backdoor(DataAttack, UpdateAttack):
                 f" target of this run has shape {list(test_y.shape[1:])}; use attack=label_flip or"
                 " an attack on updates"
             )
-        others = test_y != self.target
-        return self._marked(test_x[others], x), torch.full_like(test_y[others], self.target)
+        is_other_class = test_y != self.target
+        return self._marked(test_x[is_other_class], x), torch.full_like(
+            test_y[is_other_class], self.target
+        )
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
         if self.boost == 1:
             return known.own, state
         return known.own * (self.boost or 1 / known.weight), state
 
-    def _marked(self, pictures: Tensor, x: Tensor) -> Tensor:
+    def _marked(self, images: Tensor, x: Tensor) -> Tensor:
         """Return copies of the images with the trigger, a white square, at the lower right.
 
         For float images, white is the per-channel maximum of all inputs x [n, C, H, W].
         """
-        marked = pictures.clone()
+        marked = images.clone()
         white = x.amax((0, 2, 3)).view(-1, 1, 1) if x.is_floating_point() else 255
         marked[..., -self.size :, -self.size :] = white
         return marked

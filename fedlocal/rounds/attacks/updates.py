@@ -60,9 +60,9 @@ class Gaussian(UpdateAttack):
         check_number("attack.std", self.std, above=0)
 
     def forge(self, state: Tree, known: Overheard) -> tuple[Tensor, Tree]:
-        each = generators(known.seed, Purpose.ATTACK, known.ids.tolist(), known.round_index)
-        drawn = np.stack([rng.standard_normal(known.own.shape[1]) for rng in each])
-        return self.mean + self.std * torch.from_numpy(drawn).to(known.own), state
+        rngs = generators(known.seed, Purpose.ATTACK, known.ids.tolist(), known.round_index)
+        noise = np.stack([rng.standard_normal(known.own.shape[1]) for rng in rngs])
+        return self.mean + self.std * torch.from_numpy(noise).to(known.own), state
 
 
 @dataclass(frozen=True)
@@ -117,7 +117,7 @@ class ALIE(UpdateAttack):
         return (known.honest.mean(0) - z * deviation).unsqueeze(0), state
 
 
-def compute_alie_z(honest: int, dishonest: int) -> float:
+def compute_alie_z(num_honest: int, num_byzantine: int) -> float:
     """Return the ALIE paper's z for these numbers of honest and Byzantine clients.
 
     It is the largest shift, in standard deviations and at least 0, at which the attackers and the
@@ -127,8 +127,8 @@ def compute_alie_z(honest: int, dishonest: int) -> float:
     (1.4261, 0.2533, 0.0)
     """
     # Honest clients that are needed for a majority.
-    supporters = max(1, (honest + dishonest) // 2 + 1 - dishonest)
-    share = (honest - supporters) / honest
+    supporters = max(1, (num_honest + num_byzantine) // 2 + 1 - num_byzantine)
+    share = (num_honest - supporters) / num_honest
     return max(0.0, NormalDist().inv_cdf(share) if share > 0 else -inf)
 
 
@@ -180,11 +180,11 @@ def _find_largest_gamma(honest: Tensor, mean: Tensor, p: Tensor) -> Tensor:
     The distance of mean + gamma p to each of the honest updates [n, P] must not exceed the largest
     distance between two of them. Each update bounds gamma by the larger root of a quadratic.
     """
-    longest = squared_distances(honest).max().to(honest)
-    away = mean - honest
-    along = away @ p
-    roots = (along.square() + longest - away.square().sum(1)).clamp(min=0).sqrt()
-    return (roots - along).min().clamp(min=0)
+    squared_diameter = squared_distances(honest).max().to(honest)
+    offsets = mean - honest
+    projections = offsets @ p
+    roots = (projections.square() + squared_diameter - offsets.square().sum(1)).clamp(min=0).sqrt()
+    return (roots - projections).min().clamp(min=0)
 
 
 class MimicState(NamedTuple):
@@ -231,14 +231,14 @@ class Mimic(UpdateAttack):
         return MimicState(0, torch.zeros_like(x), torch.zeros_like(x), -1)
 
     def forge(self, state: MimicState, known: Overheard) -> tuple[Tensor, Tree]:
-        learns = state.rounds < self.warmup
-        if learns:
+        is_warmup = state.rounds < self.warmup
+        if is_warmup:
             state = _step_power_iteration(state, known)
-        place = None if learns else find_client_index(known.honest_ids, state.target)
-        if place is None:
-            place = int((known.honest @ state.direction).argmax())
-        target = int(known.honest_ids[place]) if learns else state.target
-        row = known.honest[place : place + 1]
+        index = None if is_warmup else find_client_index(known.honest_ids, state.target)
+        if index is None:
+            index = int((known.honest @ state.direction).argmax())
+        target = int(known.honest_ids[index]) if is_warmup else state.target
+        row = known.honest[index : index + 1]
         return row, state._replace(rounds=state.rounds + 1, target=target)
 
 
@@ -246,14 +246,14 @@ def _step_power_iteration(state: MimicState, known: Overheard) -> MimicState:
     """Update the running mean and the direction of greatest variance of the honest updates."""
     t = state.rounds
     mean = (t * state.mean + known.honest.mean(0)) / (t + 1)
-    before = state.direction
+    previous_direction = state.direction
     if t == 0:
         rng = generator(known.seed, Purpose.ATTACK, round_index=known.round_index)
-        before = torch.as_tensor(rng.standard_normal(len(mean))).to(mean)
-    away = known.honest - mean
-    step = away.T @ (away @ before)
+        previous_direction = torch.as_tensor(rng.standard_normal(len(mean))).to(mean)
+    centered = known.honest - mean
+    step = centered.T @ (centered @ previous_direction)
     # Equal clients differ in no direction.
     step = step / length(step).clamp(min=torch.finfo(step.dtype).tiny)
     direction = t * state.direction + step
-    long = length(direction).clamp(min=torch.finfo(step.dtype).tiny)
-    return state._replace(mean=mean, direction=direction / long)
+    norm = length(direction).clamp(min=torch.finfo(step.dtype).tiny)
+    return state._replace(mean=mean, direction=direction / norm)

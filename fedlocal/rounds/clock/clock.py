@@ -149,19 +149,19 @@ class Clock:
                 " clock=shifted_exponential and clock=trace select distributions that have"
                 " parameters"
             )
-        steps = self.seconds_per_step
+        step_seconds = self.seconds_per_step
         latency = self.latency_seconds
         bandwidth = self.bandwidth_bytes
-        if not (_are_valid_times(steps) and _are_valid_times(latency)):
+        if not (_are_valid_times(step_seconds) and _are_valid_times(latency)):
             raise ValueError(
                 "clock.seconds_per_step and clock.latency_seconds must be >= 0 and finite, got"
-                f" {steps} and {latency}"
+                f" {step_seconds} and {latency}"
             )
-        each = self.seconds_per_example
-        if each is not None and not _are_valid_times(each):
+        example_seconds = self.seconds_per_example
+        if example_seconds is not None and not _are_valid_times(example_seconds):
             raise ValueError(
-                f"clock.seconds_per_example must be >= 0 and finite, got {each}; null (None) means"
-                " that clock.seconds_per_step is for batch_size examples"
+                f"clock.seconds_per_example must be >= 0 and finite, got {example_seconds};"
+                " null (None) means that clock.seconds_per_step is for batch_size examples"
             )
         if not _is_true_for_all(bandwidth, lambda b: b > 0):
             raise ValueError(
@@ -195,9 +195,9 @@ class Clock:
 
     def seconds(self, record: RoundRecord, seed: int) -> float:
         """Return the duration of one round in simulated seconds."""
-        least, most = record.duration_bounds
-        slowest = self.client_seconds(record, seed).max(initial=least)
-        return float(min(slowest, most))
+        min_seconds, max_seconds = record.duration_bounds
+        slowest = self.client_seconds(record, seed).max(initial=min_seconds)
+        return float(min(slowest, max_seconds))
 
     def client_seconds(self, record: RoundRecord, seed: int) -> FloatArray:
         """Return the seconds each member of a round takes to receive, compute and send, [S]."""
@@ -208,8 +208,10 @@ class Clock:
         compute = self.compute_seconds(record.clients, record.steps, record.round_index, seed)
         if record.delay:
             steps = np.maximum(record.steps - record.delay, 0)
-            before = self.compute_seconds(record.clients, steps, record.round_index, seed)
-            return np.maximum(compute, before + travel)
+            seconds_until_send = self.compute_seconds(
+                record.clients, steps, record.round_index, seed
+            )
+            return np.maximum(compute, seconds_until_send + travel)
         return combined_seconds(travel, compute, record.overlapped)
 
     def compute_seconds(
@@ -241,11 +243,11 @@ class Clock:
         times = self._steps(clients, most, round_index, seed)
         means = self._means(clients, seed)
         # The small allowance keeps ten steps of 0.01 within 0.1.
-        done = [
-            np.searchsorted(mean * each.cumsum(), limit * (1 + 1e-9), side="right")
-            for each, mean, limit in zip(times, means, seconds, strict=True)
+        completed_steps = [
+            np.searchsorted(mean * durations.cumsum(), limit * (1 + 1e-9), side="right")
+            for durations, mean, limit in zip(times, means, seconds, strict=True)
         ]
-        return np.array(done, dtype=np.int64)
+        return np.array(completed_steps, dtype=np.int64)
 
     def travel_seconds(self, clients: IntArray, nbytes: IntArray) -> FloatArray:
         """Return the seconds that a message of `nbytes` [S] takes to or from each client, [S]."""
@@ -293,8 +295,8 @@ def combined_seconds(travel: FloatArray, compute: FloatArray, overlapped: bool) 
 
 def _of(values: float | Sequence[float], clients: IntArray) -> FloatArray:
     """Return each client's value, [S], from one number or a list that repeats cyclically."""
-    each = np.array(values, dtype=np.float64, ndmin=1)
-    return each[clients.astype(np.int64) % len(each)]
+    array = np.array(values, dtype=np.float64, ndmin=1)
+    return array[clients.astype(np.int64) % len(array)]
 
 
 def _are_valid_times(seconds: float | Sequence[float]) -> bool:
@@ -303,8 +305,8 @@ def _are_valid_times(seconds: float | Sequence[float]) -> bool:
 
 
 def _is_true_for_all(
-    values: float | Sequence[float], holds: Callable[[FloatArray], NDArray[np.bool_]]
+    values: float | Sequence[float], condition: Callable[[FloatArray], NDArray[np.bool_]]
 ) -> bool:
     """Return whether a number, or each number in a non-empty list, satisfies a condition."""
-    each = np.atleast_1d(np.asarray(values, dtype=np.float64))
-    return len(each) > 0 and bool(holds(each).all())
+    array = np.atleast_1d(np.asarray(values, dtype=np.float64))
+    return len(array) > 0 and bool(condition(array).all())

@@ -41,9 +41,10 @@ class RegionClock(Clock):
 
 def _build_link_clock(clock: Clock) -> Clock:
     """Return a clock for the regions' links, which treats each region as a client."""
-    given = clock if isinstance(clock, RegionClock) else RegionClock
+    settings = clock if isinstance(clock, RegionClock) else RegionClock
     return Clock(
-        latency_seconds=given.region_latency_seconds, bandwidth_bytes=given.region_bandwidth_bytes
+        latency_seconds=settings.region_latency_seconds,
+        bandwidth_bytes=settings.region_bandwidth_bytes,
     )
 
 
@@ -72,10 +73,10 @@ def compute_region_end_times(
         begins: Second at which each region begins the round, [G].
     """
     assert record.regions is not None
-    of_clients, up, down = record.regions
-    least, most = record.duration_bounds
-    slowest = np.full(len(up), least)
-    np.maximum.at(slowest, of_clients[record.clients], clock.client_seconds(record, seed))
-    ends = begins + np.minimum(slowest, most)
+    client_regions, up, down = record.regions
+    min_seconds, max_seconds = record.duration_bounds
+    slowest = np.full(len(up), min_seconds)
+    np.maximum.at(slowest, client_regions[record.clients], clock.client_seconds(record, seed))
+    ends = begins + np.minimum(slowest, max_seconds)
     arrived = (ends + compute_region_transfer(clock, up)).max(where=up > 0, initial=0.0)
     return np.where(down > 0, arrived + compute_region_transfer(clock, down), ends)

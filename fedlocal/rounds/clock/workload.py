@@ -94,20 +94,20 @@ def count_load(workload: Workload, record: RoundRecord, runtime: str, processes:
     shortest, longest = workload.upload_range
     uploads = np.clip(record.uplink_bytes[answered] / workload.ledger_copies, shortest, longest)
     if runtime == "distributed":
-        places = (record.clients if workload.has_states else answered.cumsum()) % processes
+        process_ids = (record.clients if workload.has_states else answered.cumsum()) % processes
         early, late = _count_rank_bytes(workload, uploads, processes)
         exchanges = 1
     else:
-        places = _find_sites(record.clients, workload.clients, processes)
+        process_ids = _find_sites(record.clients, workload.clients, processes)
         early = 0.0
-        late = _count_site_bytes(workload, uploads, record.downlink_bytes, places)
+        late = _count_site_bytes(workload, uploads, record.downlink_bytes, process_ids)
         exchanges = 2 if workload.gradient_bytes else 1
     encodings = Counter[str]()
     if workload.uplink:
-        encodings[workload.uplink] += int(np.bincount(places[answered]).max())
+        encodings[workload.uplink] += int(np.bincount(process_ids[answered]).max())
     if workload.downlink:
         encodings[workload.downlink] += 1 if workload.shares_broadcast else workload.clients
-    steps = int(np.bincount(places, record.steps).max())
+    steps = int(np.bincount(process_ids, record.steps).max())
     return RoundLoad(exchanges, steps, encodings, early_bytes=early, late_bytes=late)
 
 
@@ -127,18 +127,18 @@ def _count_rank_bytes(workload: Workload, uploads: FloatArray, ranks: int) -> tu
 
 
 def _count_site_bytes(
-    workload: Workload, uploads: FloatArray, received: IntArray, sites: IntArray
+    workload: Workload, upload_bytes: FloatArray, downlink_bytes: IntArray, sites: IntArray
 ) -> float:
     """Return the bytes to and from the server, which also relays the models of gossip."""
     shortest, longest = workload.broadcast_range
-    broadcasts = np.clip(received - workload.gradient_bytes, shortest, longest)
+    broadcasts = np.clip(downlink_bytes - workload.gradient_bytes, shortest, longest)
     if workload.shares_broadcast:
         broadcasts = np.array([broadcasts[sites == site].max() for site in np.unique(sites)])
-    gradients = workload.gradient_bytes * (len(uploads) + len(broadcasts))
-    return float(uploads.sum() + broadcasts.sum() + gradients)
+    gradients = workload.gradient_bytes * (len(upload_bytes) + len(broadcasts))
+    return float(upload_bytes.sum() + broadcasts.sum() + gradients)
 
 
-def _find_sites(clients: IntArray, count: int, sites: int) -> IntArray:
-    """Return the site of these clients; sites hold consecutive blocks of all `count` clients."""
-    sizes = count // sites + (np.arange(sites) < count % sites)
+def _find_sites(clients: IntArray, num_clients: int, num_sites: int) -> IntArray:
+    """Return the site of each of these clients; sites hold consecutive blocks of clients."""
+    sizes = num_clients // num_sites + (np.arange(num_sites) < num_clients % num_sites)
     return np.searchsorted(sizes.cumsum(), clients, side="right")

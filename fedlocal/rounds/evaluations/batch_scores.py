@@ -99,18 +99,18 @@ class BatchScorer:
         output, targets = pair
         return call_widened(self.loss, output, targets.clone())
 
-    def _needs_parts(self, first: Pair, count: int) -> bool:
+    def _needs_parts(self, first_batch: Pair, num_batches: int) -> bool:
         """Return whether to accumulate scores per batch, as all outputs may not fit in memory."""
-        output, targets = first
+        output, targets = first_batch
         # `forward` may have flattened the sequences.
         is_mean = is_mean_over_tokens(self.loss, targets[None]) or type(self.loss) is CrossEntropy
         if not is_mean or not can_compute_from_counts(self.metrics.metrics.values()):
             return False
-        rule = self._evaluate(first).rule
+        rule = self._evaluate(first_batch).rule
         if rule is None or rule.axis is None or targets.dim() == output.dim():
             return False
         is_plain = is_mean_over_tokens(self.loss, targets) and not self.metrics.metrics
-        return is_plain or count > compute_max_batch_size(output.numel())
+        return is_plain or num_batches > compute_max_batch_size(output.numel())
 
     def _score_in_parts(self, pairs: Iterable[Pair]) -> ClientScore:
         """Accumulate the scores batch by batch, without holding all outputs in memory."""

@@ -58,7 +58,7 @@ def can_be_summed(objective: Objective, metrics: OwnMetrics) -> bool:
 def part_size(
     objective: Objective,
     x: Tensor,
-    local: LocalParts,
+    parts: LocalParts,
     inputs: Tensor,
     batch_size: int,
     metrics: OwnMetrics,
@@ -70,7 +70,7 @@ def part_size(
     Args:
         objective: Model and loss.
         x: The shared parameters, [P].
-        local: Personal parameters and buffers of the model.
+        parts: Personal parameters and buffers of the model.
         inputs: Inputs of the set, [n, ...].
         batch_size: Upper bound of the result.
         metrics: Metrics besides loss and accuracy.
@@ -78,11 +78,11 @@ def part_size(
     if len(inputs) < 2:
         return None
     key = create_evaluation_key(objective, seed=0, like=x)
-    first = compute_batch(objective, x, local, inputs[:1], key=key)
-    size = compute_max_batch_size(first.numel())
-    if len(inputs) <= size or first.dim() <= objective.y.dim():
+    first_output = compute_batch(objective, x, parts, inputs[:1], key=key)
+    size = compute_max_batch_size(first_output.numel())
+    if len(inputs) <= size or first_output.dim() <= objective.y.dim():
         return None
-    if metrics.metrics and first.shape[-1] == 1:
+    if metrics.metrics and first_output.shape[-1] == 1:
         # Metrics treat targets with a single score each as labels, which have no per-class counts.
         return None
     size = min(size, batch_size)
@@ -90,7 +90,9 @@ def part_size(
     if is_random_in_eval:
         return size
     # A model's output may depend on the batch size, and this may change during a run.
-    compute = partial(objective.output, x, local, inputs[: max(size, 2)], ())
-    if first.isfinite().any() and not differ_by_rounding([first], [compute()[:1]], compute):
+    compute = partial(objective.output, x, parts, inputs[: max(size, 2)], ())
+    if first_output.isfinite().any() and not differ_by_rounding(
+        [first_output], [compute()[:1]], compute
+    ):
         return None
     return size

@@ -29,8 +29,8 @@ def cut_batches(task: Task, examples: ExampleSet, batch_size: int) -> OrderedBat
     size = min(batch_size, compute_max_batch_size(task.logit_count))
     batches = OrderedBatches(examples, size, task.is_rowwise)
     if not task.is_rowwise:
-        wanted = split_rows(examples.source.x, examples.rows, batch_size)
-        if len(wanted) > len(batches):
+        requested_batches = split_rows(examples.source.x, examples.rows, batch_size)
+        if len(requested_batches) > len(batches):
             warn_of_whole_set(task, batch_size)
     return batches
 

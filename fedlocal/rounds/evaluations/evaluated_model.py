@@ -28,9 +28,9 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
     This is the aggregation rule's output model, if the rule defines one; otherwise the shared
     global model, or the mean of the honest clients' models.
     """
-    named = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
-    if named is not None and not sim.strategy.inner.averages:
-        return named
+    output_model = sim.strategy.mixing.consensus(state.server.mixing, state.server.anchor)
+    if output_model is not None and not sim.strategy.inner.averages:
+        return output_model
     if not can_client_models_differ(sim, state):
         return state.server.anchor[0]
     if isinstance(sim.population, SpansRanks) and has_per_client_models(sim):
@@ -47,11 +47,11 @@ def consensus(sim: Simulation, state: RunState) -> Tensor:
 def _average_over_ranks(sim: Simulation, state: RunState, ranks: Ranks) -> Tensor:
     """Return the mean [P] of the honest clients' models, by an all-reduce of each rank's sum."""
     models = sim.population.models(sim, state)
-    own = ranks.select_own(sim.honest)
+    local_clients = ranks.select_own(sim.honest)
     total = widen_to_float32(torch.zeros_like(sim.start))
-    if len(own):
-        for rows in split_row_indices(len(own), len(total)):
-            total += models[own[rows]].sum(0, dtype=total.dtype)
+    if len(local_clients):
+        for rows in split_row_indices(len(local_clients), len(total)):
+            total += models[local_clients[rows]].sum(0, dtype=total.dtype)
     return (ranks.add_up(total) / len(sim.honest)).to(sim.start.dtype)
 
 
@@ -79,13 +79,15 @@ def lazy_client_models(sim: Simulation, state: RunState) -> Tensor | LazyRows:
     count = len(sim.clients)
     if isinstance(anchor := state.server.anchor, SharedRows) and not has_per_client_models(sim):
         return LazyRows(np.arange(count), anchor.__getitem__)
-    is_here = isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
-    is_here = is_here and not isinstance(sim.population, SpansRanks)
-    if not (is_here and has_per_client_models(sim) and is_large(count, len(sim.start))):
+    has_all_states = (
+        isinstance(state.clients, ClientTable) and strategy.timing is not Timing.ASYNCHRONOUS
+    )
+    has_all_states = has_all_states and not isinstance(sim.population, SpansRanks)
+    if not (has_all_states and has_per_client_models(sim) and is_large(count, len(sim.start))):
         return client_models(sim, state)
     rows = _assign_global_models(sim, state)
-    make = partial(_of_table, strategy, state.clients, state.server.anchor, rows)
-    return LazyRows(np.arange(count), make)
+    derive_models = partial(_of_table, strategy, state.clients, state.server.anchor, rows)
+    return LazyRows(np.arange(count), derive_models)
 
 
 def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
@@ -96,8 +98,10 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
     parts = sim.population.own(sim, state)
 
     def choose_models(ids: IntArray) -> Tensor:
-        own = take(parts, torch.from_numpy(ids))
-        return choose_best_models(sim, state.server.anchor, plan_evaluation(state, ids), own)
+        client_parts = take(parts, torch.from_numpy(ids))
+        return choose_best_models(
+            sim, state.server.anchor, plan_evaluation(state, ids), client_parts
+        )
 
     return torch.cat(
         [choose_models(ids) for ids in split_row_indices(len(everyone), len(sim.start))]
@@ -105,10 +109,12 @@ def _assign_global_models(sim: Simulation, state: RunState) -> Tensor:
 
 
 def _of_table(
-    strategy: Strategy, table: ClientTable, anchor: Tensor, rows: Tensor, ids: IntArray
+    strategy: Strategy, table: ClientTable, anchor: Tensor, model_indices: Tensor, ids: IntArray
 ) -> Tensor:
     """Derive the models of the clients `ids` from their stored states and the global models."""
-    return derive_client_models(strategy, table.take(ids), broadcast_rows(anchor, rows[ids]))
+    return derive_client_models(
+        strategy, table.take(ids), broadcast_rows(anchor, model_indices[ids])
+    )
 
 
 def plan_evaluation(state: RunState, ids: IntArray, scores: bool = False) -> RoundPlan:
@@ -156,8 +162,8 @@ def derive_personalized_models(
 
 def can_client_models_differ(sim: Simulation, state: RunState) -> bool:
     """Return whether any row of `client_models` may differ from a single broadcast model."""
-    alone = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_per_client_models(sim)
-    return len(state.server.anchor) > 1 or alone
+    is_per_client = sim.strategy.timing is not Timing.ASYNCHRONOUS and has_per_client_models(sim)
+    return len(state.server.anchor) > 1 or is_per_client
 
 
 def has_per_client_models(sim: Simulation) -> bool:

@@ -162,8 +162,8 @@ class OwnMetrics:
         """Return whether a metric's state on a set is the sum over its halves; tested once."""
         if name in self._summable:
             return self._summable[name]
-        alone = len(targets) == 1
-        if alone:
+        is_single_example = len(targets) == 1
+        if is_single_example:
             outputs = torch.cat([outputs, outputs])
             targets = torch.cat([targets, targets])
         half = len(targets) // 2
@@ -171,30 +171,30 @@ class OwnMetrics:
             _state(metric, outputs[part], targets[part])
             for part in (slice(half), slice(half, None))
         ]
-        sums = _is_state_additive(_state(metric, outputs, targets), halves)
-        if not sums:
+        is_additive = _is_state_additive(_state(metric, outputs, targets), halves)
+        if not is_additive:
             log.warning(
                 "the metric %s cannot be summed over clients; client_%s_pooled stays empty",
                 name,
                 name,
             )
-        if not (sums and alone):
+        if not (is_additive and is_single_example):
             # Do not cache a pass on one duplicated example: distinct examples may still fail.
-            self._summable[name] = sums
-        return sums
+            self._summable[name] = is_additive
+        return is_additive
 
-    def _value(self, name: str, value: Callable[[Any], float], place: str) -> float | None:
-        """Compute one metric with `value`; on an error, report it and return None."""
+    def _value(self, name: str, compute: Callable[[Any], float], place: str) -> float | None:
+        """Compute one metric with `compute`; on an error, report it and return None."""
         try:
-            return value(self.metrics[name])
+            return compute(self.metrics[name])
         except Exception as error:  # Functions of users may raise anything.
             self.report_failure(name, error, place)
             return None
 
     def report_failure(self, name: str, error: Exception, place: str) -> None:
         """Log the first failure of a metric, or raise ValueError if `strict` is set."""
-        first = f"{type(error).__name__}: {error}".partition("\n")[0]
-        reason = f"{place}: the metric {name} has no value: {first}"
+        first_line = f"{type(error).__name__}: {error}".partition("\n")[0]
+        reason = f"{place}: the metric {name} has no value: {first_line}"
         if self.strict and not isinstance(error, Undefined):
             raise ValueError(reason) from error
         if name not in self._failed:

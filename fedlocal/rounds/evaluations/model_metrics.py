@@ -36,10 +36,10 @@ def compute_model_metrics(
     scores: Scores = {}
     seed %= 1 << 32
     for name in metrics.of_model:
-        taken = {*metrics, *metrics.of_model, *scores}
+        used_names = {*metrics, *metrics.of_model, *scores}
         model = load()
         with torch.no_grad(), seed_globals(seed), seed_generators(torch.tensor(seed), device):
-            scores |= _run_model_metric(metrics, name, model, batches, taken, place)
+            scores |= _run_model_metric(metrics, name, model, batches, used_names, place)
         # Two copies of a large model may not fit into memory.
         del model
     return scores
@@ -50,21 +50,21 @@ def _run_model_metric(
     name: str,
     model: nn.Module,
     batches: Iterable[Any],
-    taken: Collection[str],
+    used_names: Collection[str],
     place: str,
 ) -> Scores:
     """Call one `ModelMetric` and return its scores: None on failure, NaN for a diverged model.
 
-    The scores must not have any of the names `taken`. `place` names the set in messages.
+    The scores must not have any of the names `used_names`. `place` names the set in messages.
     """
-    known = metrics.score_names.get(name, [name])
+    score_names = metrics.score_names.get(name, [name])
     if not all(one.isfinite().all() for one in model.parameters() if one.requires_grad):
-        return dict.fromkeys(known, nan)
+        return dict.fromkeys(score_names, nan)
     try:
-        scores = _name_scores(name, metrics.of_model[name](model, batches), taken)
+        scores = _name_scores(name, metrics.of_model[name](model, batches), used_names)
     except Exception as error:  # Functions of users may raise anything.
         metrics.report_failure(name, error, place)
-        return dict.fromkeys(known)
+        return dict.fromkeys(score_names)
     metrics.score_names[name] = [*scores]
     for key, value in scores.items():
         if value is not None and isnan(value):
@@ -73,8 +73,8 @@ def _run_model_metric(
     return scores
 
 
-def _name_scores(name: str, result: Any, taken: Collection[str]) -> Scores:
-    """Convert a metric's number or dict to scores by name; the names `taken` are rejected.
+def _name_scores(name: str, result: Any, used_names: Collection[str]) -> Scores:
+    """Convert a metric's number or dict to scores by name; the names `used_names` are rejected.
 
     >>> _name_scores("rank", {"ndcg@10": 0.5}, ())
     {'rank_ndcg_10': 0.5}
@@ -85,11 +85,13 @@ def _name_scores(name: str, result: Any, taken: Collection[str]) -> Scores:
         raise Undefined("it returned an empty dict")
     scores: Scores = {}
     for key, value in result.items():
-        full = re.sub(r"\W", "_", f"{name}_{key}")
-        if full in scores or full in taken or not full.isidentifier():
-            raise ValueError(f"its key {key!r} cannot have the name {full}; choose another key")
+        score_name = re.sub(r"\W", "_", f"{name}_{key}")
+        if score_name in scores or score_name in used_names or not score_name.isidentifier():
+            raise ValueError(
+                f"its key {key!r} cannot have the name {score_name}; choose another key"
+            )
         try:
-            scores[full] = None if value is None else convert_number(value)
+            scores[score_name] = None if value is None else convert_number(value)
         except TypeError as error:
             raise TypeError(f"its key {key!r} is no number; leave that key out") from error
     return scores

@@ -49,29 +49,29 @@ def outputs(
     """
     key = create_evaluation_key(objective, seed, x)
     if not all(bool(t.isfinite().all()) for t in leaves((x, other_parts.personal))):
-        few = compute_batch(objective, x, other_parts, inputs[:2], key)
-        return few.new_full((len(inputs), *few.shape[1:]), nan)
-    output = partial(compute_batch, objective, x, other_parts, key=key)
+        sample_output = compute_batch(objective, x, other_parts, inputs[:2], key)
+        return sample_output.new_full((len(inputs), *sample_output.shape[1:]), nan)
+    forward = partial(compute_batch, objective, x, other_parts, key=key)
     _, is_random_in_eval = objective.random
     draws_per_batch = is_random_in_eval and objective.separable and len(inputs) > batch_size
     if has_own_batches(inputs) or draws_per_batch:
         batches = split_rows(inputs, np.arange(len(inputs)), batch_size, objective.separable)
         keys = (key if is_absent(key) else key + number for number in range(len(batches)))
-        return torch.cat([output(inputs[rows], key=next(keys)) for rows in batches])
+        return torch.cat([forward(inputs[rows], key=next(keys)) for rows in batches])
     joined = None
     if objective.rowwise and is_absent(key) and _is_cpu_convolution(objective, inputs):
         joined = _try_channels_last(
-            objective, x, other_parts, inputs, batch_size=batch_size, compute_reference=output
+            objective, x, other_parts, inputs, batch_size=batch_size, compute_reference=forward
         )
     if objective.separable and joined is None:
         joined = _compute_in_batches(
-            lambda parts: [*map(output, parts)], output, inputs, batch_size
+            lambda parts: [*map(forward, parts)], forward, inputs, batch_size
         )
     if joined is not None:
         return joined
     if len(inputs) > batch_size:
         warn_of_whole_set(objective, batch_size)
-    return output(inputs)
+    return forward(inputs)
 
 
 def _try_channels_last(
@@ -114,16 +114,16 @@ def _is_cpu_convolution(objective: Objective, inputs: Tensor) -> bool:
 
 
 def _compute_in_batches(
-    each: Callable[[Sequence[Tensor]], list[Tensor]],
-    usual: Callable[[Tensor], Tensor],
+    compute_batches: Callable[[Sequence[Tensor]], list[Tensor]],
+    compute_reference: Callable[[Tensor], Tensor],
     inputs: Tensor,
     size: int,
 ) -> Tensor | None:
     """Compute a model's outputs in batches, and verify that batching does not change them.
 
     Args:
-        each: Returns the outputs of a list of batches.
-        usual: Returns the output of one batch, to check the first examples against.
+        compute_batches: Returns the outputs of a list of batches.
+        compute_reference: Returns the output of one batch, to check the first examples against.
         inputs: All inputs, [n, ...].
         size: Batch size.
 
@@ -132,25 +132,25 @@ def _compute_in_batches(
     """
     if len(inputs) <= size:
         return None
-    parts = each(inputs.split(size))
+    batch_outputs = compute_batches(inputs.split(size))
     # A model may look at the number of its examples, and change during a run.
-    others = min(SMALL_BATCH, size - 1) if size > 1 else 2
-    count = min(others, size)
-    compute = partial(usual, inputs[:others])
+    probe_size = min(SMALL_BATCH, size - 1) if size > 1 else 2
+    count = min(probe_size, size)
+    compute = partial(compute_reference, inputs[:probe_size])
     try:
-        alone = compute()
+        reference = compute()
     except Exception as error:
-        if others <= size or not is_out_of_memory(error):
+        if probe_size <= size or not is_out_of_memory(error):
             raise
         log_once(log, f"not enough memory: skipped the check {ROWWISE_SUBJECT}")
-        return torch.cat(parts)
-    if not are_close(alone[:count], parts[0][:count]):
+        return torch.cat(batch_outputs)
+    if not are_close(reference[:count], batch_outputs[0][:count]):
         # A GPU may use TF32 for batches of one size and not for those of another.
         with comparable():
-            first = each([inputs[:size]])[0]
+            first = compute_batches([inputs[:size]])[0]
             if not differ_by_rounding([compute()[:count]], [first[:count]], compute):
                 return None
-    return torch.cat(parts)
+    return torch.cat(batch_outputs)
 
 
 def _channels_last(
@@ -158,16 +158,18 @@ def _channels_last(
 ) -> list[Tensor]:
     """Compute the outputs of batches of images in channels-last format, on `cores` threads."""
     copies = [replace(objective, evaluated=share_frozen(objective.evaluated)) for _ in range(cores)]
-    laid_out: dict[int, Tensor] = {}
+    batch_outputs: dict[int, Tensor] = {}
 
     def compute(core: int) -> None:
         with _ViewsAsCopies():
             for number in range(core, len(batches), cores):
                 inputs = batches[number]
-                laid_out[number] = copies[core].output(x, parts, inputs, layout=torch.channels_last)
+                batch_outputs[number] = copies[core].output(
+                    x, parts, inputs, layout=torch.channels_last
+                )
 
     run_in_threads(compute, range(cores), sum(batch.numel() for batch in batches))
-    return [laid_out[number] for number in range(len(batches))]
+    return [batch_outputs[number] for number in range(len(batches))]
 
 
 class _ViewsAsCopies(TorchFunctionMode):

@@ -91,12 +91,12 @@ class Evaluate:
         return Examples(subset_of(x, held), subset_of(y, held))
 
 
-def select_train_rows(evaluate: Evaluate, held: IntArray, seed: int) -> IntArray:
-    """Sample at most `evaluate.train_examples` of the clients' rows `held`, for the train loss."""
-    if not 0 < evaluate.train_examples < len(held):
-        return held
+def select_train_rows(evaluate: Evaluate, rows: IntArray, seed: int) -> IntArray:
+    """Sample at most `evaluate.train_examples` of the clients' rows `rows`, for the train loss."""
+    if not 0 < evaluate.train_examples < len(rows):
+        return rows
     rng = generator(seed, Purpose.EVALUATION)
-    return np.sort(rng.choice(held, evaluate.train_examples, replace=False))
+    return np.sort(rng.choice(rows, evaluate.train_examples, replace=False))
 
 
 class Examples(NamedTuple):
@@ -330,9 +330,9 @@ def score_predictions(
     count = Count(0, 0) if rule is None else count_right(output, targets, rule)
     # A loss may leave NaN out, as `nansum` does, and would be best for a model without predictions.
     loss = float(call_widened(criterion, output, targets.clone())) if evaluated.is_defined else nan
-    has_none = rule is not None and count.counted == 0 and isnan(loss)
+    ignores_all_targets = rule is not None and count.counted == 0 and isnan(loss)
     values = {
-        "loss": None if has_none else loss,
+        "loss": None if ignores_all_targets else loss,
         "accuracy": count.right / count.counted if count.counted else None,
         **metrics.compute(evaluated, place),
     }

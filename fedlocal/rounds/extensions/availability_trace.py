@@ -51,13 +51,13 @@ class Trace(Availability):
     def __post_init__(self) -> None:
         """Raise ValueError for an empty trace or invalid intervals."""
         super().__post_init__()
-        bad = ~((self.starts >= 0) & (self.ends > self.starts) & (self.ends < inf))
+        is_invalid = ~((self.starts >= 0) & (self.ends > self.starts) & (self.ends < inf))
         late = self.ends > self.periods
         if len(self.entries) == 0:
             raise FileRefused(f"{self.name}: no client is ever available")
-        if bad.any():
-            start = self.starts[bad][0]
-            end = self.ends[bad][0]
+        if is_invalid.any():
+            start = self.starts[is_invalid][0]
+            end = self.ends[is_invalid][0]
             raise FileRefused(
                 f"{self.name}: a client is available from second {start:g} to {end:g}; each start"
                 " must be >= 0 and before its end"
@@ -107,9 +107,9 @@ class Trace(Availability):
         self, state: Tree, clients: IntArray, seed: int, round_index: int, seconds: float
     ) -> IntArray:
         times = np.mod(seconds + TOLERANCE, self.periods)
-        there = self.entries[(self.starts <= times) & (times < self.ends)]
+        online_entries = self.entries[(self.starts <= times) & (times < self.ends)]
         entries = clients if self.count is None else clients % self.count
-        return clients[np.isin(entries, there)]
+        return clients[np.isin(entries, online_entries)]
 
     def wait(self, num_clients: int, seconds: float) -> float:
         """Return the time until the next client becomes available."""
@@ -154,11 +154,11 @@ def read_trace(path: str, repeat_seconds: float | None = None, wait_seconds: flo
         )
     if repeat_seconds is not None:
         check_number("availability.repeat_seconds", repeat_seconds, above=0)
-    start = read_bytes(file)[:SAMPLE_BYTES]
-    mark, encoding = find_encoding(start)
-    if start.startswith(b"\x80"):
+    head = read_bytes(file)[:SAMPLE_BYTES]
+    bom_length, encoding = find_encoding(head)
+    if head.startswith(b"\x80"):
         columns, count = _parse_fedscale_trace(file, _load_plain_pickle(file))
-    elif start[mark:].decode(encoding, "replace").lstrip().startswith("{"):
+    elif head[bom_length:].decode(encoding, "replace").lstrip().startswith("{"):
         columns, count = _parse_fedscale_trace(file, read_json(file))
     else:
         columns, count = _read_table_trace(file)
@@ -201,13 +201,13 @@ def _read_table_trace(file: Path) -> tuple[Columns, int | None]:
             )
     if any(column.hasnans for column in (clients, starts, ends)):
         raise FileRefused(f"{file}: a row has no client, start or end")
-    by_id = clients.dtype.kind == "i"
-    ids = clients.to_numpy() if by_id else clients.factorize()[0]
+    has_integer_ids = clients.dtype.kind == "i"
+    ids = clients.to_numpy() if has_integer_ids else clients.factorize()[0]
     if ids.min() < 0:
         raise FileRefused(f"{file} names client {ids.min()}, but client ids start at 0")
     periods = np.full(len(ids), inf)
     columns = ids.astype(np.int64), starts.to_numpy(np.float64), ends.to_numpy(np.float64), periods
-    count = None if by_id else int(ids.max()) + 1
+    count = None if has_integer_ids else int(ids.max()) + 1
     return columns, count
 
 
@@ -220,15 +220,19 @@ def _parse_fedscale_trace(file: Path, stored: Any) -> tuple[Columns, int]:
         if not isinstance(stored, Mapping) or not stored:
             raise ValueError("no clients")
         for entry, device in enumerate(stored.values()):
-            comes = _numbers(device["active"])
-            goes = _numbers(device["inactive"])
+            arrivals = _numbers(device["active"])
+            departures = _numbers(device["inactive"])
             period = _numbers([device["finish_time"]])[0]
             # A client whose first event is a departure starts online. One may never depart.
-            if goes.min(initial=inf) < comes.min(initial=inf):
-                comes = np.append(0.0, comes)
-            until = np.append(goes, period)[np.searchsorted(goes, comes, side="right")]
-            entries += [entry] * len(comes)
-            times += zip(comes.tolist(), until.tolist(), [float(period)] * len(comes), strict=True)
+            if departures.min(initial=inf) < arrivals.min(initial=inf):
+                arrivals = np.append(0.0, arrivals)
+            end_times = np.append(departures, period)[
+                np.searchsorted(departures, arrivals, side="right")
+            ]
+            entries += [entry] * len(arrivals)
+            times += zip(
+                arrivals.tolist(), end_times.tolist(), [float(period)] * len(arrivals), strict=True
+            )
     starts, ends, periods = np.array(times, dtype=np.float64).reshape(-1, 3).T
     return (np.array(entries, dtype=np.int64), starts, ends, periods), len(stored)
 

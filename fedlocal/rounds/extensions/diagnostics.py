@@ -85,19 +85,19 @@ def diagnose(
         received: Updates that the server applied in the round; None for none.
         due: Whether the round has an evaluation; others have the columns of the updates only.
     """
-    asked = (sim.find(Diagnostics) or Diagnostics(())).names
+    requested = (sim.find(Diagnostics) or Diagnostics(())).names
     columns = {}
-    if due and OF_GRADIENTS.intersection(asked) and sim.train is not None:
+    if due and OF_GRADIENTS.intersection(requested) and sim.train is not None:
         columns |= _summarize_gradients(_gradients(sim, state))
-    if due and "consensus_distance" in asked:
+    if due and "consensus_distance" in requested:
         columns["consensus_distance"] = _compute_total_variance(
             select_honest_rows(sim, client_models(sim, state))
         )
-    if asked and received is not None:
+    if requested and received is not None:
         columns["staleness"] = float(received.ages.mean()) + staleness(sim)
-    if received is not None and OF_UPDATES.intersection(asked):
+    if received is not None and OF_UPDATES.intersection(requested):
         columns |= _summarize_updates(_decode_honest_updates(sim, received))
-    return {name: columns.get(name) for name in asked}
+    return {name: columns.get(name) for name in requested}
 
 
 def _gradients(sim: Simulation, state: RunState) -> Tensor | None:
@@ -150,8 +150,8 @@ def _summarize_updates(updates: Tensor) -> dict[str, float | None]:
         return {}
     mean = updates.mean(0)
     norms = length(updates)
-    both = (norms * length(mean)).clamp(min=torch.finfo(norms.dtype).tiny)
-    cosines = (updates * mean).sum(1) / both
+    norm_products = (norms * length(mean)).clamp(min=torch.finfo(norms.dtype).tiny)
+    cosines = (updates * mean).sum(1) / norm_products
     return {
         "drift_norm": float(norms.mean()),
         "update_cosine": float(cosines.mean()),

@@ -34,13 +34,13 @@ class Polls(Extension):
         dtype = sim.start.dtype
         model_bytes = nbytes(build_dense_layout((models, server.buffers)), dtype)
         loss_bytes = nbytes(build_dense_layout(sim.start[:1]), dtype)
-        asked = np.isin(clients, now.plan.asked)
-        invited = np.isin(clients, record.clients)
+        is_polled = np.isin(clients, now.plan.asked)
+        is_sampled = np.isin(clients, record.clients)
 
         def add_polled_clients(values: IntArray, per_poll: int = 0) -> IntArray:
             """Extend the sampled clients' values to `clients`, adding `per_poll` for each poll."""
-            numbers = per_poll * asked
-            numbers[invited] += values
+            numbers = per_poll * is_polled
+            numbers[is_sampled] += values
             return numbers
 
         record = record._replace(
@@ -59,8 +59,8 @@ class SamplerFeedback(Extension):
     """Reports the outcome for each client of the round to a stateful sampling rule."""
 
     def is_in(self, sim: Simulation) -> bool:
-        first = sim.hooks.init_sampling(len(sim.clients))
-        return next(leaves(first), None) is not None and has_cohorts(sim)
+        initial_state = sim.hooks.init_sampling(len(sim.clients))
+        return next(leaves(initial_state), None) is not None and has_cohorts(sim)
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
         plan = now.plan
@@ -71,18 +71,18 @@ class SamplerFeedback(Extension):
         losses = np.zeros(0)
         norms = np.zeros(0)
         if (uploads := answers.uploads) is not None:
-            changes = decode_uploads(sim.strategy, uploads, answers.noise, len(sim.start))
+            updates = decode_uploads(sim.strategy, uploads, answers.noise, len(sim.start))
             losses = uploads.loss.cpu().double().numpy()[in_time]
-            norms = length(changes).cpu().double().numpy()[in_time]
+            norms = length(updates).cpu().double().numpy()[in_time]
         sizes = sim.clients.sizes[clients]
-        passes = plan.steps_of(clients) / sim.epochs[clients]
+        epochs = plan.steps_of(clients) / sim.epochs[clients]
         attendance = Attendance(
             round_index=plan.round_index,
             invited=plan.invited,
             clients=clients,
             losses=losses,
             seconds=sim.timer.client_seconds(record, sim.seed)[np.isin(record.clients, clients)],
-            examples=np.rint(sizes * np.minimum(passes, 1)).astype(np.int64),
+            examples=np.rint(sizes * np.minimum(epochs, 1)).astype(np.int64),
             norms=norms,
         )
         sampling = sim.hooks.observe_sampling(now.before.sampling, attendance)

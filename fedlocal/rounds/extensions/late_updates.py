@@ -11,32 +11,32 @@ from fedlocal.slots import Round
 from fedlocal.vectors.trees import Tree, concatenate, is_absent, take
 
 
-def carry_over_late_updates(sim: Simulation, now: Outcome) -> Outcome:
+def carry_over_late_updates(sim: Simulation, outcome: Outcome) -> Outcome:
     """Add the previous round's late updates to this round, and store this round's late updates."""
-    before = now.before.late
-    plan = now.plan
-    received = now.received
-    counted = [] if is_absent(before) else [before.received]
-    kept = ()
+    previous_late = outcome.before.late
+    plan = outcome.plan
+    received = outcome.received
+    to_aggregate = [] if is_absent(previous_late) else [previous_late.received]
+    new_late = ()
     if received is not None:
         is_late = np.isin(received.members, plan.late)
         if is_late.any():
-            seconds = sim.timer.client_seconds(now.record, sim.seed)
-            last = float(seconds[np.isin(now.record.clients, plan.late)].max())
+            seconds = sim.timer.client_seconds(outcome.record, sim.seed)
+            last_arrival = float(seconds[np.isin(outcome.record.clients, plan.late)].max())
             _, deadline = plan.duration_bounds
-            kept = LateUpdates(_part(received, is_late, age=1), seconds=last - deadline)
+            new_late = LateUpdates(_part(received, is_late, age=1), seconds=last_arrival - deadline)
         if not is_late.all():
-            counted.append(_part(received, ~is_late))
-    received = _concatenate_updates(sim, plan.round_index, counted)
-    return now._replace(after=now.after._replace(late=kept), received=received)
+            to_aggregate.append(_part(received, ~is_late))
+    received = _concatenate_updates(sim, plan.round_index, to_aggregate)
+    return outcome._replace(after=outcome.after._replace(late=new_late), received=received)
 
 
-def _part(received: ReceivedUpdates, rows: NDArray[np.bool_], age: int = 0) -> ReceivedUpdates:
+def _part(received: ReceivedUpdates, mask: NDArray[np.bool_], age: int = 0) -> ReceivedUpdates:
     """Select updates by a mask, and add `age` rounds of staleness; weights are computed later."""
-    ids = torch.from_numpy(rows).to(received.noise.device)
+    ids = torch.from_numpy(mask).to(received.noise.device)
     uploads, noise, read, steps, sums = take(_tensors(received), ids)
     info = received.info._replace(read=read, steps=steps, step_sums=sums)
-    return ReceivedUpdates(received.members[rows], uploads, noise, info, received.ages[rows] + age)
+    return ReceivedUpdates(received.members[mask], uploads, noise, info, received.ages[mask] + age)
 
 
 def _concatenate_updates(

@@ -75,13 +75,13 @@ IMPLIED = (
 )
 
 
-def attach_extensions(sim: Simulation, users: Sequence[Extension]) -> Simulation:
-    """Return the run with its active extensions, from `users` and `IMPLIED`, in calling order.
+def attach_extensions(sim: Simulation, requested: Sequence[Extension]) -> Simulation:
+    """Return the run with its active extensions, from `requested` and `IMPLIED`, in calling order.
 
     Raises:
         ValueError: An extension is incompatible with the run.
     """
-    sim = replace(sim, extensions=tuple(sorted([*users, *IMPLIED], key=_find_order_index)))
+    sim = replace(sim, extensions=tuple(sorted([*requested, *IMPLIED], key=_find_order_index)))
     for extension in sim.extensions:
         extension.check(sim)
     sim = replace(sim, extensions=tuple(each for each in sim.extensions if each.is_in(sim)))
@@ -116,9 +116,11 @@ def _check_custom_hooks(sim: Simulation, extension: Extension, name: str) -> Non
     """Raise ValueError if an extension's hooks are misspelled, missing or unusable in this run."""
     points = list_overridden_hooks(extension, *RoundHooks._fields)
     for method, value in vars(type(extension)).items():
-        meant = get_close_matches(method, RoundHooks._fields, n=1, cutoff=0.85)
-        if meant and meant[0] not in points and callable(value) and not method.startswith("_"):
-            raise ValueError(f"{name} has {method}, which is not called; did you mean {meant[0]}?")
+        similar = get_close_matches(method, RoundHooks._fields, n=1, cutoff=0.85)
+        if similar and similar[0] not in points and callable(value) and not method.startswith("_"):
+            raise ValueError(
+                f"{name} has {method}, which is not called; did you mean {similar[0]}?"
+            )
     if not points:
         raise ValueError(f"{name} has none of the methods {', '.join(RoundHooks._fields)}")
     if sim.find(Epsilon) is not None and points != ["measure"]:
@@ -132,16 +134,16 @@ def _check_custom_hooks(sim: Simulation, extension: Extension, name: str) -> Non
 
 def _check_custom_columns(sim: Simulation, extension: Extension, name: str) -> None:
     """Raise ValueError if an extension's metric columns are malformed or already in use."""
-    others = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
+    sim_without = replace(sim, extensions=tuple(e for e in sim.extensions if e is not extension))
     columns = extension.columns(sim)
     if not isinstance(columns, Mapping) or {*map(type, columns.values())} - {bool, type(None)}:
         raise ValueError(f"columns of {name} must be like {{'x': True}}, if larger x are better")
-    of_links = REGION_BYTES if sim.find(RegionLinks) else ()
-    taken = {*OF_ROUNDS, *of_links, *NAMES, *columns_of(others)}
-    if has_objective_column(others):
+    link_columns = REGION_BYTES if sim.find(RegionLinks) else ()
+    used_columns = {*OF_ROUNDS, *link_columns, *NAMES, *columns_of(sim_without)}
+    if has_objective_column(sim_without):
         # Extensions could use this name before fedlocal did.
-        taken.remove(TRAIN_OBJECTIVE)
-    for column in sorted({*columns} & taken):
+        used_columns.remove(TRAIN_OBJECTIVE)
+    for column in sorted({*columns} & used_columns):
         raise ValueError(
             f"{name} names the column {column}, which is taken; give the column another name"
         )

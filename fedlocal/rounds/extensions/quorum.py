@@ -40,16 +40,16 @@ class AtQuorum(Extension):
 
     def plan(self, sim: Simulation, state: RunState, plan: RoundPlan) -> RoundPlan:
         quorum = layer_of(sim.strategy.period, EndsAtQuorum)
-        who = plan.members
-        if quorum is None or len(who) == 0:
+        members = plan.members
+        if quorum is None or len(members) == 0:
             return plan
         clock = sim.timer
-        t = plan.round_index
+        round_index = plan.round_index
         overlapped = sim.strategy.timing is Timing.OVERLAPPED
         up, down = compute_max_traffic(sim, plan)
-        work = RoundRecord(
-            round_index=t,
-            clients=who,
+        record = RoundRecord(
+            round_index=round_index,
+            clients=members,
             steps=plan.steps,
             uplink_bytes=up,
             downlink_bytes=down,
@@ -57,27 +57,31 @@ class AtQuorum(Extension):
             delay=sim.hooks.delay,
         )
         # Messages that travel during the steps come neither before nor after them.
-        waits = not (work.overlapped or work.delay)
-        begins = waits * clock.travel_seconds(who, down)
-        upload = waits * clock.travel_seconds(who, up)
-        finishes = begins + _compute_training_seconds(sim, state, plan)
-        stop = quorum.stop(finishes, len(plan.invited))
-        steps = clock.steps_within(stop - begins, who, plan.steps, t, sim.seed)
+        waits = not (record.overlapped or record.delay)
+        start_times = waits * clock.travel_seconds(members, down)
+        upload_seconds = waits * clock.travel_seconds(members, up)
+        finish_times = start_times + _compute_training_seconds(sim, state, plan)
+        stop = quorum.stop(finish_times, len(plan.invited))
+        steps = clock.steps_within(stop - start_times, members, plan.steps, round_index, sim.seed)
         # A client that stops before its first shared step has nothing to send.
-        kept = steps > sim.personal_steps
-        sent = clock.client_seconds(work._replace(steps=steps), sim.seed)
+        sends_update = steps > sim.personal_steps
+        arrival_times = clock.client_seconds(record._replace(steps=steps), sim.seed)
         # Stopped clients worked until the stop, and the round does not wait for failed clients.
-        stopped = np.minimum(finishes, stop) + kept * upload
-        end = float(max(stopped.max(), sent[kept].max(initial=0.0)))
-        return plan._replace(members=who[kept], steps=steps[kept], duration_bounds=(end, end))
+        stop_times = np.minimum(finish_times, stop) + sends_update * upload_seconds
+        end = float(max(stop_times.max(), arrival_times[sends_update].max(initial=0.0)))
+        return plan._replace(
+            members=members[sends_update], steps=steps[sends_update], duration_bounds=(end, end)
+        )
 
 
 def _compute_training_seconds(sim: Simulation, state: RunState, plan: RoundPlan) -> FloatArray:
     """Return how long each member computes, [S]; until the period's limit if that cuts it short."""
-    who = plan.members
-    t = plan.round_index
+    members = plan.members
+    round_index = plan.round_index
     limit = sim.strategy.period.seconds_limit
-    seconds = sim.timer.compute_seconds(who, plan.steps, t, sim.seed)
+    seconds = sim.timer.compute_seconds(members, plan.steps, round_index, sim.seed)
     if limit == inf:
         return seconds
-    return np.where(plan.steps < local_steps(sim, state.period, t, who), limit, seconds)
+    return np.where(
+        plan.steps < local_steps(sim, state.period, round_index, members), limit, seconds
+    )

@@ -78,8 +78,8 @@ class RegionLinks(Extension):
             )
 
     def init(self, sim: Simulation) -> Traffic:
-        none = np.zeros(sim.once(regions_of).max() + 1, dtype=np.int64)
-        return Traffic(none, none, np.full(len(none), 0.0 if has_cohorts(sim) else inf))
+        zeros = np.zeros(sim.once(regions_of).max() + 1, dtype=np.int64)
+        return Traffic(zeros, zeros, np.full(len(zeros), 0.0 if has_cohorts(sim) else inf))
 
     def finish(self, sim: Simulation, now: Outcome) -> Outcome:
         before = self.kept(now.before)
@@ -108,23 +108,26 @@ class RegionLinks(Extension):
 
         Messages that regions have sent since the last call depart at `state.sim_seconds`.
         """
-        up, down, arrives = (each.copy() for each in self.kept(state))
+        up, down, arrival_times = (each.copy() for each in self.kept(state))
         travel = compute_region_transfer(sim.timer, np.full(len(up), sim.messages.model.nbytes))
-        leaves = (_sent(sim, state) > up) & np.isinf(arrives)
-        arrives[leaves] = state.sim_seconds + travel[leaves]
+        departs = (_sent(sim, state) > up) & np.isinf(arrival_times)
+        arrival_times[departs] = state.sim_seconds + travel[departs]
         mixing = cast(AsynchronousRegions, sim.strategy.mixing)
         server = state.server
-        while arrives[region := _first(arrives)] <= second * SAME:
+        while arrival_times[region := _first(arrival_times)] <= second * SAME:
             if up[region] == down[region]:
                 server = server._replace(mixing=mixing.at_global_server(server.mixing, region))
                 up[region] += 1
-                arrives[region] += travel[region]
+                arrival_times[region] += travel[region]
             else:
                 server = _answered(sim, server, region)
                 down[region] += 1
-                arrives[region] = inf
-        kept = {**dict(state.extensions), get_stored_name(self): Traffic(up, down, arrives)}
-        return state._replace(server=server, extensions=kept)
+                arrival_times[region] = inf
+        extension_states = {
+            **dict(state.extensions),
+            get_stored_name(self): Traffic(up, down, arrival_times),
+        }
+        return state._replace(server=server, extensions=extension_states)
 
 
 def _warn_if_never_aggregated(sim: Simulation, state: RunState, traffic: Traffic) -> None:
@@ -139,9 +142,9 @@ def _warn_if_never_aggregated(sim: Simulation, state: RunState, traffic: Traffic
         )
 
 
-def _first(arrives: FloatArray) -> int:
+def _first(arrival_times: FloatArray) -> int:
     """Return the region of the next arrival; ties go to the first region."""
-    return int(np.argmax(arrives <= arrives.min() * SAME))
+    return int(np.argmax(arrival_times <= arrival_times.min() * SAME))
 
 
 def _sent(sim: Simulation, state: RunState) -> IntArray:
@@ -152,9 +155,11 @@ def _sent(sim: Simulation, state: RunState) -> IntArray:
 def _answered(sim: Simulation, server: ServerState, region: int) -> ServerState:
     """Return the server state after a region has received the global server's reply."""
     mixing = cast(AsynchronousRegions, sim.strategy.mixing)
-    inside = torch.as_tensor(sim.once(regions_of) == region, device=sim.start.device)
-    model, state = mixing.at_region(server.mixing, region, server.anchor[inside][0])
-    return server._replace(anchor=torch.where(inside[:, None], model, server.anchor), mixing=state)
+    is_in_region = torch.as_tensor(sim.once(regions_of) == region, device=sim.start.device)
+    model, state = mixing.at_region(server.mixing, region, server.anchor[is_in_region][0])
+    return server._replace(
+        anchor=torch.where(is_in_region[:, None], model, server.anchor), mixing=state
+    )
 
 
 def _find_shared_clock_setting(sim: Simulation) -> str:

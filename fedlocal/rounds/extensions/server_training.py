@@ -24,19 +24,19 @@ def split_root_dataset(
     Raises:
         ValueError: The validation set has too few examples.
     """
-    at_hand = 0 if valid is None else len(valid.x)
-    if valid is None or at_hand < count:
+    num_valid = 0 if valid is None else len(valid.x)
+    if valid is None or num_valid < count:
         raise ValueError(
             f"mixing.root_examples={count} takes the server's clean examples from the validation"
-            f" set, which has {at_hand}; give dataset.validation_fraction=0.1 or more, or fewer"
+            f" set, which has {num_valid}; give dataset.validation_fraction=0.1 or more, or fewer"
             " examples; from Python validation=(x, y), or FLTrust(root=(x, y))"
         )
-    order = generator(seed, Purpose.MIXING, client=1).permutation(at_hand)
+    order = generator(seed, Purpose.MIXING, client=1).permutation(num_valid)
     root, rest = (
         Examples(*(t[torch.from_numpy(rows).to(t.device)] for t in valid))
         for rows in (order[:count], np.sort(order[count:]))
     )
-    return root, rest if at_hand > count else None
+    return root, rest if num_valid > count else None
 
 
 @dataclass(frozen=True, eq=False)
@@ -64,12 +64,12 @@ class ServerTrains(Extension):
     def accept(self, sim: Simulation, now: Outcome) -> Outcome:
         if now.received is None:
             return now
-        change = compute_server_update(sim, now.before, now.plan)
+        update = compute_server_update(sim, now.before, now.plan)
         if isinstance(sim.population, SpansRanks):
             # All ranks need the same bits, which training on a GPU does not guarantee.
-            (of_first,) = sim.population.ranks.move([change], source=0, target=None)
-            change = of_first.to(change.device)
-        info = now.received.info._replace(own=change)
+            (rank_zero_update,) = sim.population.ranks.move([update], source=0, target=None)
+            update = rank_zero_update.to(update.device)
+        info = now.received.info._replace(own=update)
         return now._replace(received=now.received._replace(info=info))
 
 
@@ -77,13 +77,13 @@ def of_server(sim: Simulation) -> Simulation:
     """Return the run with plain local steps and one client, which holds the server's examples."""
     server = sim.find(ServerTrains)
     assert server is not None
-    alone = sim.alone_on(server.root, sim.strategy.period)
+    server_sim = sim.alone_on(server.root, sim.strategy.period)
     if not server.is_private:
-        return alone
+        return server_sim
     # If the server reused client 0's noise, the difference of their updates would be noise-free.
     seed = int(generator(sim.private_seed, Purpose.PRIVACY).integers(1 << 63))
-    objective = replace(alone.objective, private=sim.objective.private)
-    return replace(alone, objective=objective, seed=seed, restart_seed=None)
+    objective = replace(server_sim.objective, private=sim.objective.private)
+    return replace(server_sim, objective=objective, seed=seed, restart_seed=None)
 
 
 def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> Tensor:
@@ -94,22 +94,22 @@ def compute_server_update(sim: Simulation, state: RunState, plan: RoundPlan) -> 
         state: State before the server's half of the round.
         plan: Plan of the round; the server takes no more steps than its longest member.
     """
-    alone = sim.once(of_server)
-    itself = np.zeros(1, dtype=np.int64)
-    steps = local_steps(alone, state.period, plan.round_index, itself)
-    own_plan = RoundPlan(
+    server_sim = sim.once(of_server)
+    server_ids = np.zeros(1, dtype=np.int64)
+    steps = local_steps(server_sim, state.period, plan.round_index, server_ids)
+    server_plan = RoundPlan(
         round_index=plan.round_index,
         first_step=plan.first_step,
-        invited=itself,
-        members=itself,
+        invited=server_ids,
+        members=server_ids,
         steps=np.minimum(steps, plan.steps.max()),
         current=np.zeros(1, dtype=bool),
     )
-    client = alone.fresh_client()
+    client = server_sim.fresh_client()
     if is_present(state.server.buffers):
         client = client._replace(own=client.own._replace(buffers=state.server.buffers))
-    broadcast = Broadcast(state.server.anchor, alone.strategy.inner.control(sim.start), ())
+    broadcast = Broadcast(state.server.anchor, server_sim.strategy.inner.control(sim.start), ())
     states = repeat(client, 1)
-    work = build_cohort_work(alone, own_plan)
-    _, uploads = train_cohort(alone, states, broadcast, work)
+    work = build_cohort_work(server_sim, server_plan)
+    _, uploads = train_cohort(server_sim, states, broadcast, work)
     return uploads.message.values[0]

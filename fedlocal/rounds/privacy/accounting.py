@@ -117,7 +117,7 @@ class PoissonCohorts(Cohorts):
 
         step = STEP * max(1.0, noise**-2)
         if self._most is not None:
-            one = losses.from_truncated_subsampled_gaussian_mechanism(
+            round_loss = losses.from_truncated_subsampled_gaussian_mechanism(
                 dataset_size=self.num_clients,
                 sampling_probability=self.participation,
                 truncated_batch_size=self._most,
@@ -125,10 +125,10 @@ class PoissonCohorts(Cohorts):
                 value_discretization_interval=step,
             )
         else:
-            one = losses.from_gaussian_mechanism(
+            round_loss = losses.from_gaussian_mechanism(
                 noise, sampling_prob=self.participation, value_discretization_interval=step
             )
-        composed = _composed(one)
+        composed = _composed(round_loss)
         return lambda rounds: min(composed(rounds).get_epsilon_for_delta(delta), unsampled(rounds))
 
 
@@ -178,10 +178,10 @@ class FixedSizeCohorts(CohortsOfOneSize):
         release = GaussianDpEvent(noise / 2)
         accountant.compose(SampledWithoutReplacementDpEvent(self.num_clients, self.size, release))
         orders = accountant.orders.tolist()
-        one = accountant.rdp
+        round_rdp = accountant.rdp
         # Its bound for subsets of nearly all clients is above that of a client in every round.
         return lambda rounds: min(
-            rdp.compute_epsilon(orders, (rounds * one).tolist(), delta)[0], unsampled(rounds)
+            rdp.compute_epsilon(orders, (rounds * round_rdp).tolist(), delta)[0], unsampled(rounds)
         )
 
 
@@ -304,13 +304,13 @@ def compute_epsilon_curve(cohorts: Cohorts, noise: float, delta: float) -> Curve
     return cohorts.curve(noise, delta)
 
 
-def _composed(one: Any) -> Callable[[int], Any]:
+def _composed(round_loss: Any) -> Callable[[int], Any]:
     """Return a function from the number of rounds to the privacy loss, given one round's loss.
 
     The function composes the losses of 1, 2, 4, ... rounds, which is several times as fast as
     `self_compose` where a run asks for many numbers of rounds.
     """
-    powers = [one]
+    powers = [round_loss]
 
     def compose(rounds: int) -> Any:
         while len(powers) < rounds.bit_length():
@@ -353,28 +353,28 @@ def calibrate_noise(epsilon: float, cohorts: Cohorts, delta: float, rounds: int)
     from scipy.optimize import brentq
 
     def excess(exponent: float) -> float:
-        found = Account(cohorts, exp(exponent), delta).epsilon(rounds) or 0.0
+        spent = Account(cohorts, exp(exponent), delta).epsilon(rounds) or 0.0
         # Search in log space, where the relation of noise and epsilon is nearly linear.
-        return log(max(found, 1e-9) / epsilon)
+        return log(max(spent, 1e-9) / epsilon)
 
-    given = f"privacy.epsilon={epsilon:g}"
+    setting = f"privacy.epsilon={epsilon:g}"
     low = 0.0
     high = 0.0
     while excess(high) > 0:
         low = high
         high = high + log(4)
         if high > log(MOST):
-            least = exp(excess(log(MOST))) * epsilon
+            min_epsilon = exp(excess(log(MOST))) * epsilon
             raise ValueError(
-                f"{given}: no usable noise level reaches this epsilon for delta={delta:g} and"
-                f" {rounds} rounds; use at least {least:.2g}, or fewer rounds"
+                f"{setting}: no usable noise level reaches this epsilon for delta={delta:g} and"
+                f" {rounds} rounds; use at least {min_epsilon:.2g}, or fewer rounds"
             )
     while excess(low) < 0:
         high = low
         low = low - log(2)
         if low < log(LEAST):
             raise ValueError(
-                f"{given} would need less noise than {LEAST:g}, which protects nobody; use an"
+                f"{setting} would need less noise than {LEAST:g}, which protects nobody; use an"
                 " epsilon of 10 or less, or give privacy.noise"
             )
     exponent: Any = brentq(excess, low, high, xtol=1e-5) if low < high else low

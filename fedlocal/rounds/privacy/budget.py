@@ -28,8 +28,12 @@ def limit_rounds_to_budget(sim: Simulation) -> Simulation:
         return replace(sim, goal=Goal())
     rounds = sim.account.rounds_within(goal.target, sim.rounds)
     if rounds == 0:
-        first = sim.account.epsilon(1)
-        cost = "has no epsilon without noise" if first is None else f"costs {first:.3g}"
+        first_epsilon = sim.account.epsilon(1)
+        cost = (
+            "has no epsilon without noise"
+            if first_epsilon is None
+            else f"costs {first_epsilon:.3g}"
+        )
         raise ValueError(
             f"goal.target={goal.target:g} of epsilon allows no round, as the first {cost}; use"
             " more noise, or privacy.epsilon, which calibrates the noise"

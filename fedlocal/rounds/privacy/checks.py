@@ -82,11 +82,11 @@ def check_other_releases(sim: "Simulation") -> None:
     if _has_leaves(inner):
         _refuse(f"inner={strategy.inner}", "the optimizer's buffers", "strategy.buffers=reset")
     if _has_leaves(correction):
-        mend = "option II in place of option I, or strategy=local_sgd"
-        _refuse(f"correction={strategy.correction}", "a report of each client", mend)
+        remedy = "option II in place of option I, or strategy=local_sgd"
+        _refuse(f"correction={strategy.correction}", "a report of each client", remedy)
     if _has_leaves(buffers):
-        mend = "GroupNorm in place of BatchNorm, or model.buffers=personal"
-        _refuse("buffers=average", "running statistics of the clients' examples", mend)
+        remedy = "GroupNorm in place of BatchNorm, or model.buffers=personal"
+        _refuse("buffers=average", "running statistics of the clients' examples", remedy)
     if _has_leaves(loss):
         _refuse(f"mixing={strategy.mixing}", "the clients' losses", "strategy=local_sgd")
     if (factor := get_guard(sim).factor) is not None:
@@ -101,10 +101,10 @@ def check_other_releases(sim: "Simulation") -> None:
             " sampled, which privacy does not account for; use late=drop"
         )
     uniform = is_sampled_like(strategy.sampling, UniformSampling) and sim.participation < 1
-    if uniform and (there := availability_of(sim)) != Availability():
+    if uniform and (availability := availability_of(sim)) != Availability():
         raise ValueError(
-            f"with availability={there}, sampling=uniform favors frequently available clients, so"
-            " the privacy accounting is invalid; use sampling=poisson"
+            f"with availability={availability}, sampling=uniform favors frequently available"
+            " clients, so the privacy accounting is invalid; use sampling=poisson"
         )
     check_columns(sim)
 
@@ -113,12 +113,12 @@ def check_columns(sim: "Simulation") -> None:
     """Raise ValueError if a measurement on the clients' examples decides when the run ends."""
     goal = sim.goal
     best = sim.keep_best
-    read = []
+    monitored = []
     if goal.is_set:
-        read.append(("goal.metric", goal.column))
+        monitored.append(("goal.metric", goal.column))
     if best is not None:
-        read.append(("checkpoint.best", best.column))
-    for key, column in read:
+        monitored.append(("checkpoint.best", best.column))
+    for key, column in monitored:
         if column in COST_FIELDS:
             _refuse(f"{key}={column}", "the costs of the sampled clients", "rounds")
         if not column.startswith(PUBLIC):
@@ -139,19 +139,21 @@ def check_gradients(sim: "Simulation") -> None:
     strategy = sim.strategy
     if strategy.reads_all_data or sim.hooks.clients_choose:
         parts = "correction", "companion"
-        reads = (part for part in parts if getattr(getattr(strategy, part), "reads_all_data", 0))
-        part = next(reads, "mixing")
-        what = f"{part}={getattr(strategy, part)}"
-        _refuse(what, "all examples of a client", "strategy=local_sgd", "the private gradients")
+        readers = (part for part in parts if getattr(getattr(strategy, part), "reads_all_data", 0))
+        part = next(readers, "mixing")
+        setting = f"{part}={getattr(strategy, part)}"
+        _refuse(setting, "all examples of a client", "strategy=local_sgd", "the private gradients")
     if strategy.sends_gradients:
-        what = f"mixing={strategy.mixing}"
-        mend = "strategy=fedopt H=1, or diloco"
-        _refuse(what, "the number of targets in a batch", mend, "the private gradients")
+        setting = f"mixing={strategy.mixing}"
+        remedy = "strategy=fedopt H=1, or diloco"
+        _refuse(setting, "the number of targets in a batch", remedy, "the private gradients")
     if _count_step_gradients(sim) > 1:
-        alone = replace(sim, strategy=replace(strategy, companion=None))
-        part = "correction" if _count_step_gradients(alone) > 1 else "companion"
-        what = f"{part}={getattr(strategy, part)}"
-        _refuse(what, "a second gradient in a step", "strategy=local_sgd", "the private gradient")
+        unpersonalized = replace(sim, strategy=replace(strategy, companion=None))
+        part = "correction" if _count_step_gradients(unpersonalized) > 1 else "companion"
+        setting = f"{part}={getattr(strategy, part)}"
+        _refuse(
+            setting, "a second gradient in a step", "strategy=local_sgd", "the private gradient"
+        )
     if strategy.timing is Timing.ASYNCHRONOUS:
         raise ValueError(
             "timing=asynchronous has no rounds in which privacy=example could count the steps of"
@@ -182,20 +184,20 @@ def check_per_example_gradients(sim: "Simulation") -> None:
     """Raise ValueError if the model, loss or data do not allow per-example gradients."""
     objective = sim.objective
     clients = sim.clients
-    mend = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
+    remedy = "use GroupNorm in place of BatchNorm, or model.buffers=frozen"
     if names := objective.layout.buffers.names:
         raise ValueError(
             f"the model updates buffers such as {names[0]} in its forward pass. Buffers get no"
-            f" noise, so they would leak information about a client's examples; {mend}"
+            f" noise, so they would leak information about a client's examples; {remedy}"
         )
-    normed = any(
+    has_batch_norm = any(
         isinstance(part, BATCH_NORMS) and part.training for part in objective.model.modules()
     )
     _, is_random_in_eval = objective.random
     # Random outputs cannot show whether examples depend on each other.
-    if normed or not (objective.rowwise or is_random_in_eval):
+    if has_batch_norm or not (objective.rowwise or is_random_in_eval):
         raise ValueError(
-            f"the model's output for one example depends on other examples of the batch; {mend}"
+            f"the model's output for one example depends on other examples of the batch; {remedy}"
         )
     if objective.alone:
         raise ValueError(f"privacy=example needs keyed random numbers, and {objective.alone}")
@@ -229,22 +231,22 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
     batches = rows.tensor_split(ceil(len(rows) / limit_forward_trial(sim.evaluate.batch_size)))
     targets = objective.y[rows]
     # At the start all outputs may be equal, which would hide weights.
-    moved = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
+    perturbation = 0.1 * torch.randn(sim.start.shape, generator=torch.Generator().manual_seed(0))
     key = torch.tensor(0, device=targets.device) if any(objective.random) else ()
     failure = "privacy=example needs the loss of single examples, and computing it fails"
     with objective.drawn_from(key), explain_failure(failure):
-        point = sim.start + moved.to(sim.start)
+        point = sim.start + perturbation.to(sim.start)
         output = torch.cat([objective.output(point, sim.own, objective.x[one]) for one in batches])
-        together = objective.loss(output, targets)
-        each = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
+        batch_loss = objective.loss(output, targets)
+        losses = torch.stack([*map(objective.loss, output.split(1), targets.split(1))])
     name = name_of(objective.loss)
-    allowed = torch.finfo(each.dtype).eps ** 0.5 * each.abs().sum()
-    if abs(together - each.mean()) <= allowed / len(each):
+    tolerance = torch.finfo(losses.dtype).eps ** 0.5 * losses.abs().sum()
+    if abs(batch_loss - losses.mean()) <= tolerance / len(losses):
         return
-    if not abs(together - each.sum()) <= allowed:
+    if not abs(batch_loss - losses.sum()) <= tolerance:
         raise ValueError(
-            f"loss={name} of {len(each)} examples is {together:.4g}, but the mean of their"
-            f" per-example losses is {each.mean():.4g}: privacy=example needs a loss in which"
+            f"loss={name} of {len(losses)} examples is {batch_loss:.4g}, but the mean of their"
+            f" per-example losses is {losses.mean():.4g}: privacy=example needs a loss in which"
             " examples, their weights and ignored targets do not affect one another"
         )
     log.warning(
@@ -257,20 +259,20 @@ def _check_loss(sim: "Simulation", rows: Tensor, count: int) -> None:
 def _select_diverse_rows(targets: Tensor) -> Tensor:
     """Return the indices of diverse rows of the targets [n, ...], including rare values."""
     values = []
-    firsts = []
+    first_rows = []
     count = 0
     for block in iterate_target_blocks(targets):
-        found, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)
-        values.append(found)
-        firsts.append(count + first // block.shape[1:].numel())
+        distinct, first = np.unique(block.reshape(-1).cpu().numpy(), return_index=True)
+        values.append(distinct)
+        first_rows.append(count + first // block.shape[1:].numel())
         count += len(block)
         # The first row of each distinct value so far.
-        found, first = np.unique(np.concatenate(values), return_index=True)
-        values = [found]
-        firsts = [np.concatenate(firsts)[first]]
-    kinds = np.linspace(0, len(firsts[0]) - 1, KINDS).astype(int)
+        distinct, first = np.unique(np.concatenate(values), return_index=True)
+        values = [distinct]
+        first_rows = [np.concatenate(first_rows)[first]]
+    value_indices = np.linspace(0, len(first_rows[0]) - 1, KINDS).astype(int)
     rows = np.linspace(0, count - 1, KINDS).astype(int)
-    chosen = np.union1d(firsts[0][kinds], rows)
+    chosen = np.union1d(first_rows[0][value_indices], rows)
     return torch.from_numpy(chosen).to(targets.device)
 
 
@@ -294,7 +296,9 @@ def is_on_nodes(sim: "Simulation") -> bool:
     return not isinstance(sim.population, InProcess)
 
 
-def find_resume_obstacle(sim: "Simulation", before: str, now: str, restarts: bool = False) -> str:
+def find_resume_obstacle(
+    sim: "Simulation", old_version: str, new_version: str, restarts: bool = False
+) -> str:
     """Return why a private run cannot resume from a checkpoint; "" if it can.
 
     The round after the checkpoint may be repeated. It must give the same result, or be restarted
@@ -302,14 +306,17 @@ def find_resume_obstacle(sim: "Simulation", before: str, now: str, restarts: boo
 
     Args:
         sim: The run.
-        before: Version of fedlocal that began the run.
-        now: Version that resumes the run.
+        old_version: Version of fedlocal that began the run.
+        new_version: Version that resumes the run.
         restarts: Whether the privacy mechanism can be restarted.
     """
     if sim.account is None or restarts:
         return ""
-    if before != now:
-        why = f"fedlocal {now} may compute it differently from {before}, which started the run"
+    if old_version != new_version:
+        why = (
+            f"fedlocal {new_version} may compute it differently from {old_version}, which started"
+            " the run"
+        )
     elif is_on_nodes(sim):
         why = "other nodes may answer"
     else:
@@ -325,16 +332,18 @@ def _has_leaves(tree: Tree) -> bool:
     return next(leaves(tree), None) is not None
 
 
-def _refuse(what: str, release: str, mend: str, besides: str = "the clipped sum") -> NoReturn:
+def _refuse(
+    setting: str, release: str, remedy: str, accounted: str = "the clipped sum"
+) -> NoReturn:
     """Raise ValueError for a setting that releases data which the accounting does not cover.
 
     Args:
-        what: The offending setting.
+        setting: The offending setting.
         release: The data that the setting reads.
-        mend: The setting to use instead.
-        besides: The release that the accounting does cover.
+        remedy: The setting to use instead.
+        accounted: The release that the accounting does cover.
     """
     raise ValueError(
-        f"{what} reads {release} in addition to {besides}, which privacy does not account for; use"
-        f" {mend}"
+        f"{setting} reads {release} in addition to {accounted}, which privacy does not account"
+        f" for; use {remedy}"
     )

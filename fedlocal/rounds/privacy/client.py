@@ -143,8 +143,8 @@ class ClientPrivacy(NoisySum):
             )
 
     def sampled(self, strategy: Strategy) -> Strategy:
-        plain = strategy.sampling == UniformSampling() and self.place == "server"
-        return replace(strategy, sampling=PoissonSampling()) if plain else strategy
+        is_default = strategy.sampling == UniformSampling() and self.place == "server"
+        return replace(strategy, sampling=PoissonSampling()) if is_default else strategy
 
     def cohorts(self, sampling: Sampling, num_clients: int, participation: float) -> Cohorts:
         if isinstance(sampling, PoissonSampling) and is_sampled_like(sampling, PoissonSampling):
@@ -169,15 +169,15 @@ class ClientPrivacy(NoisySum):
                 quantile=self.quantile,
                 rate=self.clip_rate,
             )
-        plain = PrivateMean(clip=self.clip, noise=noise, expected=expected, num_clients=count)
+        server_mean = PrivateMean(clip=self.clip, noise=noise, expected=expected, num_clients=count)
         if self.place == "server":
-            return plain
+            return server_mean
         if isinstance(cohorts, PoissonCohorts):
             raise ValueError(
                 "privacy.place=clients needs cohorts of a fixed size, as the noise level reveals"
                 " how many clients take part; leave sampling=poisson out"
             )
-        least = round(expected) if self.answers is None else self.answers
+        min_replies = round(expected) if self.answers is None else self.answers
         return MeanOfNoisyChanges(
-            clip=self.clip, noise=noise, expected=expected, num_clients=count, least=least
+            clip=self.clip, noise=noise, expected=expected, num_clients=count, least=min_replies
         )

@@ -103,11 +103,11 @@ def find_most_exposed(rates: FloatArray, steps: IntArray) -> Iterator[tuple[floa
     >>> list(find_most_exposed(np.array([0.1, 0.5, 0.2, 0.1]), np.array([9, 3, 3, 8])))
     [(0.5, 3), (0.1, 9)]
     """
-    most = 0
+    max_steps = 0
     for client in np.lexsort((-steps, -rates)):
-        if steps[client] > most:
-            most = int(steps[client])
-            yield float(rates[client]), most
+        if steps[client] > max_steps:
+            max_steps = int(steps[client])
+            yield float(rates[client]), max_steps
 
 
 def build_local_batches(sim: "Simulation") -> LocalBatches:
@@ -123,16 +123,18 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
     sizes = count_private_examples(sim)
     server = np.arange(len(everyone), len(sizes))
     # The closure must not capture `sim`, which cached accounts would keep in memory.
-    share = sim.participation
+    participation = sim.participation
     seed = sim.private_seed
     rates = np.minimum(1.0, (sim.batch_size or sizes.max()) / sizes)
     epochs = np.append(sim.epochs, 1 / rates[server])
-    foreseen = is_sampled_like(sampling, *FORESEEN) and availability_of(sim) == Availability()
+    are_cohorts_known = (
+        is_sampled_like(sampling, *FORESEEN) and availability_of(sim) == Availability()
+    )
 
     def count_round_steps(round_index: int) -> tuple[IntArray, IntArray]:
         clients = everyone
-        if foreseen:
-            clients = sampling.cohort(len(everyone), share, seed, round_index)
+        if are_cohorts_known:
+            clients = sampling.cohort(len(everyone), participation, seed, round_index)
         clients = np.append(clients, server)
         return clients, period.steps(period.init(), round_index, epochs[clients])
 
@@ -148,8 +150,8 @@ def build_local_batches(sim: "Simulation") -> LocalBatches:
 def count_private_examples(sim: "Simulation") -> IntArray:
     """Return the number of examples of each client, and of the server if its own are private."""
     server = sim.find(ServerTrains)
-    own = [len(server.root.x)] if server is not None and server.is_private else []
-    return np.append(sim.clients.sizes, own).astype(np.int64)
+    server_sizes = [len(server.root.x)] if server is not None and server.is_private else []
+    return np.append(sim.clients.sizes, server_sizes).astype(np.int64)
 
 
 @dataclass(frozen=True)

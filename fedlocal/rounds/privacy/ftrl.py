@@ -91,8 +91,8 @@ class TreePrivacy(NoisySum):
     """
 
     def sampled(self, strategy: Strategy) -> Strategy:
-        plain = strategy.sampling == UniformSampling()
-        return replace(strategy, sampling=RoundRobin()) if plain else strategy
+        is_default = strategy.sampling == UniformSampling()
+        return replace(strategy, sampling=RoundRobin()) if is_default else strategy
 
     def cohorts(self, sampling: Sampling, num_clients: int, participation: float) -> Cohorts:
         if not isinstance(sampling, RoundRobin):
@@ -119,9 +119,9 @@ class TreePrivacy(NoisySum):
 
     def check(self, sim: "Simulation") -> None:
         super().check(sim)
-        if (there := availability_of(sim)) != Availability():
+        if (availability := availability_of(sim)) != Availability():
             raise ValueError(
-                f"availability={there} lets clients take the turn of unavailable clients, but"
-                " privacy=ftrl needs each client to take part at most once in an epoch; use"
+                f"availability={availability} lets clients take the turn of unavailable clients,"
+                " but privacy=ftrl needs each client to take part at most once in an epoch; use"
                 " privacy=client"
             )

@@ -31,11 +31,11 @@ _REMEDIES = {
 }
 
 
-def build_non_private_cost(what: Sequence[str]) -> PrivacyCost:
-    """Return the infinite privacy cost of the noise-free preprocessing statistics named `what`."""
-    mend = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
-    named = ", ".join(what)
-    return PrivacyCost(named, inf, _REMEDIES.get(named, mend))
+def build_non_private_cost(names: Sequence[str]) -> PrivacyCost:
+    """Return the infinite privacy cost of the noise-free preprocessing statistics named `names`."""
+    remedy = "dataset.preparation=FILE has no privacy cost if the file holds public statistics"
+    description = ", ".join(names)
+    return PrivacyCost(description, inf, _REMEDIES.get(description, remedy))
 
 
 def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
@@ -45,8 +45,10 @@ def list_preprocessing_costs(sim: "Simulation") -> Iterator[PrivacyCost]:
     loss = sim.objective.loss
     parts = loss.modules() if isinstance(loss, nn.Module) else ()
     if any(getattr(part, "class_weights", None) == "balanced" for part in parts):
-        mend = "loss.class_weights as a list of public numbers has no privacy cost"
-        yield PrivacyCost("the number of examples of each class, used as class weights", inf, mend)
+        remedy = "loss.class_weights as a list of public numbers has no privacy cost"
+        yield PrivacyCost(
+            "the number of examples of each class, used as class weights", inf, remedy
+        )
 
 
 def list_selection_costs(
@@ -61,38 +63,40 @@ def list_selection_costs(
     """
     goal = sim.goal
     best = sim.keep_best
-    chosen = {} if best is None else {best.column: "checkpoint.best"}
+    settings_by_column = {} if best is None else {best.column: "checkpoint.best"}
     if goal.ends_run:
-        chosen[goal.column] = "goal.metric"
+        settings_by_column[goal.column] = "goal.metric"
     yield from _list_period_costs(sim.strategy.period)
-    for column, key in chosen.items():
+    for column, key in settings_by_column.items():
         examples = f"{column.partition('_')[0]} examples"
         if set_aside is None:
-            mend = "there is no privacy cost if none of these examples belongs to a client"
+            remedy = "there is no privacy cost if none of these examples belongs to a client"
             yield PrivacyCost(
-                f"the choice of a round by {key}={column}, on the {examples}", None, mend
+                f"the choice of a round by {key}={column}, on the {examples}", None, remedy
             )
         elif column.startswith(tuple(set_aside)):
-            mend = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
+            remedy = "examples that no client holds have no privacy cost, such as dataset.test=FILE"
             yield PrivacyCost(
-                f"the choice of a round by {key}={column}, on {examples} of the clients", None, mend
+                f"the choice of a round by {key}={column}, on {examples} of the clients",
+                None,
+                remedy,
             )
 
 
 def _list_period_costs(period: Period) -> Iterator[PrivacyCost]:
     """Yield the possible privacy cost of a custom period that does not name its metric column."""
     if type(period).observe is not Period.observe and period.column is None:
-        mend = (
+        remedy = (
             "there is no privacy cost if the period reads neither losses nor accuracies of clients"
         )
-        yield PrivacyCost(f"the metrics that period={type(period).__name__} reads", None, mend)
+        yield PrivacyCost(f"the metrics that period={type(period).__name__} reads", None, remedy)
 
 
-def add_privacy_costs(sim: "Simulation", parts: Iterable[PrivacyCost]) -> "Simulation":
+def add_privacy_costs(sim: "Simulation", costs: Iterable[PrivacyCost]) -> "Simulation":
     """Return the run with these privacy costs added to its accounting."""
     if sim.account is None:
         return sim
-    return replace(sim, account=replace(sim.account, learnt=(*sim.account.learnt, *parts)))
+    return replace(sim, account=replace(sim.account, learnt=(*sim.account.learnt, *costs)))
 
 
 def warn_of_privacy_costs(sim: "Simulation") -> None:
@@ -100,15 +104,15 @@ def warn_of_privacy_costs(sim: "Simulation") -> None:
     account = sim.account
     if account is None or account.noise == 0 or is_awaiting_sites(account):
         return
-    for part in account.learnt:
-        if part.epsilon is None:
-            log.warning("epsilon does not count %s; %s", part.what, part.instead)
+    for cost in account.learnt:
+        if cost.epsilon is None:
+            log.warning("epsilon does not count %s; %s", cost.what, cost.instead)
         else:
             log.warning(
                 "epsilon is %.3g, and %.3g for the rounds alone: it counts %s, learned from the"
                 " clients' examples; %s",
                 account.epsilon(sim.rounds),
                 account.of_rounds(sim.rounds),
-                part.what,
-                part.instead,
+                cost.what,
+                cost.instead,
             )

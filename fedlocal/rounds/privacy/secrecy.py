@@ -13,8 +13,9 @@ def is_sampled_like(sampling: Sampling, *kinds: type[Sampling]) -> bool:
     A subclass with its own selection rule may sample some clients more often, or reveal which
     clients take part.
     """
-    own = type(sampling)
+    actual = type(sampling)
     return any(
-        issubclass(own, kind) and all(meant(own, part) is meant(kind, part) for part in DRAWING)
+        issubclass(actual, kind)
+        and all(meant(actual, part) is meant(kind, part) for part in DRAWING)
         for kind in kinds
     )

@@ -80,17 +80,17 @@ class SiteAccount(Account):
     def _report_sites(self, rounds: int) -> list[Mapping[str, Any]]:
         """Return each site's name, noise, sampling rate, steps and epsilon, for the report."""
         steps = self._count_steps(rounds)
-        outside = sum(one.epsilon or 0 for one in self.learnt)
-        each = zip(self.sites, steps.tolist(), self.compute_epsilons(steps), strict=True)
+        extra_epsilon = sum(one.epsilon or 0 for one in self.learnt)
+        per_site = zip(self.sites, steps.tolist(), self.compute_epsilons(steps), strict=True)
         return [
             {
                 "name": name,
                 "noise": noise,
                 "sampling_rate": rate,
                 "steps": count,
-                "epsilon": epsilon + outside if noise else None,
+                "epsilon": epsilon + extra_epsilon if noise else None,
             }
-            for (name, (noise, rate)), count, epsilon in each
+            for (name, (noise, rate)), count, epsilon in per_site
         ]
 
     def _count_steps(self, rounds: int) -> IntArray:

@@ -46,7 +46,7 @@ def encode_early(
     count = len(work.clients)
     sample, _ = sim.messages.upload.sample
     is_uncompressed = isinstance(sample, Dense) and sim.strategy.uplink.lossless
-    is_kept = not (is_uncompressed and is_large(count, len(sim.start)))
+    stores_messages = not (is_uncompressed and is_large(count, len(sim.start)))
     encode = map_rows(partial(encode_start_model, sim.strategy))
     inputs = (
         expand_broadcast(cohort.starts(lazy=True)),
@@ -54,18 +54,18 @@ def encode_early(
         work.noise,
     )
     order = order_longest_first(work.steps)
-    width = sim.once(_choose_block_size)
-    kept = None
-    for first in range(0, count, width):
-        rows = order[first : first + width]
+    block_size = sim.once(_choose_block_size)
+    table = None
+    for first in range(0, count, block_size):
+        rows = order[first : first + block_size]
         broadcast, progress, noise = pick_rows(inputs, rows)
         with products_in(sim.objective.precision), torch.no_grad():
             early = encode(states.take(work.clients[rows]), broadcast, progress, noise)
         put_messages(rows, early.message, noise)
-        if is_kept:
-            kept = kept or ClientTable.of(take(early, 0), count)
-            kept = kept.put(rows, tree_map(Tensor.contiguous, early), spill)
-    return kept
+        if stores_messages:
+            table = table or ClientTable.of(take(early, 0), count)
+            table = table.put(rows, tree_map(Tensor.contiguous, early), spill)
+    return table
 
 
 def _count_shared_steps(work: CohortWork, like: Tensor) -> tuple[Tensor, Tensor]:

@@ -142,8 +142,8 @@ class Ranks:
 
     def map_clients(self, clients: IntArray, compute: Callable[[IntArray], list[T]]) -> list[T]:
         """Return a value for each client; each rank computes the values of its own clients."""
-        own = self.select_own(clients)
-        values_by_rank = gather_values(compute(own) if len(own) else [])
+        local_clients = self.select_own(clients)
+        values_by_rank = gather_values(compute(local_clients) if len(local_clients) else [])
         values = [value for rank_values in values_by_rank for value in rank_values]
         return [values[place] for place in np.argsort(np.concatenate(self.divide(clients)))]
 
@@ -173,21 +173,21 @@ class Ranks:
         # An all-gather takes half the round trips of an all-reduce.
         return [max(column) for column in zip(*self._gather_numbers(numbers), strict=True)]
 
-    def gather_rows(self, own: Tree, shares: list[IntArray]) -> Tree:
+    def gather_rows(self, local_rows: Tree, shares: list[IntArray]) -> Tree:
         """Return the rows of all ranks, every tensor [S, ...], in one exchange of bytes.
 
         Args:
-            own: Rows of this rank, every tensor [n, ...]. A rank without a share gives any one row,
-                which provides the shapes and dtypes that the other ranks send.
+            local_rows: Rows of this rank, every tensor [n, ...]. A rank without a share gives any
+                one row, which provides the shapes and dtypes that the other ranks send.
             shares: Indices among the S rows of each rank's rows.
         """
-        return self.start_gathering_rows(own, shares)()
+        return self.start_gathering_rows(local_rows, shares)()
 
-    def start_gathering_rows(self, own: Tree, shares: list[IntArray]) -> Callable[[], Tree]:
+    def start_gathering_rows(self, local_rows: Tree, shares: list[IntArray]) -> Callable[[], Tree]:
         """Start `gather_rows` in the background, and return the function that waits for it."""
-        tensors = [*leaves(own)]
+        tensors = [*leaves(local_rows)]
         if not tensors:
-            return lambda: own
+            return lambda: local_rows
         lengths = [sum(_count_row_bytes(tensors, len(share))) for share in shares]
         payload = torch.zeros(lengths[self.rank], dtype=torch.uint8, device=self.via)
         count = len(shares[self.rank])
@@ -201,28 +201,28 @@ class Ranks:
                 places = torch.from_numpy(share)
                 for stack, rows in zip(stacks, _view_rows(data, tensors, len(share)), strict=True):
                     stack.index_copy_(0, places.to(stack.device), rows.to(stack.device))
-            return like(own, stacks)
+            return like(local_rows, stacks)
 
         return wait
 
     @explain_lost_ranks()
     def start_gathering_bytes(
-        self, own: Tensor, lengths: list[int] | None = None
+        self, payload: Tensor, lengths: list[int] | None = None
     ) -> Callable[[], list[Tensor]]:
         """Start an all-gather of bytes; return a function that waits for the bytes of each rank.
 
         Args:
-            own: The bytes of this rank.
+            payload: The bytes of this rank.
             lengths: Each rank's number of bytes; None exchanges these numbers first.
         """
         if lengths is None:
-            lengths = [length for (length,) in self._gather_numbers([len(own)])]
-        own = own.to(self.via)
-        parts = [own.new_empty(length) for length in lengths]
+            lengths = [length for (length,) in self._gather_numbers([len(payload)])]
+        payload = payload.to(self.via)
+        parts = [payload.new_empty(length) for length in lengths]
         if 0 < min(lengths) == max(lengths) <= _SHORT:
-            transfers = [dist.all_gather(parts, own, self.group, True)]
+            transfers = [dist.all_gather(parts, payload, self.group, True)]
         else:
-            parts[self.rank] = own
+            parts[self.rank] = payload
             senders = np.flatnonzero(lengths).tolist()
             transfers = [dist.broadcast(parts[rank], rank, self.group, True) for rank in senders]
         SENT_BYTES.add((self.size - 1) * sum(lengths))
@@ -242,15 +242,15 @@ class Ranks:
         tensors = [t.cpu().contiguous() for t in tensors]
         if source == target:
             return tensors
-        forms: list[Any] = [[(t.shape, t.dtype) for t in tensors]]
+        shapes_and_dtypes: list[Any] = [[(t.shape, t.dtype) for t in tensors]]
         if target is None:
-            dist.broadcast_object_list(forms, source)
+            dist.broadcast_object_list(shapes_and_dtypes, source)
         elif self.rank == source:
-            dist.send_object_list(forms, target)
+            dist.send_object_list(shapes_and_dtypes, target)
         else:
-            dist.recv_object_list(forms, source)
+            dist.recv_object_list(shapes_and_dtypes, source)
         if self.rank != source:
-            tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in forms[0]]
+            tensors = [torch.empty(shape, dtype=dtype) for shape, dtype in shapes_and_dtypes[0]]
         for data in (t.view(-1).view(torch.uint8) for t in tensors if t.numel()):
             if target is None:
                 dist.broadcast(data, source)
@@ -263,12 +263,12 @@ class Ranks:
 
     def check_agreement(self, models: Tensor, clients: IntArray) -> None:
         """Raise RuntimeError if the ranks are about to train from different models or clients."""
-        ours = torch.tensor([sum_bits(models), int(clients.sum()), len(clients)])
-        first = ours.clone()
+        checksums = torch.tensor([sum_bits(models), int(clients.sum()), len(clients)])
+        rank_zero_checksums = checksums.clone()
         with explain_lost_ranks():
-            dist.broadcast(first, 0)
-        SENT_BYTES.add((self.size - 1) * first.nbytes)
-        if not torch.equal(first, ours):
+            dist.broadcast(rank_zero_checksums, 0)
+        SENT_BYTES.add((self.size - 1) * rank_zero_checksums.nbytes)
+        if not torch.equal(rank_zero_checksums, checksums):
             raise RuntimeError(
                 f"rank {self.rank} computes a different model from rank 0; all processes need"
                 " the same configuration, versions and kind of processor"
@@ -277,10 +277,10 @@ class Ranks:
     @explain_lost_ranks()
     def _gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """All-gather equally many integers from each rank, in rank order."""
-        own = torch.tensor(numbers, dtype=torch.int64)
-        parts = [torch.empty_like(own) for _ in range(self.size)]
-        dist.all_gather(parts, own)
-        SENT_BYTES.add(self.size * (self.size - 1) * own.nbytes)
+        local = torch.tensor(numbers, dtype=torch.int64)
+        parts = [torch.empty_like(local) for _ in range(self.size)]
+        dist.all_gather(parts, local)
+        SENT_BYTES.add(self.size * (self.size - 1) * local.nbytes)
         return [part.tolist() for part in parts]
 
 

@@ -107,22 +107,22 @@ class PackedOutbox:
     def _read_blocks(self, rank: int, payload: Tensor) -> Iterator[tuple[IntArray, Tree]]:
         """Unpack a rank's payload; yield each block's indices in the cohort and its messages."""
         order = self._orders[rank]
-        is_own = rank == self._ranks.rank
+        is_local = rank == self._ranks.rank
         data = payload.cpu().numpy().data
         end = 0
         for first in range(0, len(order), self._width):
-            places = order[first : first + self._width]
+            indices = order[first : first + self._width]
             is_packed, length = _PREFIX.unpack_from(data, end)
             start = end + _PREFIX.size
             end = start + length
             if not is_packed:
-                own = self._unpackable.pop(0) if is_own else ()
-                messages = like(self._sample, self._ranks.move([*leaves(own)], rank, target=None))
-            elif is_own and places[-1] == order[-1]:
+                sent = self._unpackable.pop(0) if is_local else ()
+                messages = like(self._sample, self._ranks.move([*leaves(sent)], rank, target=None))
+            elif is_local and indices[-1] == order[-1]:
                 messages = self._last_block
             else:
-                messages = unpack_messages(self._sim, data[start:end], len(places))
-            yield places, tree_map(lambda tensor: tensor.to(self._sim.start.device), messages)
+                messages = unpack_messages(self._sim, data[start:end], len(indices))
+            yield indices, tree_map(lambda tensor: tensor.to(self._sim.start.device), messages)
 
 
 def create_outbox(

@@ -38,23 +38,23 @@ class OnRanks(InProcess, SpansRanks):
 
     def revert(self, clients: ClientTable, before: ClientTable, ids: IntArray) -> ClientTable:
         """Restore the states of the clients `ids` from `before`, where this rank holds them."""
-        held = self.ranks.select_own(ids) if isinstance(clients, PartialTable) else ids
-        return super().revert(clients, before, held) if len(held) else clients
+        local_ids = self.ranks.select_own(ids) if isinstance(clients, PartialTable) else ids
+        return super().revert(clients, before, local_ids) if len(local_ids) else clients
 
     def gradients(
         self, sim: Simulation, state: RunState, plan: RoundPlan
     ) -> tuple[IntArray, Tensor]:
         """Return the members' ids [S] and full gradients [S, P], gathered from all ranks."""
         shares = self.ranks.divide(plan.members)
-        own = sim.start.unsqueeze(0)
+        local_gradients = sim.start.unsqueeze(0)
         if len(places := shares[self.ranks.rank]):
-            _, own = super().gradients(sim, state, select_members(plan, places))
-        return plan.members, self.ranks.gather_rows(own.to(sim.start.dtype), shares)
+            _, local_gradients = super().gradients(sim, state, select_members(plan, places))
+        return plan.members, self.ranks.gather_rows(local_gradients.to(sim.start.dtype), shares)
 
     def losses(self, sim: Simulation, state: RunState, ids: IntArray) -> FloatArray:
         """Return the training loss of each of these clients, gathered from all ranks."""
         compute = partial(super().losses, sim, state)
-        return np.array(self.ranks.map_clients(ids, lambda own: compute(own).tolist()))
+        return np.array(self.ranks.map_clients(ids, lambda local: compute(local).tolist()))
 
     def models(self, sim: Simulation, state: RunState) -> Tensor:
         """Return each client's model, [K, P]; as `LazyRows` if they depend on client states."""
@@ -73,5 +73,5 @@ class OnRanks(InProcess, SpansRanks):
     def scores(self, sim: Simulation, state: RunState, ids: IntArray) -> dict[int, ClientScore]:
         """Return these clients' test scores by id, gathered from all ranks."""
         compute = partial(super().scores, sim, state)
-        scores = self.ranks.map_clients(ids, lambda own: [*compute(own).values()])
+        scores = self.ranks.map_clients(ids, lambda local: [*compute(local).values()])
         return dict(zip(ids.tolist(), scores, strict=True))

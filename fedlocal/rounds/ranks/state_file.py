@@ -54,8 +54,8 @@ class StateFile:
             mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
         self._mappings.append(mapping)
         return [
-            (ids, like(form, [_map(mapping, place) for place in places]))
-            for ids, form, places in written
+            (ids, like(structure, [_map(mapping, place) for place in places]))
+            for ids, structure, places in written
         ]
 
     def evict(self) -> None:

@@ -130,13 +130,13 @@ def _move(
     """Send states to one rank, or to all if `target` is None; yield them there, on the CPU."""
     if target is not None and ranks.rank not in (source, target):
         return
-    width = 1 if table.has_large_states else count_rows_per_block(table.state_nbytes // 4)
-    for first in range(0, len(ids), width):
-        some = ids[first : first + width]
-        sent = [*leaves(table.take(some))] if ranks.rank == source else []
+    chunk_size = 1 if table.has_large_states else count_rows_per_block(table.state_nbytes // 4)
+    for first in range(0, len(ids), chunk_size):
+        chunk_ids = ids[first : first + chunk_size]
+        sent = [*leaves(table.take(chunk_ids))] if ranks.rank == source else []
         tensors = ranks.move(sent, source, target)
         if target in (None, ranks.rank):
-            yield some, like(table.fresh, tensors)
+            yield chunk_ids, like(table.fresh, tensors)
 
 
 def _store_state_chunks(

@@ -40,22 +40,26 @@ def train_share(
     places = ranks.select_rows(shares)
     # A rank without a member trains a throwaway client to get the shapes of the uploads.
     is_idle = len(shares[ranks.rank]) == 0
-    before = ClientTable.of(table.fresh, len(table)) if is_idle else table
-    cohort = prepare_broadcast(sim, state._replace(clients=before), select_members(plan, places))
+    old_states = ClientTable.of(table.fresh, len(table)) if is_idle else table
+    cohort = prepare_broadcast(
+        sim, state._replace(clients=old_states), select_members(plan, places)
+    )
     positions = read_positions(sim, state, cohort.plan.members)
     work = build_cohort_work(sim, plan, lazy=True, places=places, positions=positions)
 
     uploads = _create_uploads(
         sim, population, state, plan, shares=shares, local_choices=cohort.choice
     )
-    early = None
+    early_messages = None
     if sim.once(choose_exchange).overlaps:
-        early = encode_early(cohort, before, work, uploads.put_messages, spill=population.spill)
+        early_messages = encode_early(
+            cohort, old_states, work, uploads.put_messages, spill=population.spill
+        )
         uploads.send_messages()
-    after = train_groups(cohort, before, work, uploads.put, early)
+    new_states = train_groups(cohort, old_states, work, uploads.put, early_messages)
     answers = Answers(members, plan.invited, *uploads.receive())
 
-    table = table if is_idle else after
+    table = table if is_idle else new_states
     if not (isinstance(table, PartialTable) or table.is_empty):
         table = replicate_states(table, members, ranks, population.spill, sim.once(create_pool))
     return table, answers

@@ -111,10 +111,10 @@ class EncodedMessages(RankUploads):
             return self._stack(self._uploads, receive_messages)
         return self._add_up(self._uploads, receive_messages)
 
-    def _stack(self, own: Stack, receive_messages: Receive) -> tuple[Upload, Tensor]:
+    def _stack(self, local_reports: Stack, receive_messages: Receive) -> tuple[Upload, Tensor]:
         """Return the uploads of all members, stacked [S, ...], and their compression noise."""
         members = self._plan.members
-        reports = self._population.ranks.gather_rows(own.rows, self._shares)
+        reports = self._population.ranks.gather_rows(local_reports.rows, self._shares)
         messages = gathered(receive_messages(), len(members))
         return reports._replace(message=messages), self._draw_noise(members)
 
