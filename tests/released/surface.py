@@ -3,7 +3,7 @@
 `tests/released/add.py` writes it for a released state, and `test_surface.py` looks for all of it in
 today's tree. The names are those of the public API that `docs/api.md` declares. States up to 0.4.0
 predate that page, and list every name that their manual showed. NamedTuples are listed whether they
-are public or not, because checkpoints and users' extensions hold them.
+are public or not, and `frozen_tuples.py` selects those that must keep their fields.
 """
 
 import argparse

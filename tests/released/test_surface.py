@@ -18,6 +18,7 @@ from fedlocal._compat.import_hooks import present_name
 from fedlocal._compat.renames import ARGUMENTS, MEMBERS
 from fedlocal.slots import Component
 from tests.released import surface
+from tests.released.frozen_tuples import STORED, select_frozen
 
 ROOT = Path(__file__).parents[2]
 STATES = sorted(path.parent.name for path in Path(__file__).parent.glob("*/surface.json"))
@@ -106,8 +107,18 @@ def lost(name, was, function, former):
 
 @pytest.mark.parametrize("state", [state for state in STATES if "tuples" in released(state)])
 def test_released_tuples_gain_no_fields(state):
-    gained = [*gained_fields(released(state)["tuples"], surface.tuples_of(ROOT))]
+    offered = {name for each in STATES for name in released(each)["names"]}
+    frozen = select_frozen(released(state)["tuples"], offered)
+    gained = [*gained_fields(frozen, surface.tuples_of(ROOT))]
     assert not gained, f"released tuples gain no fields; use a new type for {', '.join(gained)}"
+
+
+def test_only_offered_and_stored_tuples_are_frozen():
+    assert {*STORED} <= surface.tuples_of(ROOT).keys()
+    frozen = select_frozen(released("f736fdd")["tuples"], ["fedlocal.RoundPlan"])
+    names = {name.rpartition(".")[2] for name in frozen}
+    assert {"RoundPlan", "RunState", "FeedbackState", "DriftState"} <= names
+    assert "LocalState" not in names
 
 
 def gained_fields(then, now):
